@@ -28,17 +28,37 @@ const ETCD_FILES: [&str; 6] = [
 ];
 
 /// The messages that hold a secret. `lib.rs` gives them a `Debug` that omits it.
-const SECRETS: [&str; 3] = [".calamus.v1.SignInRequest", ".calamus.v1.SignInResponse", ".calamus.v1.NewPassword"];
+const SECRETS: [&str; 3] = [
+    ".calamus.v1.SignInRequest",
+    ".calamus.v1.SignInResponse",
+    ".calamus.v1.NewPassword",
+];
 
 /// The calls that were added to a service after version 0.1.0: generated file, name and request type. They get a default
 /// body, so that older implementations of the service still compile. No other call may have the same request type, and a
 /// streamed response must be named `<Call>Response`.
 const ADDED_CALLS: &[(&str, &str, &str)] = &[
-    ("calamus.raft.v1.rs", "Ask", "tonic::Streaming<super::AskRequest>"),
+    (
+        "calamus.raft.v1.rs",
+        "Ask",
+        "tonic::Streaming<super::AskRequest>",
+    ),
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
-    ("calamus.v1.rs", "DescribeTrees", "super::DescribeTreesRequest"),
-    ("calamus.v1.rs", "TxnStream", "tonic::Streaming<super::TxnStreamRequest>"),
-    ("calamus.v1.rs", "WatchBatches", "super::WatchBatchesRequest"),
+    (
+        "calamus.v1.rs",
+        "DescribeTrees",
+        "super::DescribeTreesRequest",
+    ),
+    (
+        "calamus.v1.rs",
+        "TxnStream",
+        "tonic::Streaming<super::TxnStreamRequest>",
+    ),
+    (
+        "calamus.v1.rs",
+        "WatchBatches",
+        "super::WatchBatchesRequest",
+    ),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -48,17 +68,27 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    generator(&descriptors).skip_debug(SECRETS).compile_fds(descriptors)?;
+    generator(&descriptors)
+        .skip_debug(SECRETS)
+        .compile_fds(descriptors)?;
 
     for (file, call, request) in ADDED_CALLS {
         let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);
-        fs::write(out.join(file), code.ok_or(format!("the call {call} was not generated as expected"))?)?;
+        fs::write(
+            out.join(file),
+            code.ok_or(format!("the call {call} was not generated as expected"))?,
+        )?;
     }
 
     if env::var_os("CARGO_FEATURE_ETCD").is_some() {
-        let descriptors =
-            protox::Compiler::new(["."])?.include_imports(true).open_files(ETCD_FILES)?.file_descriptor_set();
-        fs::write(out.join("etcd-descriptors.bin"), descriptors.encode_to_vec())?;
+        let descriptors = protox::Compiler::new(["."])?
+            .include_imports(true)
+            .open_files(ETCD_FILES)?
+            .file_descriptor_set();
+        fs::write(
+            out.join("etcd-descriptors.bin"),
+            descriptors.encode_to_vec(),
+        )?;
         generator(&descriptors).compile_fds(descriptors)?;
     }
     Ok(())
@@ -68,7 +98,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// that it can grow without a break.
 fn generator(descriptors: &FileDescriptorSet) -> Builder {
     let frozen: Vec<&str> = include_str!("frozen.txt").lines().collect();
-    let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::FittedCodec");
+    let mut builder = tonic_prost_build::configure()
+        .bytes(".")
+        .codec_path("crate::codec::FittedCodec");
     for file in &descriptors.file {
         let messages = file.message_type.iter().map(|message| message.name());
         let enums = file.enum_type.iter().map(|enumeration| enumeration.name());
@@ -87,13 +119,21 @@ fn generator(descriptors: &FileDescriptorSet) -> Builder {
 fn with_default_body(mut code: String, call: &str, request: &str) -> Option<String> {
     let method = code.find(&format!("tonic::Request<{request}>"))?;
     let end = method + code[method..].find(';')?;
-    code.replace_range(end..=end, &format!(" {{ drop(request); Err(tonic::Status::unimplemented({call:?})) }}"));
+    code.replace_range(
+        end..=end,
+        &format!(" {{ drop(request); Err(tonic::Status::unimplemented({call:?})) }}"),
+    );
 
-    let Some(start) = code.find(&format!("/// Server streaming response type for the {call} method.")) else {
+    let Some(start) = code.find(&format!(
+        "/// Server streaming response type for the {call} method."
+    )) else {
         return Some(code);
     };
     let end = start + code[start..].find(';')?;
     code.replace_range(start..=end, "");
     let boxed = format!("BoxStream<super::{call}Response>");
-    Some(code.replace(&format!("Self::{call}Stream"), &boxed).replace(&format!("T::{call}Stream"), &boxed))
+    Some(
+        code.replace(&format!("Self::{call}Stream"), &boxed)
+            .replace(&format!("T::{call}Stream"), &boxed),
+    )
 }

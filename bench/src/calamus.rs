@@ -16,7 +16,8 @@ use calamus_proto::v1::change_access_request::Change as AccessChange;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
-    AccessRole, Consistency, GetRequest, Grant, NewPassword, NodeStatus, Operation, Put, Role, TxnRequest, UserChange,
+    AccessRole, Consistency, GetRequest, Grant, NewPassword, NodeStatus, Operation, Put, Role,
+    TxnRequest, UserChange,
 };
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
@@ -50,14 +51,24 @@ pub struct Connections {
 
 /// Plans three nodes on real disks with the default settings, unless the caller's environment overrides them.
 pub fn plan(binary: &Path, dir: &Path) -> Plan {
-    let environment = std::env::vars().filter(|(name, _)| name.starts_with("CALAMUS_")).collect();
-    Plan { environment, within: Some(dir.to_owned()), ..Plan::new(binary, SERVE) }
+    let environment = std::env::vars()
+        .filter(|(name, _)| name.starts_with("CALAMUS_"))
+        .collect();
+    Plan {
+        environment,
+        within: Some(dir.to_owned()),
+        ..Plan::new(binary, SERVE)
+    }
 }
 
 impl Calamus {
     /// Starts the nodes and waits until all are voters.
     pub async fn start(binary: &Path, dir: &Path, nodes: usize) -> anyhow::Result<Calamus> {
-        Calamus::form(Plan { nodes, ..plan(binary, dir) }).await
+        Calamus::form(Plan {
+            nodes,
+            ..plan(binary, dir)
+        })
+        .await
     }
 
     /// Starts the planned nodes and waits until all are voters.
@@ -73,8 +84,17 @@ impl Calamus {
         }
         cluster.form().await?;
         let client = cluster.client(Options::default()).await?;
-        let user = if tls { add_user(&cluster, &client).await? } else { (Credentials::default(), client.clone()) };
-        let calamus = Calamus { cluster, client, user, connections: RwLock::default() };
+        let user = if tls {
+            add_user(&cluster, &client).await?
+        } else {
+            (Credentials::default(), client.clone())
+        };
+        let calamus = Calamus {
+            cluster,
+            client,
+            user,
+            connections: RwLock::default(),
+        };
         calamus.refresh().await?;
         Ok(calamus)
     }
@@ -82,14 +102,17 @@ impl Calamus {
     /// Finds the leader and connects.
     pub async fn refresh(&self) -> anyhow::Result<()> {
         let statuses = self.client.cluster().status(true).await?.members;
-        let leader =
-            statuses.iter().find(|status| status.role() == Role::Leader).context("the cluster has no leader")?;
+        let leader = statuses
+            .iter()
+            .find(|status| status.role() == Role::Leader)
+            .context("the cluster has no leader")?;
         let leader = connect_as(&self.user.0, &leader.address, LEADER_CONNECTIONS).await?;
         let mut all = Vec::new();
         for status in &statuses {
             all.extend(connect_as(&self.user.0, &status.address, NODE_CONNECTIONS).await?);
         }
-        *self.connections.write().expect("the lock is not poisoned") = Arc::new(Connections { leader, all });
+        *self.connections.write().expect("the lock is not poisoned") =
+            Arc::new(Connections { leader, all });
         Ok(())
     }
 
@@ -106,19 +129,33 @@ impl Calamus {
     /// The leader's own status.
     pub async fn leader(&self) -> anyhow::Result<NodeStatus> {
         let statuses = self.statuses().await?;
-        statuses.into_iter().find(|status| status.role() == Role::Leader).context("the cluster has no leader")
+        statuses
+            .into_iter()
+            .find(|status| status.role() == Role::Leader)
+            .context("the cluster has no leader")
     }
 
     /// Reads a key from a node's local state. Returns the value's length, or `None` if the key is missing.
     pub async fn get_local(&self, address: &str, key: Bytes) -> anyhow::Result<Option<usize>> {
         let channel = connect(address, 1).await?.remove(0);
-        let request = GetRequest { consistency: Consistency::Local.into(), ..get_request(key) };
-        Ok(kv(channel).get(request).await?.into_inner().entry.map(|entry| entry.value.len()))
+        let request = GetRequest {
+            consistency: Consistency::Local.into(),
+            ..get_request(key)
+        };
+        Ok(kv(channel)
+            .get(request)
+            .await?
+            .into_inner()
+            .entry
+            .map(|entry| entry.value.len()))
     }
 
     /// Commits a put, retrying across leader changes. Not for measurements.
     pub async fn store(&self, key: Bytes, value: Bytes) -> anyhow::Result<()> {
-        let txn = Txn::new().put(TREE, key, value).idempotent().deadline(LIMIT);
+        let txn = Txn::new()
+            .put(TREE, key, value)
+            .idempotent()
+            .deadline(LIMIT);
         self.client.txn(txn).await?;
         Ok(())
     }
@@ -130,15 +167,27 @@ impl Calamus {
     }
 
     fn connections(&self) -> Arc<Connections> {
-        self.connections.read().expect("the lock is not poisoned").clone()
+        self.connections
+            .read()
+            .expect("the lock is not poisoned")
+            .clone()
     }
 }
 
 async fn add_user(cluster: &Cluster, admin: &Client) -> anyhow::Result<(Credentials, Client)> {
     let (name, text) = (TREE.to_owned(), format!("{:032x}", rand::random::<u128>()));
     let credentials = Credentials::from_dir(cluster.certs())?.with_password(&name, &text);
-    let grants = vec![Grant { read: true, write: true, tree: name.clone(), ..Grant::default() }];
-    let role = AccessRole { name: name.clone(), grants, ..AccessRole::default() };
+    let grants = vec![Grant {
+        read: true,
+        write: true,
+        tree: name.clone(),
+        ..Grant::default()
+    }];
+    let role = AccessRole {
+        name: name.clone(),
+        grants,
+        ..AccessRole::default()
+    };
     let user = UserChange {
         add_roles: vec![name.clone()],
         name,
@@ -148,7 +197,10 @@ async fn add_user(cluster: &Cluster, admin: &Client) -> anyhow::Result<(Credenti
     for change in [AccessChange::Grant(role), AccessChange::AddUser(user)] {
         admin.cluster().change_access(change).await?;
     }
-    Ok((credentials.clone(), Client::connect_as(cluster.addresses(), Options::default(), credentials).await?))
+    Ok((
+        credentials.clone(),
+        Client::connect_as(cluster.addresses(), Options::default(), credentials).await?,
+    ))
 }
 
 /// Opens connections to Calamus or etcd with the same flow-control windows as the client crate.
@@ -156,7 +208,11 @@ pub async fn connect(address: &str, count: usize) -> anyhow::Result<Vec<Channel>
     connect_as(&Credentials::default(), address, count).await
 }
 
-async fn connect_as(credentials: &Credentials, address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
+async fn connect_as(
+    credentials: &Credentials,
+    address: &str,
+    count: usize,
+) -> anyhow::Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for _ in 0..count {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
@@ -165,7 +221,11 @@ async fn connect_as(credentials: &Credentials, address: &str, count: usize) -> a
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20);
         channels.push(
-            credentials.dialer().connect(endpoint).await.with_context(|| format!("cannot connect to {address}"))?,
+            credentials
+                .dialer()
+                .connect(endpoint)
+                .await
+                .with_context(|| format!("cannot connect to {address}"))?,
         );
     }
     Ok(channels)
@@ -173,24 +233,44 @@ async fn connect_as(credentials: &Credentials, address: &str, count: usize) -> a
 
 /// The generated client, with the limits that a value of 8 MiB needs.
 pub fn kv(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
+    KvClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// A transaction of one put.
 pub fn put_request(key: Bytes, value: Bytes) -> TxnRequest {
-    let put = Put { tree: TREE.to_owned(), key, value, tree_must_exist: false };
-    TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() }
+    let put = Put {
+        tree: TREE.to_owned(),
+        key,
+        value,
+        tree_must_exist: false,
+    };
+    TxnRequest {
+        operations: vec![Operation {
+            kind: Some(Kind::Put(put)),
+        }],
+        ..TxnRequest::default()
+    }
 }
 
 /// A linearizable get of one key.
 pub fn get_request(key: Bytes) -> GetRequest {
-    GetRequest { tree: TREE.to_owned(), key, ..GetRequest::default() }
+    GetRequest {
+        tree: TREE.to_owned(),
+        key,
+        ..GetRequest::default()
+    }
 }
 
 impl Target for Calamus {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         let channel = self.leader_channel(client);
-        let request = self.user.0.request(&channel, put_request(key, value)).await?;
+        let request = self
+            .user
+            .0
+            .request(&channel, put_request(key, value))
+            .await?;
         kv(channel).txn(request).await?;
         Ok(())
     }
@@ -205,15 +285,30 @@ impl Target for Calamus {
 }
 
 impl Watchable for Calamus {
-    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        let client = self.cluster.client(Options { read_from: ReadFrom::Spread, ..Options::default() }).await?;
+    async fn watch(
+        &self,
+        count: usize,
+        inbox: &Inbox,
+    ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+        let client = self
+            .cluster
+            .client(Options {
+                read_from: ReadFrom::Spread,
+                ..Options::default()
+            })
+            .await?;
         let mut watchers = JoinSet::new();
         let mut from = WatchFrom::Now;
         for _ in 0..count {
             let (mut watch, mut inbox) = (client.watch_all(from), inbox.clone());
             // The first event confirms that the watch is established.
             watch.next_event().await?;
-            from = WatchFrom::After(watch.position().context("the watch has no position")?.clone());
+            from = WatchFrom::After(
+                watch
+                    .position()
+                    .context("the watch has no position")?
+                    .clone(),
+            );
             watchers.spawn(async move {
                 while !inbox.complete {
                     for (_, change) in watch.next().await?.changes() {
@@ -247,7 +342,11 @@ impl Target for SharedClient {
     }
 
     async fn put_many(&self, _: usize, puts: Vec<(Bytes, Bytes)>) -> anyhow::Result<()> {
-        self.commit(puts.into_iter().fold(Txn::new(), |txn, (key, value)| txn.put(TREE, key, value))).await
+        self.commit(
+            puts.into_iter()
+                .fold(Txn::new(), |txn, (key, value)| txn.put(TREE, key, value)),
+        )
+        .await
     }
 
     async fn get(&self, _: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
@@ -259,9 +358,17 @@ impl Target for SharedClient {
 pub async fn fill(client: &Client, workload: &Workload) -> anyhow::Result<()> {
     const BATCH: u64 = 1000;
     let (prefix, values) = (workload.prefix(), values(workload.value_bytes));
-    let put = |txn: Txn, number| txn.put(TREE, key(&prefix, number), values[number as usize % values.len()].clone());
+    let put = |txn: Txn, number| {
+        txn.put(
+            TREE,
+            key(&prefix, number),
+            values[number as usize % values.len()].clone(),
+        )
+    };
     for first in (0..workload.keys).step_by(BATCH as usize) {
-        client.txn((first..workload.keys.min(first + BATCH)).fold(Txn::new(), put)).await?;
+        client
+            .txn((first..workload.keys.min(first + BATCH)).fold(Txn::new(), put))
+            .await?;
     }
     Ok(())
 }
@@ -288,13 +395,20 @@ pub fn binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
 
 /// Builds the server from this source tree, and returns the path of one of the resulting files.
 pub fn build(profile: &str, file: &str) -> anyhow::Result<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("cannot find the workspace root")?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .context("cannot find the workspace root")?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built =
-        Command::new(cargo).current_dir(root).args(["build", "--profile", profile, "-p", "calamus-server"]).status()?;
+    let built = Command::new(cargo)
+        .current_dir(root)
+        .args(["build", "--profile", profile, "-p", "calamus-server"])
+        .status()?;
     ensure!(built.success(), "cannot build calamus");
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
+    let target =
+        std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
     let sibling = std::env::current_exe()?.with_file_name(file);
-    let found = [target.join(profile).join(file), sibling].into_iter().find(|path| path.is_file());
+    let found = [target.join(profile).join(file), sibling]
+        .into_iter()
+        .find(|path| path.is_file());
     found.with_context(|| format!("cannot find the built {file}"))
 }

@@ -66,7 +66,9 @@ impl InSessions {
     async fn open(calamus: Arc<Calamus>, clients: usize) -> anyhow::Result<InSessions> {
         let mut sessions = Vec::new();
         for client in 0..clients {
-            let opened = kv(calamus.leader_channel(client)).open_session(OpenSessionRequest { ttl_ms: 0 }).await?;
+            let opened = kv(calamus.leader_channel(client))
+                .open_session(OpenSessionRequest { ttl_ms: 0 })
+                .await?;
             sessions.push((opened.into_inner().session_id, AtomicU64::new(0)));
         }
         Ok(InSessions { calamus, sessions })
@@ -79,7 +81,11 @@ impl Target for InSessions {
         let sequence = last.fetch_add(1, Ordering::Relaxed) + 1;
         let mut request = put_request(key, value);
         // Clients are closed loops, so all earlier requests have been answered.
-        request.session = Some(TxnSession { id: *id, sequence, lowest_unanswered: sequence });
+        request.session = Some(TxnSession {
+            id: *id,
+            sequence,
+            lowest_unanswered: sequence,
+        });
         kv(self.calamus.leader_channel(client)).txn(request).await?;
         Ok(())
     }
@@ -100,7 +106,10 @@ struct Watchers {
 
 impl Watchers {
     async fn begin(calamus: &Calamus, count: usize) -> anyhow::Result<Watchers> {
-        let options = Options { read_from: ReadFrom::Spread, ..Options::default() };
+        let options = Options {
+            read_from: ReadFrom::Spread,
+            ..Options::default()
+        };
         let client = Client::connect(calamus.cluster.addresses(), options).await?;
         let positions: Arc<[AtomicU64]> = (0..count).map(|_| AtomicU64::new(0)).collect();
         let events = Arc::new(AtomicU64::new(0));
@@ -120,17 +129,28 @@ impl Watchers {
                 }
             });
         }
-        Ok(Watchers { positions, events, running })
+        Ok(Watchers {
+            positions,
+            events,
+            running,
+        })
     }
 
     /// Waits until every watcher reaches `txn_id`. Returns the total of transactions received.
     async fn end(mut self, txn_id: u64) -> anyhow::Result<u64> {
         let begun = Instant::now();
-        while self.positions.iter().any(|position| position.load(Ordering::Relaxed) < txn_id) {
+        while self
+            .positions
+            .iter()
+            .any(|position| position.load(Ordering::Relaxed) < txn_id)
+        {
             if let Some(ended) = self.running.try_join_next() {
                 ended??;
             }
-            ensure!(begun.elapsed() < CATCH_UP, "a watcher has not reached txn {txn_id} after {CATCH_UP:?}");
+            ensure!(
+                begun.elapsed() < CATCH_UP,
+                "a watcher has not reached txn {txn_id} after {CATCH_UP:?}"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         self.running.shutdown().await;
@@ -159,9 +179,15 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let calamus = Arc::new(Calamus::start(&binary, dir.path(), 3).await?);
     let workload = PUTS;
-    let modes =
-        [Mode::Plain, Mode::InSessions].into_iter().chain(args.watchers.iter().map(|count| Mode::Watched(*count)));
-    let empty = |mode| ModeResult { mode, measured: WorkloadResult::new(), rates: Vec::new(), events: 0 };
+    let modes = [Mode::Plain, Mode::InSessions]
+        .into_iter()
+        .chain(args.watchers.iter().map(|count| Mode::Watched(*count)));
+    let empty = |mode| ModeResult {
+        mode,
+        measured: WorkloadResult::new(),
+        rates: Vec::new(),
+        events: 0,
+    };
     let mut lines: Vec<ModeResult> = modes.map(empty).collect();
     let length = Duration::from_secs(args.seconds);
     // Create the tree before the watchers start.
@@ -170,8 +196,14 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         // Rotate the order, so that leftover background work affects all modes equally.
         lines.rotate_left(1);
         for line in &mut lines {
-            let (measured, events) = measure(&calamus, line.mode, &workload, length, u64::from(round) + 1).await?;
-            ensure!(measured.errors == 0, "{}: {:?}", line.mode.name(), measured.first_error);
+            let (measured, events) =
+                measure(&calamus, line.mode, &workload, length, u64::from(round) + 1).await?;
+            ensure!(
+                measured.errors == 0,
+                "{}: {:?}",
+                line.mode.name(),
+                measured.first_error
+            );
             line.rates.push(measured.operations_a_second());
             line.measured.add(&measured);
             line.events += events;
@@ -181,7 +213,10 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         lines.rotate_left(1);
     }
     let plain = lines[0].median_rate();
-    println!("{}, three nodes, median of {} rounds of {} s", workload.name, args.rounds, args.seconds);
+    println!(
+        "{}, three nodes, median of {} rounds of {} s",
+        workload.name, args.rounds, args.seconds
+    );
     for line in &lines {
         let (rate, measured) = (line.median_rate(), &line.measured);
         println!(

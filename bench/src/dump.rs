@@ -48,7 +48,12 @@ pub async fn run(args: DumpArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let bytes = args.entries * (KEY_BYTES + VALUE_BYTES) as u64;
     let rate = |seconds: f64| bytes as f64 / 1e6 / seconds;
-    println!("{} entries, {:.0} MB of keys and values, nodes: {}", args.entries, bytes as f64 / 1e6, args.nodes);
+    println!(
+        "{} entries, {:.0} MB of keys and values, nodes: {}",
+        args.entries,
+        bytes as f64 / 1e6,
+        args.nodes
+    );
     println!("format    file MB   dump MB/s   load MB/s   disk MB/s");
     let mut marks = Vec::new();
     for (format, make) in [("entries", random_bytes as Make), ("csv", random_text)] {
@@ -59,19 +64,35 @@ pub async fn run(args: DumpArgs) -> Result<()> {
         let file = dir.path().join("dump");
         let timed = async |name: &str, before: &[&str], after: &[&str]| {
             let mut command = clean_command(&binary);
-            command.arg(name).args(before).arg(&file).args(["--endpoints", &calamus.cluster.addresses().join(",")]);
+            command
+                .arg(name)
+                .args(before)
+                .arg(&file)
+                .args(["--endpoints", &calamus.cluster.addresses().join(",")]);
             let began = Instant::now();
-            output(command, after).await.map(|_| rate(began.elapsed().as_secs_f64()))
+            output(command, after)
+                .await
+                .map(|_| rate(began.elapsed().as_secs_f64()))
         };
         let dump = timed("dump", &["original"], &["--format", format]).await?;
         let load = timed("load", &[], &["--tree", "copy", "--entries"]).await?;
         compare(&calamus.client, args.entries).await?;
         let file_megabytes = fs::metadata(&file)?.len() as f64 / 1e6;
         println!("{format:<8} {file_megabytes:>8.0} {dump:>11.1} {load:>11.1} {disk:>11.1}");
-        marks.push(Mark::at_least(format!("dump as {format}, MB/s"), dump, MARK.min(disk.round())));
-        marks.push(Mark::at_least(format!("load of {format}, MB/s"), load, MARK.min(disk.round())));
+        marks.push(Mark::at_least(
+            format!("dump as {format}, MB/s"),
+            dump,
+            MARK.min(disk.round()),
+        ));
+        marks.push(Mark::at_least(
+            format!("load of {format}, MB/s"),
+            load,
+            MARK.min(disk.round()),
+        ));
     }
-    println!("Every byte of both copies is equal. A load writes each byte twice on each node: journal and data file.");
+    println!(
+        "Every byte of both copies is equal. A load writes each byte twice on each node: journal and data file."
+    );
     print_marks(false, &marks);
     Ok(())
 }
@@ -88,7 +109,11 @@ fn random_text(number: u64, rng: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
         None if byte < 40 => b' ',
         None => b'a' + byte % 26,
     };
-    let mut value: Vec<u8> = random_bytes(number, rng).1.into_iter().map(character).collect();
+    let mut value: Vec<u8> = random_bytes(number, rng)
+        .1
+        .into_iter()
+        .map(character)
+        .collect();
     value[..2].copy_from_slice("é".as_bytes());
     (format!("{number:0KEY_BYTES$}").into_bytes(), value)
 }
@@ -97,7 +122,9 @@ async fn fill(client: &Client, entries: u64, make: Make) -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(1);
     for first in (0..entries).step_by(FILL_BATCH as usize) {
         let batch = (first..entries.min(first + FILL_BATCH)).map(|number| make(number, &mut rng));
-        let txn = batch.fold(Txn::new(), |txn, (key, value)| txn.put("original", key, value));
+        let txn = batch.fold(Txn::new(), |txn, (key, value)| {
+            txn.put("original", key, value)
+        });
         client.txn(txn.idempotent().deadline(LIMIT)).await?;
     }
     Ok(())
@@ -105,11 +132,17 @@ async fn fill(client: &Client, entries: u64, make: Make) -> Result<()> {
 
 /// Fails unless both trees have the same `entries` keys and values.
 async fn compare(client: &Client, entries: u64) -> Result<()> {
-    let (mut original, mut copy) = (client.tree("original").scan(..).await?, client.tree("copy").scan(..).await?);
+    let (mut original, mut copy) = (
+        client.tree("original").scan(..).await?,
+        client.tree("copy").scan(..).await?,
+    );
     for number in 0..=entries {
         let both = [original.next_entry().await?, copy.next_entry().await?];
         let [one, other] = both.map(|entry| entry.map(|entry| (entry.key, entry.value)));
-        ensure!(one == other && one.is_some() == (number < entries), "the copy differs at entry {number}");
+        ensure!(
+            one == other && one.is_some() == (number < entries),
+            "the copy differs at entry {number}"
+        );
     }
     Ok(())
 }

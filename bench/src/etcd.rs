@@ -18,8 +18,8 @@ use calamus_proto::etcd::etcdserverpb::request_op::Request as Op;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, StatusResponse,
-    TxnRequest, WatchCreateRequest, WatchRequest,
+    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
+    StatusResponse, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -49,12 +49,19 @@ pub struct Added {
 impl Etcd {
     /// Starts `count` members and waits for a leader. `snapshot_count` overrides the number of entries between
     /// snapshots.
-    pub async fn start(dir: &Path, count: usize, snapshot_count: Option<u64>) -> anyhow::Result<Etcd> {
+    pub async fn start(
+        dir: &Path,
+        count: usize,
+        snapshot_count: Option<u64>,
+    ) -> anyhow::Result<Etcd> {
         let mut flags = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
         flags.extend(snapshot_count.map(|count| format!("--snapshot-count={count}")));
         let cluster = calamus_harness::etcd::Etcd::start(Some(dir), count, flags).await?;
         cluster.require_peer_release().await?;
-        let etcd = Etcd { cluster, connections: RwLock::default() };
+        let etcd = Etcd {
+            cluster,
+            connections: RwLock::default(),
+        };
         etcd.refresh().await?;
         Ok(etcd)
     }
@@ -62,15 +69,31 @@ impl Etcd {
     /// Adds and starts a member. Also returns the time of the successful request.
     pub async fn add(&self) -> anyhow::Result<(Added, Instant)> {
         let peer = format!("http://{}", free_address()?);
-        let request = MemberAddRequest { peer_ur_ls: vec![peer.clone()], is_learner: false };
-        let (added, began) = self.change(async |mut cluster| cluster.member_add(request.clone()).await).await?;
+        let request = MemberAddRequest {
+            peer_ur_ls: vec![peer.clone()],
+            is_learner: false,
+        };
+        let (added, began) = self
+            .change(async |mut cluster| cluster.member_add(request.clone()).await)
+            .await?;
         let id = added.member.context("the response has no member")?.id;
-        Ok((Added { node: self.cluster.start_extra(&peer)?, id }, began))
+        Ok((
+            Added {
+                node: self.cluster.start_extra(&peer)?,
+                id,
+            },
+            began,
+        ))
     }
 
     /// Removes an added member and stops its process.
     pub async fn remove_node(&self, mut added: Added) -> anyhow::Result<()> {
-        self.change(async |mut cluster| cluster.member_remove(MemberRemoveRequest { id: added.id }).await).await?;
+        self.change(async |mut cluster| {
+            cluster
+                .member_remove(MemberRemoveRequest { id: added.id })
+                .await
+        })
+        .await?;
         Ok(added.node.wipe()?)
     }
 
@@ -94,7 +117,9 @@ impl Etcd {
 
     /// The index of the last entry that the leader has applied.
     pub async fn leader_applied(&self) -> anyhow::Result<u64> {
-        Ok(status(&self.connections().leader[0]).await?.raft_applied_index)
+        Ok(status(&self.connections().leader[0])
+            .await?
+            .raft_applied_index)
     }
 
     /// The leader's term.
@@ -115,7 +140,10 @@ impl Etcd {
     }
 
     fn connections(&self) -> Arc<Connections> {
-        self.connections.read().expect("the lock is not poisoned").clone()
+        self.connections
+            .read()
+            .expect("the lock is not poisoned")
+            .clone()
     }
 }
 
@@ -127,7 +155,15 @@ impl Added {
 
     /// Reads a key from the member's local state and returns the value's length.
     pub async fn get_local(&self, key: Bytes) -> anyhow::Result<Option<usize>> {
-        get(self.node.channel(), RangeRequest { key, serializable: true, ..RangeRequest::default() }).await
+        get(
+            self.node.channel(),
+            RangeRequest {
+                key,
+                serializable: true,
+                ..RangeRequest::default()
+            },
+        )
+        .await
     }
 }
 
@@ -137,17 +173,28 @@ pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
     for member in members {
         let channels = connect(member.address(), NODE_CONNECTIONS).await?;
         let status = status(&channels[0]).await?;
-        if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
+        if status.leader != 0
+            && status
+                .header
+                .is_some_and(|header| header.member_id == status.leader)
+        {
             leader = Some(member.address());
         }
         all.extend(channels);
     }
-    let leader = connect(leader.context("the cluster has no leader")?, LEADER_CONNECTIONS).await?;
+    let leader = connect(
+        leader.context("the cluster has no leader")?,
+        LEADER_CONNECTIONS,
+    )
+    .await?;
     Ok(Connections { leader, all })
 }
 
 async fn status(channel: &Channel) -> anyhow::Result<StatusResponse> {
-    Ok(MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner())
+    Ok(MaintenanceClient::new(channel.clone())
+        .status(StatusRequest {})
+        .await?
+        .into_inner())
 }
 
 async fn get(channel: Channel, request: RangeRequest) -> anyhow::Result<Option<usize>> {
@@ -157,13 +204,25 @@ async fn get(channel: Channel, request: RangeRequest) -> anyhow::Result<Option<u
 }
 
 pub fn put(key: Bytes, value: Bytes) -> PutRequest {
-    PutRequest { key, value, ..PutRequest::default() }
+    PutRequest {
+        key,
+        value,
+        ..PutRequest::default()
+    }
 }
 
 /// A transaction of puts, without compares.
 pub fn all_of(puts: impl IntoIterator<Item = PutRequest>) -> TxnRequest {
-    let success = puts.into_iter().map(|put| RequestOp { request: Some(Op::RequestPut(put)) }).collect();
-    TxnRequest { success, ..TxnRequest::default() }
+    let success = puts
+        .into_iter()
+        .map(|put| RequestOp {
+            request: Some(Op::RequestPut(put)),
+        })
+        .collect();
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
 }
 
 impl Target for Etcd {
@@ -182,12 +241,23 @@ impl Target for Etcd {
     async fn get(&self, client: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
         let connections = self.connections();
         let channel = connections.all[client % connections.all.len()].clone();
-        get(channel, RangeRequest { key, ..RangeRequest::default() }).await
+        get(
+            channel,
+            RangeRequest {
+                key,
+                ..RangeRequest::default()
+            },
+        )
+        .await
     }
 }
 
 impl Watchable for Etcd {
-    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+    async fn watch(
+        &self,
+        count: usize,
+        inbox: &Inbox,
+    ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
         watch_all(&self.cluster.members, count, inbox).await
     }
 }
@@ -202,21 +272,49 @@ pub async fn watch_all(
     for member in members.iter().cycle().take(count) {
         let channel = connect(member.address(), 1).await?.remove(0);
         // A watch starts at the member's own state. A linearizable read brings that up to date.
-        get(channel.clone(), RangeRequest { key: "any".into(), ..RangeRequest::default() }).await?;
-        let create = WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), ..WatchCreateRequest::default() };
+        get(
+            channel.clone(),
+            RangeRequest {
+                key: "any".into(),
+                ..RangeRequest::default()
+            },
+        )
+        .await?;
+        let create = WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            ..WatchCreateRequest::default()
+        };
         let (sender, requests) = tokio::sync::mpsc::channel(1);
-        sender.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
+        sender
+            .send(WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            })
+            .await?;
         let requests = ReceiverStream::new(requests);
         let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let (mut responses, mut inbox) = (client.watch(requests).await?.into_inner(), inbox.clone());
-        ensure!(responses.message().await?.is_some_and(|first| first.created), "the watch was not created");
+        let (mut responses, mut inbox) =
+            (client.watch(requests).await?.into_inner(), inbox.clone());
+        ensure!(
+            responses
+                .message()
+                .await?
+                .is_some_and(|first| first.created),
+            "the watch was not created"
+        );
         watchers.spawn(async move {
             // Open requests keep the watch alive in etcd, where it would slow later rows. They end with this task.
             let _sender = sender;
             while !inbox.complete {
-                let response = responses.message().await?.filter(|response| !response.canceled);
+                let response = responses
+                    .message()
+                    .await?
+                    .filter(|response| !response.canceled);
                 let events = response.context("the server ended the watch")?.events;
-                events.iter().flat_map(|event| &event.kv).for_each(|entry| inbox.receive(&entry.value));
+                events
+                    .iter()
+                    .flat_map(|event| &event.kv)
+                    .for_each(|entry| inbox.receive(&entry.value));
             }
             Ok(inbox)
         });

@@ -52,7 +52,10 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 #[derive(Debug, Parser)]
-#[command(name = "calamus-bench", about = "Benchmarks Calamus and compares it with other systems")]
+#[command(
+    name = "calamus-bench",
+    about = "Benchmarks Calamus and compares it with other systems"
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -113,14 +116,18 @@ impl Common {
     fn temp_dir(&self) -> anyhow::Result<tempfile::TempDir> {
         let target = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target");
         let within = self.dir.clone().unwrap_or(target);
-        Ok(tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(within)?)
+        Ok(tempfile::Builder::new()
+            .prefix("calamus-bench-")
+            .tempdir_in(within)?)
     }
 }
 
 fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     if cfg!(debug_assertions) {
-        eprintln!("debug build: results are not meaningful; use cargo run --profile dist -p calamus-bench -- ...");
+        eprintln!(
+            "debug build: results are not meaningful; use cargo run --profile dist -p calamus-bench -- ..."
+        );
     }
     // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime where it needs one.
     match cli.command {
@@ -147,10 +154,16 @@ fn main() -> anyhow::Result<()> {
 
 /// Runs a benchmark that starts child processes. A termination signal drops the future, which stops the children.
 fn until_ended(run: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         use tokio::signal::unix::{SignalKind, signal};
-        let (mut terminate, mut hang_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+        let (mut terminate, mut hang_up) = (
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::hangup())?,
+        );
         tokio::select! {
             done = run => done,
             _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),

@@ -33,14 +33,19 @@ pub struct MetricsArgs {
 
 pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
-    let (config, mut plan) =
-        (dir.path().join("node.toml"), calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path()));
+    let (config, mut plan) = (
+        dir.path().join("node.toml"),
+        calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path()),
+    );
     std::fs::write(&config, "")?;
     plan.flags.push(format!("--config={}", config.display()));
     let calamus = Arc::new(Calamus::form(plan).await?);
     let mut marks = Vec::new();
     for (name, streamed) in [("256 clients", false), ("256 by stream", true)] {
-        let workload = Workload { clients: 256, ..PUTS };
+        let workload = Workload {
+            clients: 256,
+            ..PUTS
+        };
         let mut pairs = Vec::new();
         for round in 0..args.rounds as usize {
             let mut pair = [0.0; 2];
@@ -54,8 +59,10 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
                         workload.run(&calamus, ROUND, seed).await
                     }
                 };
-                let (measured, ()) =
-                    tokio::try_join!(load, scrape_in_round(&calamus, is_on && round % ROUNDS_PER_SCRAPE == 0))?;
+                let (measured, ()) = tokio::try_join!(
+                    load,
+                    scrape_in_round(&calamus, is_on && round % ROUNDS_PER_SCRAPE == 0)
+                )?;
                 measured.ensure_no_errors()?;
                 pair[usize::from(is_on)] = measured.operations_a_second();
             }
@@ -67,7 +74,11 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
             ratio - error,
             ratio + error
         );
-        marks.push(Mark::at_least(format!("{name}, share of the rate without metrics"), ratio, 0.99));
+        marks.push(Mark::at_least(
+            format!("{name}, share of the rate without metrics"),
+            ratio,
+            0.99,
+        ));
     }
     print_marks(false, &marks);
     Ok(())
@@ -77,7 +88,10 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
 fn compare(pairs: &[[f64; 2]]) -> (f64, f64) {
     let [without, with] = [0, 1].map(|side| pairs.iter().map(|pair| pair[side]).sum::<f64>());
     let ratio = with / without;
-    let squares: f64 = pairs.iter().map(|[without, with]| (with - ratio * without).powi(2)).sum();
+    let squares: f64 = pairs
+        .iter()
+        .map(|[without, with]| (with - ratio * without).powi(2))
+        .sum();
     (ratio, 2.0 * squares.sqrt() / without)
 }
 
@@ -98,16 +112,30 @@ async fn switch(calamus: &Calamus, config: &Path, is_on: bool) -> anyhow::Result
 async fn scrape_in_round(calamus: &Calamus, is_due: bool) -> anyhow::Result<()> {
     if is_due {
         tokio::time::sleep(ROUND / 2).await;
-        let answers = futures::future::try_join_all(calamus.cluster.nodes().iter().map(|node| scrape(node.address())));
-        anyhow::ensure!(answers.await?.into_iter().all(|has_metrics| has_metrics), "a scrape failed");
+        let answers = futures::future::try_join_all(
+            calamus
+                .cluster
+                .nodes()
+                .iter()
+                .map(|node| scrape(node.address())),
+        );
+        anyhow::ensure!(
+            answers.await?.into_iter().all(|has_metrics| has_metrics),
+            "a scrape failed"
+        );
     }
     Ok(())
 }
 
 /// Reads `/metrics`, and returns whether the node has served them.
 async fn scrape(address: &str) -> anyhow::Result<bool> {
-    let (mut socket, mut answer) = (TcpStream::connect(address).await.context("cannot scrape")?, Vec::new());
-    socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await?;
+    let (mut socket, mut answer) = (
+        TcpStream::connect(address).await.context("cannot scrape")?,
+        Vec::new(),
+    );
+    socket
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
+        .await?;
     socket.read_to_end(&mut answer).await?;
     Ok(answer.starts_with(b"HTTP/1.1 200"))
 }
@@ -115,5 +143,8 @@ async fn scrape(address: &str) -> anyhow::Result<bool> {
 #[test]
 fn the_error_is_the_scatter_around_the_ratio() {
     assert_eq!(compare(&[[100.0, 50.0], [300.0, 150.0]]), (0.5, 0.0));
-    assert_eq!(compare(&[[100.0, 110.0], [100.0, 90.0], [100.0, 110.0], [100.0, 90.0]]), (1.0, 0.1));
+    assert_eq!(
+        compare(&[[100.0, 110.0], [100.0, 90.0], [100.0, 110.0], [100.0, 90.0]]),
+        (1.0, 0.1)
+    );
 }

@@ -38,23 +38,37 @@ enum PacingMode {
 }
 
 pub fn run(args: &PacingArgs) -> Result<()> {
-    ensure!(args.entries > 0 && args.seconds > 0.0, "entries and seconds must be greater than 0");
+    ensure!(
+        args.entries > 0 && args.seconds > 0.0,
+        "entries and seconds must be greater than 0"
+    );
     println!(
         "{:<34} {:>9} {:>10} {:>10} {:>10} {:>10} {:>12}",
         "commits", "number", "p50 us", "p99 us", "p99.9 us", "max ms", "checkpoints"
     );
-    for (name, checkpoints) in
-        [("no checkpoint", PacingMode::None), ("paced", PacingMode::Paced), ("at full speed", PacingMode::FullSpeed)]
-    {
+    for (name, checkpoints) in [
+        ("no checkpoint", PacingMode::None),
+        ("paced", PacingMode::Paced),
+        ("at full speed", PacingMode::FullSpeed),
+    ] {
         part(args, name, checkpoints)?;
     }
     Ok(())
 }
 
 fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
-    let within = args.dir.clone().unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
-    let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(within)?;
-    let interval = if checkpoints == PacingMode::Paced { args.interval_bytes } else { u64::MAX };
+    let within = args
+        .dir
+        .clone()
+        .unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
+    let dir = tempfile::Builder::new()
+        .prefix("calamus-bench-")
+        .tempdir_in(within)?;
+    let interval = if checkpoints == PacingMode::Paced {
+        args.interval_bytes
+    } else {
+        u64::MAX
+    };
     let mut options = EngineOptions::default();
     options.checkpoint_journal_bytes = interval;
     options.version_bytes_limit = 1 << 30;
@@ -65,7 +79,10 @@ fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
     let keys: Vec<[u8; 16]> = (0..args.entries).map(|_| random.random()).collect();
     database.write(|txn| txn.create_tree(TREE))?;
     for part in keys.chunks(1000) {
-        database.write(|txn| part.iter().try_for_each(|key| txn.put(TREE, key, &value).map(drop)))?;
+        database.write(|txn| {
+            part.iter()
+                .try_for_each(|key| txn.put(TREE, key, &value).map(drop))
+        })?;
     }
     database.engine().checkpoint()?;
     let before = database.engine().status().checkpoints;
@@ -94,14 +111,20 @@ fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
                 let commit = Instant::now();
                 database.write(|txn| txn.put(TREE, key, &value).map(drop))?;
                 let micros = u64::try_from(commit.elapsed().as_micros())?;
-                if running || database.engine().is_checkpointing() { &mut during } else { &mut between }
-                    .record(micros)?;
+                if running || database.engine().is_checkpointing() {
+                    &mut during
+                } else {
+                    &mut between
+                }
+                .record(micros)?;
             }
             Ok(())
         };
         let done = put();
         stop.store(true, Ordering::Relaxed);
-        checkpointer.join().expect("the checkpoint thread does not panic")?;
+        checkpointer
+            .join()
+            .expect("the checkpoint thread does not panic")?;
         done
     })?;
     let finished = database.engine().status().checkpoints - before;

@@ -33,26 +33,51 @@ pub fn usage(pid: u32) -> anyhow::Result<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu_seconds: parse_cpu_seconds(&stat).with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
-        written_bytes: parse_field(&io, "write_bytes:").with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
+        cpu_seconds: parse_cpu_seconds(&stat)
+            .with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
+        written_bytes: parse_field(&io, "write_bytes:")
+            .with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
     })
 }
 
 /// A process and its running children.
 pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
-    let parent = |child: u32| parse_field(&fs::read_to_string(format!("/proc/{child}/status")).ok()?, "PPid:");
-    let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(all.filter(|&other| other == pid || parent(other) == Some(pid.into())).collect())
+    let parent = |child: u32| {
+        parse_field(
+            &fs::read_to_string(format!("/proc/{child}/status")).ok()?,
+            "PPid:",
+        )
+    };
+    let all = fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(all
+        .filter(|&other| other == pid || parent(other) == Some(pid.into()))
+        .collect())
 }
 
 /// Runs a command with more arguments, and returns what it printed. Fails unless it succeeds. Dropping the future kills it.
 pub async fn output(command: Command, arguments: &[&str]) -> anyhow::Result<String> {
-    let what = format!("{} {}", command.get_program().display(), arguments.join(" "));
+    let what = format!(
+        "{} {}",
+        command.get_program().display(),
+        arguments.join(" ")
+    );
     let mut command = tokio::process::Command::from(command);
-    let ended = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let ended = command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await;
     let ended = ended.with_context(|| format!("cannot run {what}"))?;
-    let [printed, complaints] = [&ended.stdout, &ended.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    ensure!(ended.status.success(), "{what} ended with {}:\n{printed}{complaints}", ended.status);
+    let [printed, complaints] =
+        [&ended.stdout, &ended.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(
+        ended.status.success(),
+        "{what} ended with {}:\n{printed}{complaints}",
+        ended.status
+    );
     Ok(printed.into_owned())
 }
 
@@ -66,21 +91,34 @@ impl ThreadTimes {
         let thread = |entry: fs::DirEntry| {
             let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
             let (id, name) = stat.rsplit_once(')')?.0.split_once(" (")?;
-            Some(((id.parse().ok()?, name.to_owned()), parse_cpu_seconds(&stat)?))
+            Some((
+                (id.parse().ok()?, name.to_owned()),
+                parse_cpu_seconds(&stat)?,
+            ))
         };
-        Ok(ThreadTimes(fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter_map(thread).collect()))
+        Ok(ThreadTimes(
+            fs::read_dir(format!("/proc/{pid}/task"))?
+                .flatten()
+                .filter_map(thread)
+                .collect(),
+        ))
     }
 
     /// Adds the time that each thread used between two readings.
     pub fn add_between(&mut self, before: &ThreadTimes, after: &ThreadTimes) {
         for (thread, seconds) in &after.0 {
-            *self.0.entry(thread.clone()).or_default() += seconds - before.0.get(thread).unwrap_or(&0.0);
+            *self.0.entry(thread.clone()).or_default() +=
+                seconds - before.0.get(thread).unwrap_or(&0.0);
         }
     }
 
     /// The name and seconds of each thread that used any time, the busiest first.
     pub fn busiest(&self) -> Vec<(&str, f64)> {
-        let mut threads: Vec<_> = self.0.iter().map(|((_, name), seconds)| (name.as_str(), *seconds)).collect();
+        let mut threads: Vec<_> = self
+            .0
+            .iter()
+            .map(|((_, name), seconds)| (name.as_str(), *seconds))
+            .collect();
         threads.retain(|(_, seconds)| *seconds > 0.0);
         threads.sort_by(|one, other| other.1.total_cmp(&one.1));
         threads
@@ -99,7 +137,8 @@ pub fn rss(pid: u32) -> anyhow::Result<u64> {
 
 fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = parse_field(&status, field).with_context(|| format!("/proc/{pid}/status has no {field}"))?;
+    let kib = parse_field(&status, field)
+        .with_context(|| format!("/proc/{pid}/status has no {field}"))?;
     Ok(kib << 10)
 }
 
@@ -122,9 +161,13 @@ pub fn disk_usage(dir: &Path, kind: fn(&Path) -> String) -> BTreeMap<String, u64
     let mut folders = vec![dir.to_owned()];
     while let Some(folder) = folders.pop() {
         // The running system may delete files concurrently.
-        let Ok(entries) = fs::read_dir(&folder) else { continue };
+        let Ok(entries) = fs::read_dir(&folder) else {
+            continue;
+        };
         for entry in entries.flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
+            let Ok(metadata) = entry.metadata() else {
+                continue;
+            };
             if metadata.is_dir() {
                 folders.push(entry.path());
             } else if let Ok(path) = entry.path().strip_prefix(dir) {
@@ -144,7 +187,13 @@ mod tests {
         let stat = "12 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 0 0 20 0";
         assert_eq!(parse_cpu_seconds(stat), Some(3.0));
         assert_eq!(parse_cpu_seconds("12 (a"), None);
-        assert_eq!(parse_field("rchar: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n", "write_bytes:"), Some(4096));
+        assert_eq!(
+            parse_field(
+                "rchar: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n",
+                "write_bytes:"
+            ),
+            Some(4096)
+        );
         let own = std::process::id();
         assert!(rss_anon(own).unwrap() > 0);
         usage(own).unwrap();
@@ -156,8 +205,17 @@ mod tests {
         fs::create_dir(dir.path().join("a")).unwrap();
         fs::write(dir.path().join("a/x"), vec![1; 10_000]).unwrap();
         fs::write(dir.path().join("b"), vec![1; 10]).unwrap();
-        let sizes =
-            disk_usage(dir.path(), |path| path.components().next().unwrap().as_os_str().to_string_lossy().into());
-        assert!(sizes["a"] >= 10_000 && sizes["b"] >= 10 && sizes.len() == 2, "{sizes:?}");
+        let sizes = disk_usage(dir.path(), |path| {
+            path.components()
+                .next()
+                .unwrap()
+                .as_os_str()
+                .to_string_lossy()
+                .into()
+        });
+        assert!(
+            sizes["a"] >= 10_000 && sizes["b"] >= 10 && sizes.len() == 2,
+            "{sizes:?}"
+        );
     }
 }

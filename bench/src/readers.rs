@@ -37,7 +37,11 @@ struct Nanos {
 
 impl Nanos {
     fn slower(self, other: Self) -> Self {
-        Self { both: self.both.max(other.both), open: self.open.max(other.open), drop: self.drop.max(other.drop) }
+        Self {
+            both: self.both.max(other.both),
+            open: self.open.max(other.open),
+            drop: self.drop.max(other.drop),
+        }
     }
 }
 
@@ -69,7 +73,11 @@ fn measure(database: &Database, rounds: usize, batch: usize) -> Nanos {
             drop += nanos_each(started, batch);
         }
     }
-    Nanos { both, open: open / batches as f64, drop: drop / batches as f64 }
+    Nanos {
+        both,
+        open: open / batches as f64,
+        drop: drop / batches as f64,
+    }
 }
 
 /// The slowest of `threads` threads that begin together.
@@ -81,7 +89,9 @@ fn measure_threads(database: &Database, threads: usize, rounds: usize, batch: us
     };
     std::thread::scope(|scope| {
         let running: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        let each = running.into_iter().map(|thread| thread.join().expect("a reader does not panic"));
+        let each = running
+            .into_iter()
+            .map(|thread| thread.join().expect("a reader does not panic"));
         each.reduce(Nanos::slower).expect("at least one thread ran")
     })
 }
@@ -94,11 +104,17 @@ pub fn run(args: ReadersArgs) -> Result<()> {
     let database = Database::open(home.path())?;
     database.write(|txn| txn.create_tree("t"))?;
     let held: Vec<_> = (0..args.held).map(|_| database.read()).collect();
-    println!("{:<8} {:>12} {:>12} {:>12} {:>14}", "threads", "open at once", "open ns", "drop ns", "one by one ns");
+    println!(
+        "{:<8} {:>12} {:>12} {:>12} {:>14}",
+        "threads", "open at once", "open ns", "drop ns", "one by one ns"
+    );
     for threads in [1, 2] {
         let nanos = measure_threads(&database, threads, args.rounds, args.batch.max(1));
         let at_once = held.len() + threads * args.batch.max(1);
-        println!("{threads:<8} {at_once:>12} {:>12.0} {:>12.0} {:>14.0}", nanos.open, nanos.drop, nanos.both);
+        println!(
+            "{threads:<8} {at_once:>12} {:>12.0} {:>12.0} {:>14.0}",
+            nanos.open, nanos.drop, nanos.both
+        );
     }
     Ok(())
 }

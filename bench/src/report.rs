@@ -14,21 +14,40 @@ pub struct Mark {
 
 impl Mark {
     pub fn at_least(what: impl Into<String>, found: f64, bound: f64) -> Mark {
-        Mark { what: what.into(), found, at_least: true, bound }
+        Mark {
+            what: what.into(),
+            found,
+            at_least: true,
+            bound,
+        }
     }
 
     pub fn at_most(what: impl Into<String>, found: f64, bound: f64) -> Mark {
-        Mark { what: what.into(), found, at_least: false, bound }
+        Mark {
+            what: what.into(),
+            found,
+            at_least: false,
+            bound,
+        }
     }
 
     pub fn reached(&self) -> bool {
-        if self.at_least { self.found >= self.bound } else { self.found <= self.bound }
+        if self.at_least {
+            self.found >= self.bound
+        } else {
+            self.found <= self.bound
+        }
     }
 
     pub fn text(&self) -> String {
-        let (word, sense) =
-            (if self.reached() { "reached" } else { "MISSED " }, if self.at_least { "least" } else { "most" });
-        format!("{word}  {}: {:.2}, to be at {sense} {}", self.what, self.found, self.bound)
+        let (word, sense) = (
+            if self.reached() { "reached" } else { "MISSED " },
+            if self.at_least { "least" } else { "most" },
+        );
+        format!(
+            "{word}  {}: {:.2}, to be at {sense} {}",
+            self.what, self.found, self.bound
+        )
     }
 
     pub fn json(&self) -> serde_json::Value {
@@ -38,7 +57,11 @@ impl Mark {
 
 /// Prints one result, as text or as a JSON line.
 pub fn print_line(json: bool, text: &str, value: &serde_json::Value) {
-    if json { println!("{value}") } else { println!("{text}") }
+    if json {
+        println!("{value}")
+    } else {
+        println!("{text}")
+    }
 }
 
 /// Prints each mark as reached or missed.
@@ -46,7 +69,9 @@ pub fn print_marks(json: bool, marks: &[Mark]) {
     if !json && !marks.is_empty() {
         println!("\nMarks");
     }
-    marks.iter().for_each(|mark| print_line(json, &format!("  {}", mark.text()), &mark.json()));
+    marks
+        .iter()
+        .for_each(|mark| print_line(json, &format!("  {}", mark.text()), &mark.json()));
 }
 
 /// The middle value, or the mean of the two in the middle. Panics if there are no values.

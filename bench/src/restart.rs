@@ -43,26 +43,47 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     let follower = follower(&calamus).await?;
     settle(&calamus, &follower).await?;
 
-    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("the cluster is still in use")?.cluster;
-    let node = cluster.nodes().iter().position(|node| node.name() == follower).context("no node of that name")?;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus)
+        .context("the cluster is still in use")?
+        .cluster;
+    let node = cluster
+        .nodes()
+        .iter()
+        .position(|node| node.name() == follower)
+        .context("no node of that name")?;
     let began = Instant::now();
     cluster.terminate(node, Signal::TERM).await?;
     let stopping = began.elapsed();
     // Page versions in memory also trigger checkpoints.
-    let flags = ["--checkpoint-mib", "--versions-mib"].map(|flag| format!("{flag}={NO_CHECKPOINT_MIB}"));
+    let flags =
+        ["--checkpoint-mib", "--versions-mib"].map(|flag| format!("{flag}={NO_CHECKPOINT_MIB}"));
     cluster.node_mut(node).flags = flags.into();
     let back = time_restart(cluster, node).await?;
     print_line("clean restart", args.data_mib, "of data", back, 2.0);
-    println!("         the stop before it took {:.2} s", stopping.as_secs_f64());
+    println!(
+        "         the stop before it took {:.2} s",
+        stopping.as_secs_f64()
+    );
 
     fill(&calamus, values(args.data_mib), values(args.journal_mib)).await?;
     let checkpointed = checkpointed(&calamus, &follower).await?;
-    let cluster = &mut std::sync::Arc::get_mut(&mut calamus).context("the cluster is still in use")?.cluster;
+    let cluster = &mut std::sync::Arc::get_mut(&mut calamus)
+        .context("the cluster is still in use")?
+        .cluster;
     cluster.kill(node);
     let replayed = journal_bytes(&binary, cluster.nodes()[node].directory(), checkpointed + 1)?;
-    anyhow::ensure!(replayed >= args.journal_mib << 20, "only {replayed} bytes of journal are left to replay");
+    anyhow::ensure!(
+        replayed >= args.journal_mib << 20,
+        "only {replayed} bytes of journal are left to replay"
+    );
     let back = time_restart(cluster, node).await?;
-    print_line("restart after kill -9", replayed >> 20, "of journal to replay", back, 5.0);
+    print_line(
+        "restart after kill -9",
+        replayed >> 20,
+        "of journal to replay",
+        back,
+        5.0,
+    );
     Ok(())
 }
 
@@ -100,30 +121,48 @@ fn key(number: u64) -> Bytes {
 
 async fn follower(calamus: &Calamus) -> anyhow::Result<String> {
     let statuses = calamus.statuses().await?;
-    let follower = statuses.iter().find(|status| status.role() == Role::Follower && !status.unreachable);
-    Ok(follower.context("the cluster has no follower")?.name.clone())
+    let follower = statuses
+        .iter()
+        .find(|status| status.role() == Role::Follower && !status.unreachable);
+    Ok(follower
+        .context("the cluster has no follower")?
+        .name
+        .clone())
 }
 
 async fn status_of(calamus: &Calamus, name: &str) -> anyhow::Result<NodeStatus> {
     let statuses = calamus.statuses().await?;
-    statuses.into_iter().find(|status| status.name == name && !status.unreachable).context("the node is unreachable")
+    statuses
+        .into_iter()
+        .find(|status| status.name == name && !status.unreachable)
+        .context("the node is unreachable")
 }
 
 /// The log index of a node's last finished checkpoint.
 async fn checkpointed(calamus: &Calamus, name: &str) -> anyhow::Result<u64> {
-    Ok(status_of(calamus, name).await?.checkpointed.map_or(0, |position| position.index))
+    Ok(status_of(calamus, name)
+        .await?
+        .checkpointed
+        .map_or(0, |position| position.index))
 }
 
 /// The bytes of frames in a stopped node's journal, starting at log index `from`.
 fn journal_bytes(binary: &Path, dir: &Path, from: u64) -> anyhow::Result<u64> {
     let mut command = std::process::Command::new(binary);
-    command.arg("journal").arg(dir).args(["--frames", "--json", "--from", &from.to_string()]);
+    command
+        .arg("journal")
+        .arg(dir)
+        .args(["--frames", "--json", "--from", &from.to_string()]);
     let out = command.output()?;
     // Ignore the exit status: the offline reader reports a group torn by the kill as damage. Earlier frames still
     // count.
     let frames = String::from_utf8(out.stdout)?;
-    let bytes = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["bytes"].as_u64();
-    frames.lines().map(|line| bytes(line).with_context(|| format!("not a frame: {line}"))).sum()
+    let bytes =
+        |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["bytes"].as_u64();
+    frames
+        .lines()
+        .map(|line| bytes(line).with_context(|| format!("not a frame: {line}")))
+        .sum()
 }
 
 /// Waits until a node's automatic checkpoints catch up or stop advancing.
@@ -132,7 +171,8 @@ async fn settle(calamus: &Calamus, name: &str) -> anyhow::Result<()> {
     let mut last = u64::MAX;
     while begun.elapsed() < READY_TIMEOUT {
         let status = status_of(calamus, name).await?;
-        let now = status.applied.map_or(0, |position| position.index) - checkpointed(calamus, name).await?;
+        let now = status.applied.map_or(0, |position| position.index)
+            - checkpointed(calamus, name).await?;
         // A small backlog does not trigger a checkpoint, so the lag may never reach zero.
         if now == 0 || now == last {
             return Ok(());
@@ -153,7 +193,10 @@ async fn time_restart(cluster: &mut Cluster, node: usize) -> anyhow::Result<Dura
             Ok(channels) => match kv(channels[0].clone()).get(get_request(key(0))).await {
                 Ok(answer) => {
                     let length = answer.into_inner().entry.map(|entry| entry.value.len());
-                    anyhow::ensure!(length == Some(VALUE_BYTES), "the value of the first key is {length:?} bytes");
+                    anyhow::ensure!(
+                        length == Some(VALUE_BYTES),
+                        "the value of the first key is {length:?} bytes"
+                    );
                     return Ok(begun.elapsed());
                 }
                 Err(status) => last = status.to_string(),
@@ -163,5 +206,8 @@ async fn time_restart(cluster: &mut Cluster, node: usize) -> anyhow::Result<Dura
         cluster.check_running()?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    bail!("{} is not ready after {READY_TIMEOUT:?}: {last}", cluster.name(node))
+    bail!(
+        "{} is not ready after {READY_TIMEOUT:?}: {last}",
+        cluster.name(node)
+    )
 }

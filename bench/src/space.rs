@@ -45,11 +45,41 @@ struct OperationMix {
 }
 
 const MIXES: [OperationMix; 5] = [
-    OperationMix { name: "updates", delete: 0, put: 0, value_bytes: 256..257, entries: 100 },
-    OperationMix { name: "updates, any length", delete: 0, put: 0, value_bytes: 0..512, entries: 100 },
-    OperationMix { name: "puts, deletes, updates", delete: 25, put: 25, value_bytes: 0..512, entries: 100 },
-    OperationMix { name: "deletes alone", delete: 100, put: 0, value_bytes: 256..257, entries: 100 },
-    OperationMix { name: "long values, all of it", delete: 25, put: 25, value_bytes: 8_000..64_000, entries: 1 },
+    OperationMix {
+        name: "updates",
+        delete: 0,
+        put: 0,
+        value_bytes: 256..257,
+        entries: 100,
+    },
+    OperationMix {
+        name: "updates, any length",
+        delete: 0,
+        put: 0,
+        value_bytes: 0..512,
+        entries: 100,
+    },
+    OperationMix {
+        name: "puts, deletes, updates",
+        delete: 25,
+        put: 25,
+        value_bytes: 0..512,
+        entries: 100,
+    },
+    OperationMix {
+        name: "deletes alone",
+        delete: 100,
+        put: 0,
+        value_bytes: 256..257,
+        entries: 100,
+    },
+    OperationMix {
+        name: "long values, all of it",
+        delete: 25,
+        put: 25,
+        value_bytes: 8_000..64_000,
+        entries: 1,
+    },
 ];
 
 pub fn run(args: &SpaceArgs) -> Result<()> {
@@ -67,20 +97,36 @@ pub fn run(args: &SpaceArgs) -> Result<()> {
 /// Checkpoints, then returns the data file's length and disk usage in bytes.
 fn file_bytes(database: &Database, dir: &std::path::Path) -> Result<(u64, u64)> {
     database.engine().checkpoint()?;
-    let metadata = dir.join(format!("g{}", database.engine().status().generation)).join("data").metadata()?;
+    let metadata = dir
+        .join(format!("g{}", database.engine().status().generation))
+        .join("data")
+        .metadata()?;
     Ok((metadata.len(), metadata.blocks() * 512))
 }
 
 fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<String> {
-    let within = args.dir.clone().unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
-    let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(within)?;
-    let database = Database::open_with(Arc::new(RealDisk::new()), dir.path(), EngineOptions::default())?;
+    let within = args
+        .dir
+        .clone()
+        .unwrap_or_else(|| concat!(env!("CARGO_MANIFEST_DIR"), "/../target").into());
+    let dir = tempfile::Builder::new()
+        .prefix("calamus-bench-")
+        .tempdir_in(within)?;
+    let database = Database::open_with(
+        Arc::new(RealDisk::new()),
+        dir.path(),
+        EngineOptions::default(),
+    )?;
     database.write(|txn| txn.create_tree(TREE))?;
     let mut random = SmallRng::seed_from_u64(1);
     let mut pool = vec![0; 1 << 20];
     random.fill_bytes(&mut pool);
     let (mut entries, mut live): (Vec<([u8; 16], usize)>, u64) = (Vec::new(), 0);
-    let mut change = |delete: u32, put: u32, entries: &mut Vec<([u8; 16], usize)>, live: &mut u64| -> Result<u64> {
+    let mut change = |delete: u32,
+                      put: u32,
+                      entries: &mut Vec<([u8; 16], usize)>,
+                      live: &mut u64|
+     -> Result<u64> {
         let mut bytes = 0;
         database.write(|txn| {
             for _ in 0..args.batch {
@@ -140,7 +186,9 @@ struct Bitmaps(HashMap<PageNumber, Box<Page>>);
 
 impl Bitmaps {
     fn get(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
-        Ok(PageRef::Mapped(self.0.get(&number).ok_or_else(|| StorageError::corrupted("data", 0, "no such page"))?))
+        Ok(PageRef::Mapped(self.0.get(&number).ok_or_else(|| {
+            StorageError::corrupted("data", 0, "no such page")
+        })?))
     }
 }
 

@@ -63,7 +63,13 @@ impl Load {
                     sleep_until(next.into()).await;
                     let began = Instant::now();
                     let value = Bytes::from_owner([number as u8; VALUE_BYTES]);
-                    client.txn(Txn::new().put(TREE, key.to_be_bytes().to_vec(), value).idempotent()).await?;
+                    client
+                        .txn(
+                            Txn::new()
+                                .put(TREE, key.to_be_bytes().to_vec(), value)
+                                .idempotent(),
+                        )
+                        .await?;
                     acknowledged.push(Instant::now());
                     key = (key + CLIENTS) % KEYS;
                     // Do not catch up after a delay, because a burst would change the load.
@@ -72,7 +78,10 @@ impl Load {
                 Ok(acknowledged)
             });
         }
-        Load { stop, clients: running }
+        Load {
+            stop,
+            clients: running,
+        }
     }
 
     /// Stops the clients and returns the sorted acknowledgement times.
@@ -90,10 +99,15 @@ impl Load {
 /// The longest gap between acknowledgements that overlaps a window, in milliseconds. Returns `None` unless
 /// acknowledgements both precede and follow the window.
 fn longest_gap(acknowledged: &[Instant], from: Instant, until: Instant) -> Option<f64> {
-    let first = acknowledged.partition_point(|at| *at <= from).checked_sub(1)?;
+    let first = acknowledged
+        .partition_point(|at| *at <= from)
+        .checked_sub(1)?;
     let last = acknowledged.partition_point(|at| *at < until);
     let within = acknowledged.get(first..=last)?;
-    within.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64() * 1e3).max_by(f64::total_cmp)
+    within
+        .windows(2)
+        .map(|pair| (pair[1] - pair[0]).as_secs_f64() * 1e3)
+        .max_by(f64::total_cmp)
 }
 
 /// The nearest-rank quantile.
@@ -126,7 +140,9 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
     for _ in 0..args.count {
         let next = Instant::now() + EVERY;
         let statuses = calamus.statuses().await?;
-        let other = statuses.iter().find(|status| status.voter && status.role() != Role::Leader);
+        let other = statuses
+            .iter()
+            .find(|status| status.voter && status.role() != Role::Leader);
         let name = &other.context("there is no other voter")?.name;
         let asked = Instant::now();
         clients[0].cluster().transfer(name).await?;
@@ -136,17 +152,26 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
     let took = begun.elapsed();
     tokio::time::sleep(AFTER).await;
     let acknowledged = load.end().await?;
-    let rate =
-        acknowledged.iter().filter(|at| **at >= begun && **at < begun + took).count() as f64 / took.as_secs_f64();
+    let rate = acknowledged
+        .iter()
+        .filter(|at| **at >= begun && **at < begun + took)
+        .count() as f64
+        / took.as_secs_f64();
 
     let mut stalls = Vec::new();
     let mut others = Vec::new();
     for (asked, after, next) in windows {
-        stalls.push(longest_gap(&acknowledged, asked, after).context("no put was acknowledged around a transfer")?);
+        stalls.push(
+            longest_gap(&acknowledged, asked, after)
+                .context("no put was acknowledged around a transfer")?,
+        );
         ensure!(after < next, "a transfer took {:?}", after - asked);
         others.extend(longest_gap(&acknowledged, after, next));
     }
-    println!("{whole:.0} puts a second at most, {rate:.0} a second while leadership moved {} times", args.count);
+    println!(
+        "{whole:.0} puts a second at most, {rate:.0} a second while leadership moved {} times",
+        args.count
+    );
     for (what, mut found) in [("stall by a transfer", stalls), ("without one", others)] {
         found.sort_by(f64::total_cmp);
         println!(
@@ -179,6 +204,9 @@ mod tests {
     #[test]
     fn quantiles_use_the_nearest_rank() {
         let sorted: Vec<f64> = (1..=50).map(f64::from).collect();
-        assert_eq!([0.0, 0.5, 0.99, 1.0].map(|share| quantile(&sorted, share)), [1.0, 25.0, 50.0, 50.0]);
+        assert_eq!(
+            [0.0, 0.5, 0.99, 1.0].map(|share| quantile(&sorted, share)),
+            [1.0, 25.0, 50.0, 50.0]
+        );
     }
 }

@@ -23,7 +23,11 @@ pub trait Watchable: Target {
 
     /// Starts `count` watchers of everything, each with a connection of its own, spread over the nodes. Returns when all
     /// are established. Each passes every value to a copy of `inbox`, until that is complete.
-    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>>;
+    async fn watch(
+        &self,
+        count: usize,
+        inbox: &Inbox,
+    ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>>;
 }
 
 /// The number of stamps and their sum.
@@ -35,7 +39,10 @@ struct Tally {
 
 impl Tally {
     fn add(&mut self, stamp: u64) {
-        *self = Tally { count: self.count + 1, sum: self.sum.wrapping_add(stamp) };
+        *self = Tally {
+            count: self.count + 1,
+            sum: self.sum.wrapping_add(stamp),
+        };
     }
 }
 
@@ -56,7 +63,11 @@ impl Inbox {
             LAST_STAMP => self.complete = true,
             stamp => {
                 if self.tally.count.is_multiple_of(self.time_every) {
-                    self.lags.push(self.began.elapsed().saturating_sub(Duration::from_nanos(stamp)));
+                    self.lags.push(
+                        self.began
+                            .elapsed()
+                            .saturating_sub(Duration::from_nanos(stamp)),
+                    );
                 }
                 self.tally.add(stamp);
             }
@@ -74,8 +85,17 @@ struct Stamping<T> {
 impl<T: Target> Target for Stamping<T> {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         let stamp = self.began.elapsed().as_nanos() as u64;
-        self.target.put(client, key, [&stamp.to_le_bytes(), &value[8..]].concat().into()).await?;
-        self.acknowledged.lock().expect("the lock is not poisoned").add(stamp);
+        self.target
+            .put(
+                client,
+                key,
+                [&stamp.to_le_bytes(), &value[8..]].concat().into(),
+            )
+            .await?;
+        self.acknowledged
+            .lock()
+            .expect("the lock is not poisoned")
+            .add(stamp);
         Ok(())
     }
 
@@ -104,30 +124,58 @@ pub async fn run<T: Watchable>(
     seed: u64,
 ) -> anyhow::Result<(WorkloadResult, Delivery)> {
     let began = Instant::now();
-    let inbox = Inbox { began, time_every: T::TIME_EVERY, tally: Tally::default(), lags: Vec::new(), complete: false };
+    let inbox = Inbox {
+        began,
+        time_every: T::TIME_EVERY,
+        tally: Tally::default(),
+        lags: Vec::new(),
+        complete: false,
+    };
     let mut watchers = target.watch(count, &inbox).await?;
-    let writers = Arc::new(Stamping { target: target.clone(), began, acknowledged: Mutex::default() });
+    let writers = Arc::new(Stamping {
+        target: target.clone(),
+        began,
+        acknowledged: Mutex::default(),
+    });
     let first_put = Instant::now();
     let mut measured = workload.run(&writers, length, seed).await?;
     let writing = first_put.elapsed();
-    let written = *writers.acknowledged.lock().expect("the lock is not poisoned");
+    let written = *writers
+        .acknowledged
+        .lock()
+        .expect("the lock is not poisoned");
 
     let mut lag = WorkloadResult::new();
     let verify = async {
-        target.put(0, "last".into(), LAST_STAMP.to_le_bytes().to_vec().into()).await?;
+        target
+            .put(0, "last".into(), LAST_STAMP.to_le_bytes().to_vec().into())
+            .await?;
         while let Some(inbox) = watchers.join_next().await {
             let Inbox { tally, lags, .. } = inbox??;
-            ensure!(tally == written, "a watcher received {tally:?}, but the writers wrote {written:?}");
+            ensure!(
+                tally == written,
+                "a watcher received {tally:?}, but the writers wrote {written:?}"
+            );
             lags.into_iter().for_each(|one| lag.record(one));
         }
         Ok(())
     };
-    if let Err(error) = tokio::time::timeout(LIMIT, verify).await.context("a watcher has not caught up").flatten() {
+    if let Err(error) = tokio::time::timeout(LIMIT, verify)
+        .await
+        .context("a watcher has not caught up")
+        .flatten()
+    {
         measured.record_error(&error);
     }
     let delivering = first_put.elapsed();
     measured.seconds *= delivering.div_duration_f64(writing);
-    Ok((measured, Delivery { lag, catch_up: delivering - writing }))
+    Ok((
+        measured,
+        Delivery {
+            lag,
+            catch_up: delivering - writing,
+        },
+    ))
 }
 
 #[cfg(test)]
@@ -152,7 +200,11 @@ mod tests {
     }
 
     impl Watchable for Relay {
-        async fn watch(&self, _: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+        async fn watch(
+            &self,
+            _: usize,
+            inbox: &Inbox,
+        ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
             let watcher = |mut times: usize| {
                 let (mut inbox, mut values) = (inbox.clone(), self.1.subscribe());
                 async move {
@@ -171,7 +223,9 @@ mod tests {
     async fn a_lost_or_repeated_put_is_an_error() {
         for (times, errors) in [(0, 1), (1, 0), (2, 1)] {
             let relay = Arc::new(Relay(times, broadcast::channel(1024).0));
-            let (measured, _) = run(&relay, &PUTS, 2, Duration::from_millis(10), 1).await.unwrap();
+            let (measured, _) = run(&relay, &PUTS, 2, Duration::from_millis(10), 1)
+                .await
+                .unwrap();
             assert_eq!(measured.errors, errors, "{:?}", measured.first_error);
         }
     }

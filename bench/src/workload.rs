@@ -17,13 +17,26 @@ const DISTINCT_VALUES: usize = 64;
 
 /// A system under test. `client` selects the connection.
 pub trait Target: Send + Sync + 'static {
-    fn put(&self, client: usize, key: Bytes, value: Bytes) -> impl Future<Output = anyhow::Result<()>> + Send;
+    fn put(
+        &self,
+        client: usize,
+        key: Bytes,
+        value: Bytes,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send;
     /// One transaction that puts distinct keys.
-    fn put_many(&self, _client: usize, _puts: Vec<(Bytes, Bytes)>) -> impl Future<Output = anyhow::Result<()>> + Send {
+    fn put_many(
+        &self,
+        _client: usize,
+        _puts: Vec<(Bytes, Bytes)>,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send {
         async { anyhow::bail!("this target takes only single puts") }
     }
     /// A linearizable read. Returns the value's length, or `None` if the key is missing.
-    fn get(&self, client: usize, key: Bytes) -> impl Future<Output = anyhow::Result<Option<usize>>> + Send;
+    fn get(
+        &self,
+        client: usize,
+        key: Bytes,
+    ) -> impl Future<Output = anyhow::Result<Option<usize>>> + Send;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +59,13 @@ pub struct Workload {
 }
 
 /// The workload that the others vary.
-pub const PUTS: Workload =
-    Workload { name: "put 256 B, 64 clients", operation: Operation::Put, value_bytes: 256, clients: 64, keys: 100_000 };
+pub const PUTS: Workload = Workload {
+    name: "put 256 B, 64 clients",
+    operation: Operation::Put,
+    value_bytes: 256,
+    clients: 64,
+    keys: 100_000,
+};
 
 /// The latencies and errors of a workload.
 #[derive(Clone, Debug)]
@@ -64,11 +82,19 @@ pub struct WorkloadResult {
 impl WorkloadResult {
     pub fn new() -> WorkloadResult {
         let latency = Histogram::new(3).expect("three digits are allowed");
-        WorkloadResult { latency, seconds: 0.0, answered: 0, errors: 0, first_error: None }
+        WorkloadResult {
+            latency,
+            seconds: 0.0,
+            answered: 0,
+            errors: 0,
+            first_error: None,
+        }
     }
 
     pub fn record(&mut self, latency: Duration) {
-        self.latency.record(latency.as_micros() as u64).expect("the histogram grows as needed");
+        self.latency
+            .record(latency.as_micros() as u64)
+            .expect("the histogram grows as needed");
     }
 
     pub fn record_error(&mut self, error: &anyhow::Error) {
@@ -77,15 +103,22 @@ impl WorkloadResult {
     }
 
     pub fn ensure_no_errors(&self) -> anyhow::Result<()> {
-        self.first_error.as_ref().map_or(Ok(()), |first| anyhow::bail!("{} errors, the first: {first}", self.errors))
+        self.first_error.as_ref().map_or(Ok(()), |first| {
+            anyhow::bail!("{} errors, the first: {first}", self.errors)
+        })
     }
 
     pub fn add(&mut self, other: &WorkloadResult) {
-        self.latency.add(&other.latency).expect("the histograms are compatible");
+        self.latency
+            .add(&other.latency)
+            .expect("the histograms are compatible");
         self.seconds += other.seconds;
         self.answered += other.answered;
         self.errors += other.errors;
-        self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
+        self.first_error = self
+            .first_error
+            .take()
+            .or_else(|| other.first_error.clone());
     }
 
     pub fn operations_a_second(&self) -> f64 {
@@ -101,7 +134,11 @@ impl WorkloadResult {
 impl Workload {
     /// Each operation and value size has its own key prefix, so puts never overwrite the keys that gets read.
     pub fn prefix(&self) -> String {
-        let kind = if self.operation == Operation::Get { "read" } else { "put" };
+        let kind = if self.operation == Operation::Get {
+            "read"
+        } else {
+            "put"
+        };
         format!("{kind}-{}-", self.value_bytes)
     }
 
@@ -117,7 +154,9 @@ impl Workload {
             tasks.spawn(async move {
                 for number in (client as u64..workload.keys).step_by(workload.clients) {
                     let value = values[number as usize % values.len()].clone();
-                    target.put(client, key(&workload.prefix(), number), value).await?;
+                    target
+                        .put(client, key(&workload.prefix(), number), value)
+                        .await?;
                 }
                 anyhow::Ok(())
             });
@@ -129,11 +168,24 @@ impl Workload {
     }
 
     /// Warms up, then measures for `length`.
-    pub async fn run<T: Target>(&self, target: &Arc<T>, length: Duration, seed: u64) -> anyhow::Result<WorkloadResult> {
+    pub async fn run<T: Target>(
+        &self,
+        target: &Arc<T>,
+        length: Duration,
+        seed: u64,
+    ) -> anyhow::Result<WorkloadResult> {
         // A rival can take a second to answer many puts. A window that opens before its first answers would understate it.
-        let puts_each = if let Operation::PutMany(count) = self.operation { count } else { 1 };
+        let puts_each = if let Operation::PutMany(count) = self.operation {
+            count
+        } else {
+            1
+        };
         let is_heavy = self.clients as u64 * puts_each >= 500;
-        let shortest = if is_heavy { Duration::from_secs(2) } else { Duration::from_millis(200).min(length / 2) };
+        let shortest = if is_heavy {
+            Duration::from_secs(2)
+        } else {
+            Duration::from_millis(200).min(length / 2)
+        };
         let warm_up = (length / 5).clamp(shortest, Duration::from_secs(2));
         let begin = Instant::now() + warm_up;
         let end = begin + length;
@@ -141,7 +193,15 @@ impl Workload {
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..self.clients {
             let rng = SmallRng::seed_from_u64(seed ^ (client as u64) << 32);
-            tasks.spawn(one_client(*self, target.clone(), client, values.clone(), rng, begin, end));
+            tasks.spawn(one_client(
+                *self,
+                target.clone(),
+                client,
+                values.clone(),
+                rng,
+                begin,
+                end,
+            ));
         }
         let mut all = WorkloadResult::new();
         while let Some(measured) = tasks.join_next().await {
@@ -171,11 +231,22 @@ async fn one_client<T: Target>(
             return measured;
         }
         let result = match workload.operation {
-            Operation::Put => target.put(client, any_key(&mut rng), any_value(&mut rng)).await,
+            Operation::Put => {
+                target
+                    .put(client, any_key(&mut rng), any_value(&mut rng))
+                    .await
+            }
             Operation::PutMany(count) => {
                 // The numbers differ modulo `count`, because etcd rejects a transaction that repeats a key.
-                let put =
-                    |nth| (key(&prefix, rng.random_range(0..workload.keys / count) * count + nth), any_value(&mut rng));
+                let put = |nth| {
+                    (
+                        key(
+                            &prefix,
+                            rng.random_range(0..workload.keys / count) * count + nth,
+                        ),
+                        any_value(&mut rng),
+                    )
+                };
                 target.put_many(client, (0..count).map(put).collect()).await
             }
             Operation::Get => match target.get(client, any_key(&mut rng)).await {
@@ -248,27 +319,71 @@ mod tests {
     #[tokio::test]
     async fn operations_are_counted_and_their_latency_is_right() {
         let target = Arc::new(Map::default());
-        let workload = Workload { name: "", operation: Operation::Put, value_bytes: 10, clients: 4, keys: 50 };
-        let measured = workload.run(&target, Duration::from_millis(300), 1).await.unwrap();
+        let workload = Workload {
+            name: "",
+            operation: Operation::Put,
+            value_bytes: 10,
+            clients: 4,
+            keys: 50,
+        };
+        let measured = workload
+            .run(&target, Duration::from_millis(300), 1)
+            .await
+            .unwrap();
         let most = 4 * 300;
-        assert!((10..=most).contains(&measured.latency.len()), "{}", measured.latency.len());
+        assert!(
+            (10..=most).contains(&measured.latency.len()),
+            "{}",
+            measured.latency.len()
+        );
         assert!(measured.quantile(0.5) >= 1.0 && measured.errors == 0);
-        assert!(target.map.lock().unwrap().values().all(|value| value.len() == 10));
+        assert!(
+            target
+                .map
+                .lock()
+                .unwrap()
+                .values()
+                .all(|value| value.len() == 10)
+        );
     }
 
     #[tokio::test]
     async fn reads_find_prepared_keys_and_errors_are_counted() {
         let target = Arc::new(Map::default());
-        let workload = Workload { name: "", operation: Operation::Get, value_bytes: 10, clients: 3, keys: 50 };
-        let measured = workload.run(&target, Duration::from_millis(50), 1).await.unwrap();
-        assert!(measured.errors > 0 && measured.latency.is_empty(), "no keys exist yet");
+        let workload = Workload {
+            name: "",
+            operation: Operation::Get,
+            value_bytes: 10,
+            clients: 3,
+            keys: 50,
+        };
+        let measured = workload
+            .run(&target, Duration::from_millis(50), 1)
+            .await
+            .unwrap();
+        assert!(
+            measured.errors > 0 && measured.latency.is_empty(),
+            "no keys exist yet"
+        );
         workload.prepare(&target).await.unwrap();
         assert_eq!(target.map.lock().unwrap().len(), 50);
-        let measured = workload.run(&target, Duration::from_millis(50), 1).await.unwrap();
+        let measured = workload
+            .run(&target, Duration::from_millis(50), 1)
+            .await
+            .unwrap();
         assert!(measured.errors == 0 && !measured.latency.is_empty());
-        let broken = Arc::new(Map { fail: true, ..Map::default() });
-        let puts = Workload { operation: Operation::Put, ..workload };
-        let measured = puts.run(&broken, Duration::from_millis(50), 1).await.unwrap();
+        let broken = Arc::new(Map {
+            fail: true,
+            ..Map::default()
+        });
+        let puts = Workload {
+            operation: Operation::Put,
+            ..workload
+        };
+        let measured = puts
+            .run(&broken, Duration::from_millis(50), 1)
+            .await
+            .unwrap();
         assert!(measured.errors > 0 && measured.first_error.unwrap().contains("refused"));
     }
 }

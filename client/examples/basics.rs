@@ -6,13 +6,21 @@ use calamus_client::{Client, FailureKind, KeyRange, Options, ReadError};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    run(&std::env::args().nth(1).ok_or("pass the address of a node, such as 127.0.0.1:7001")?).await
+    run(&std::env::args()
+        .nth(1)
+        .ok_or("pass the address of a node, such as 127.0.0.1:7001")?)
+    .await
 }
 
 pub async fn run(address: &str) -> Result<(), Box<dyn Error>> {
     let client = Client::connect([address], Options::default()).await?;
     let birds = client.tree("birds");
-    for (name, habitat) in [("heron", "marsh"), ("swallow", "barn"), ("swift", "town"), ("wren", "hedge")] {
+    for (name, habitat) in [
+        ("heron", "marsh"),
+        ("swallow", "barn"),
+        ("swift", "town"),
+        ("wren", "hedge"),
+    ] {
         birds.put(name, habitat).await?;
     }
 
@@ -32,7 +40,9 @@ pub async fn run(address: &str) -> Result<(), Box<dyn Error>> {
     println!("deleted {count} more");
 
     match client.tree("dragons").get("smaug").await {
-        Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => println!("{}", failure.message),
+        Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => {
+            println!("{}", failure.message)
+        }
         other => println!("{:?}", other?),
     }
     Ok(())

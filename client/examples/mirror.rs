@@ -7,7 +7,10 @@ use calamus_client::{Change, Client, Options, WatchFrom};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    run(&std::env::args().nth(1).ok_or("pass the address of a node, such as 127.0.0.1:7001")?).await
+    run(&std::env::args()
+        .nth(1)
+        .ok_or("pass the address of a node, such as 127.0.0.1:7001")?)
+    .await
 }
 
 pub async fn run(address: &str) -> Result<(), Box<dyn Error>> {
@@ -23,11 +26,18 @@ pub async fn run(address: &str) -> Result<(), Box<dyn Error>> {
 
     // These writes fall between the scan and the start of the watch.
     settings.delete_range("a"..="colour").finish().await?;
-    let last = settings.put("size", "large").await?.position().ok_or("a put always has a position")?;
+    let last = settings
+        .put("size", "large")
+        .await?
+        .position()
+        .ok_or("a put always has a position")?;
 
     // A real mirror would loop indefinitely.
     let mut watch = settings.watch(.., WatchFrom::After(entries.info().position));
-    while watch.position().is_none_or(|position| position.txn_id < last.txn_id) {
+    while watch
+        .position()
+        .is_none_or(|position| position.txn_id < last.txn_id)
+    {
         for (_tree, change) in watch.next().await?.changes() {
             match change {
                 Change::Put { key, value } => drop(mirror.insert(key, value)),

@@ -2,7 +2,8 @@
 
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{
-    ChangeAccessRequest, ChangeAccessResponse, ListAccessRequest, ListAccessResponse, WhoAmIRequest, WhoAmIResponse,
+    ChangeAccessRequest, ChangeAccessResponse, ListAccessRequest, ListAccessResponse,
+    WhoAmIRequest, WhoAmIResponse,
 };
 
 use crate::admin::Cluster;
@@ -15,7 +16,9 @@ impl Cluster {
     /// # Errors
     /// If the client is not identified, or no node answers within the deadline.
     pub async fn who_am_i(&self) -> Result<WhoAmIResponse, ReadError> {
-        self.client.read_unhedged(rpc!(auth.who_am_i, WhoAmIRequest {})).await
+        self.client
+            .read_unhedged(rpc!(auth.who_am_i, WhoAmIRequest {}))
+            .await
     }
 
     /// Lists all users and roles.
@@ -23,7 +26,9 @@ impl Cluster {
     /// # Errors
     /// If the client may not manage users, or no node answers within the deadline.
     pub async fn access(&self) -> Result<ListAccessResponse, ReadError> {
-        self.client.read_unhedged(rpc!(auth.list, ListAccessRequest {})).await
+        self.client
+            .read_unhedged(rpc!(auth.list, ListAccessRequest {}))
+            .await
     }
 
     /// Changes a user or a role, or turns access control on or off.
@@ -31,7 +36,11 @@ impl Cluster {
     /// # Errors
     /// If the change fails or its outcome is unknown.
     pub async fn change_access(&self, change: Change) -> Result<ChangeAccessResponse, TxnError> {
-        let request = ChangeAccessRequest { change: Some(change) };
-        self.client.write(IfUnknown::Stop, rpc!(auth.change, request.clone())).await
+        let request = ChangeAccessRequest {
+            change: Some(change),
+        };
+        self.client
+            .write(IfUnknown::Stop, rpc!(auth.change, request.clone()))
+            .await
     }
 }

@@ -68,7 +68,12 @@ macro_rules! rpc {
     ($service:ident.$method:ident, $message:expr) => {
         |node: $crate::connections::Connection, _| {
             let request = node.request($message);
-            async move { node.$service().$method(request).await.map(tonic::Response::into_inner) }
+            async move {
+                node.$service()
+                    .$method(request)
+                    .await
+                    .map(tonic::Response::into_inner)
+            }
         }
     };
 }
@@ -81,13 +86,21 @@ impl Client {
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, ReadError> {
         let (begun, asked) = (Instant::now(), Mutex::default());
-        let plan = Plan { asked: Some(&asked), ..self.read_plan(begun) };
+        let plan = Plan {
+            asked: Some(&asked),
+            ..self.read_plan(begun)
+        };
         let mut first = pin!(self.attempts(plan, &call));
         let done = match timeout(HEDGE_AFTER, &mut first).await {
             Ok(done) => done,
-            Err(_) => self.discovery.with_diagnosis(Box::pin(self.hedge(first, &asked, begun, &call))).await,
+            Err(_) => {
+                self.discovery
+                    .with_diagnosis(Box::pin(self.hedge(first, &asked, begun, &call)))
+                    .await
+            }
         };
-        done.map(|(value, _)| value).map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
+        done.map(|(value, _)| value)
+            .map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
     }
 
     /// Runs a read that may legitimately take long.
@@ -96,13 +109,23 @@ impl Client {
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, ReadError> {
         let begun = Instant::now();
-        let done = self.discovery.with_diagnosis(self.attempts(self.read_plan(begun), &call)).await;
-        done.map(|(value, _)| value).map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
+        let done = self
+            .discovery
+            .with_diagnosis(self.attempts(self.read_plan(begun), &call))
+            .await;
+        done.map(|(value, _)| value)
+            .map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
     }
 
     fn read_plan(&self, begun: Instant) -> Plan<'static> {
         let end = begun + self.options.deadline;
-        Plan { purpose: Purpose::Read, if_unknown: IfUnknown::Repeat, end, exclude: None, asked: None }
+        Plan {
+            purpose: Purpose::Read,
+            if_unknown: IfUnknown::Repeat,
+            end,
+            exclude: None,
+            asked: None,
+        }
     }
 
     /// Races the pending read `first` against the same read on another node.
@@ -119,7 +142,10 @@ impl Client {
             if !self.discovery.routing().has_other_than(&slow) {
                 std::future::pending::<()>().await;
             }
-            let plan = Plan { exclude: Some(slow.clone()), ..self.read_plan(begun) };
+            let plan = Plan {
+                exclude: Some(slow.clone()),
+                ..self.read_plan(begun)
+            };
             (slow, self.attempts(plan, call).await)
         };
         tokio::select! {
@@ -142,7 +168,11 @@ impl Client {
         if_unknown: IfUnknown,
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, TxnError> {
-        Ok(self.run(if_unknown, self.options.deadline, call).await.map_err(txn_error)?.0)
+        Ok(self
+            .run(if_unknown, self.options.deadline, call)
+            .await
+            .map_err(txn_error)?
+            .0)
     }
 
     /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the deadline.
@@ -155,8 +185,17 @@ impl Client {
         let begun = Instant::now();
         self.discovery.starting_watches.wait_for_all(deadline).await;
         let end = begun + deadline.min(MAX_TIMEOUT);
-        let plan = Plan { purpose: Purpose::Write, if_unknown, end, exclude: None, asked: None };
-        let done = self.discovery.with_diagnosis(pin!(self.attempts(plan, &call))).await;
+        let plan = Plan {
+            purpose: Purpose::Write,
+            if_unknown,
+            end,
+            exclude: None,
+            asked: None,
+        };
+        let done = self
+            .discovery
+            .with_diagnosis(pin!(self.attempts(plan, &call)))
+            .await;
         done.map_err(|(error, tries)| (self.explained(error, begun), tries))
     }
 
@@ -171,9 +210,23 @@ impl Client {
         error
     }
 
-    async fn attempts<T, F: Attempt<T>>(&self, plan: Plan<'_>, call: &impl Fn(Connection, Duration) -> F) -> Done<T> {
-        let Plan { purpose, if_unknown, end, exclude: mut failed, asked } = plan;
-        let from = if purpose == Purpose::Read { self.options.read_from } else { ReadFrom::Leader };
+    async fn attempts<T, F: Attempt<T>>(
+        &self,
+        plan: Plan<'_>,
+        call: &impl Fn(Connection, Duration) -> F,
+    ) -> Done<T> {
+        let Plan {
+            purpose,
+            if_unknown,
+            end,
+            exclude: mut failed,
+            asked,
+        } = plan;
+        let from = if purpose == Purpose::Read {
+            self.options.read_from
+        } else {
+            ReadFrom::Leader
+        };
         let discovery = &self.discovery;
         // A last attempt with no time for a response would turn a known outcome into an unknown one.
         let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
@@ -191,7 +244,8 @@ impl Client {
             let (address, result) = match picked {
                 Ok(address) => {
                     if let Some(asked) = asked {
-                        address.clone_into(&mut asked.lock().unwrap_or_else(PoisonError::into_inner));
+                        address
+                            .clone_into(&mut asked.lock().unwrap_or_else(PoisonError::into_inner));
                     }
                     let result = self.attempt(&address, budget, if_unknown, call).await;
                     (address, result)
@@ -202,7 +256,12 @@ impl Client {
                 Ok(value) => return Ok((value, tries)),
                 Err(error) => error,
             };
-            tracing::debug!(address, reason = error.failure.reason, unknown = error.unknown, "attempt failed");
+            tracing::debug!(
+                address,
+                reason = error.failure.reason,
+                unknown = error.unknown,
+                "attempt failed"
+            );
             error.failure.attempts = tries.attempts;
             let unreachable = error.failure.reason == UNREACHABLE;
             let foreign = error.failure.reason == OTHER_CLUSTER;
@@ -216,7 +275,10 @@ impl Client {
             } else if foreign && !address.is_empty() {
                 discovery.routing().mark_foreign(&address, "");
             }
-            let named = error.leader.as_deref().filter(|leader| **leader != *address);
+            let named = error
+                .leader
+                .as_deref()
+                .filter(|leader| **leader != *address);
             // A forwarding node names the leader even if the leader did not respond. The client must not follow that
             // hint.
             let elsewhere = named.is_some() && !error.leader_is_silent();
@@ -247,7 +309,10 @@ impl Client {
                 return Err((error, tries));
             }
             // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
-            let asked = timeout(wait.max(Duration::from_millis(100)), Box::pin(discovery.refresh()));
+            let asked = timeout(
+                wait.max(Duration::from_millis(100)),
+                Box::pin(discovery.refresh()),
+            );
             let _ = tokio::join!(sleep(wait), asked);
             if Instant::now() + least >= end {
                 return Err((error, tries));
@@ -268,7 +333,14 @@ impl Client {
         loop {
             let node = match pool.connected(address) {
                 Some(node) if if_unknown == IfUnknown::Repeat || node.pulse().is_recent() => node,
-                _ => Box::pin(self.connect_within(address, budget.saturating_sub(begun.elapsed()), if_unknown)).await?,
+                _ => {
+                    Box::pin(self.connect_within(
+                        address,
+                        budget.saturating_sub(begun.elapsed()),
+                        if_unknown,
+                    ))
+                    .await?
+                }
             };
             let left = budget.saturating_sub(begun.elapsed());
             let mut answer = pin!(call(node.clone(), left));
@@ -309,11 +381,14 @@ impl Client {
     ) -> Result<Connection, AttemptError> {
         let pool = &self.discovery.pool;
         let term = self.discovery.elections.term();
-        let must_answer = if_unknown == IfUnknown::Stop && self.discovery.routing().has_other_than(address);
+        let must_answer =
+            if_unknown == IfUnknown::Stop && self.discovery.routing().has_other_than(address);
         let mut connecting = pin!(async {
             let node = pool.connect(address).await?;
             if must_answer {
-                node.await_sign_of_life().await.map_err(|error| pool.evict_if_broken(&node, error))?;
+                node.await_sign_of_life()
+                    .await
+                    .map_err(|error| pool.evict_if_broken(&node, error))?;
             }
             Ok(node)
         });
@@ -338,5 +413,9 @@ impl Client {
 
 /// An attempt with an unknown outcome may still commit, whatever later attempts returned.
 pub(crate) fn txn_error((error, tries): (AttemptError, Tries)) -> TxnError {
-    if tries.unknown == 0 { TxnError::NotCommitted(error.failure) } else { TxnError::Unknown(error.failure) }
+    if tries.unknown == 0 {
+        TxnError::NotCommitted(error.failure)
+    } else {
+        TxnError::Unknown(error.failure)
+    }
 }

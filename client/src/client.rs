@@ -84,30 +84,60 @@ pub(crate) fn check_size(bytes: usize) -> Result<(), TxnError> {
     if bytes <= MAX_MESSAGE_BYTES {
         return Ok(());
     }
-    let message = format!("the transaction takes {bytes} bytes, the limit is {MAX_MESSAGE_BYTES}; split it");
-    Err(TxnError::NotCommitted(Failure::new("txn_too_large", message, Code::InvalidArgument)))
+    let message =
+        format!("the transaction takes {bytes} bytes, the limit is {MAX_MESSAGE_BYTES}; split it");
+    Err(TxnError::NotCommitted(Failure::new(
+        "txn_too_large",
+        message,
+        Code::InvalidArgument,
+    )))
 }
 
 /// Copies a request for an attempt that may take `budget`.
 pub(crate) fn with_timeout(request: &TxnRequest, budget: Duration) -> TxnRequest {
     // The node times out slightly before the client, so that the client receives the node's more precise error.
     let wait = budget.saturating_sub((budget / 10).min(Duration::from_millis(100)));
-    TxnRequest { timeout_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1), ..request.clone() }
+    TxnRequest {
+        timeout_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1),
+        ..request.clone()
+    }
 }
 
 /// Converts a response. The outcome is unknown unless the response confirms the commit.
 pub(crate) fn committed(response: TxnResponse, tries: Tries) -> Result<Committed, TxnError> {
-    let TxnResponse { guards_held, txn_id, timeline, results, outcome, results_dropped } = response;
+    let TxnResponse {
+        guards_held,
+        txn_id,
+        timeline,
+        results,
+        outcome,
+        results_dropped,
+    } = response;
     if outcome != i32::from(proto::Outcome::Committed) {
-        return Err(unknown("bad_answer", "the node's response does not confirm the commit", tries));
+        return Err(unknown(
+            "bad_answer",
+            "the node's response does not confirm the commit",
+            tries,
+        ));
     }
     let (attempts, unknown_attempts) = (tries.attempts, tries.unknown);
-    Ok(Committed { txn_id, timeline, guards_held, results, results_dropped, attempts, unknown_attempts })
+    Ok(Committed {
+        txn_id,
+        timeline,
+        guards_held,
+        results,
+        results_dropped,
+        attempts,
+        unknown_attempts,
+    })
 }
 
 fn unknown(reason: &str, message: &str, tries: Tries) -> TxnError {
     let failure = Failure::new(reason, message, Code::Unknown);
-    TxnError::Unknown(Failure { attempts: tries.attempts, ..failure })
+    TxnError::Unknown(Failure {
+        attempts: tries.attempts,
+        ..failure
+    })
 }
 
 impl Client {
@@ -174,26 +204,41 @@ impl Client {
         credentials: Credentials,
         waiting: impl Fn(&Waiting) + Send + Sync + 'static,
     ) -> Result<Client, ConnectError> {
-        for limit in [&mut options.deadline, &mut options.attempt_timeout, &mut options.connect_timeout] {
+        for limit in [
+            &mut options.deadline,
+            &mut options.attempt_timeout,
+            &mut options.connect_timeout,
+        ] {
             *limit = (*limit).min(MAX_TIMEOUT);
         }
         let seeds = endpoints.into_iter().map(Into::into).collect();
-        let discovery = Discovery::start(seeds, &options, credentials, Diagnostics::new(waiting)).await?;
-        Ok(Client { discovery, options: Arc::new(options), open_stream: OpenStream::IfConcurrent })
+        let discovery =
+            Discovery::start(seeds, &options, credentials, Diagnostics::new(waiting)).await?;
+        Ok(Client {
+            discovery,
+            options: Arc::new(options),
+            open_stream: OpenStream::IfConcurrent,
+        })
     }
 
     /// Returns a clone that streams its transactions and gets even if they come one at a time. That is faster for a long
     /// series of calls, but calls wait up to 2 s for a stream to open. Concurrent calls are streamed anyway.
     #[must_use]
     pub fn streaming(&self) -> Client {
-        Client { open_stream: OpenStream::Always, ..self.clone() }
+        Client {
+            open_stream: OpenStream::Always,
+            ..self.clone()
+        }
     }
 
     /// Returns a clone that makes only single calls: for a proxy that limits the size of a request, or for large values
     /// on a slow link, which delay the other answers of a stream.
     #[must_use]
     pub fn without_streams(&self) -> Client {
-        Client { open_stream: OpenStream::Never, ..self.clone() }
+        Client {
+            open_stream: OpenStream::Never,
+            ..self.clone()
+        }
     }
 
     /// The members and leader that the client currently knows.
@@ -215,11 +260,19 @@ impl Client {
     /// the cause.
     pub async fn txn(&self, txn: Txn) -> Result<Committed, TxnError> {
         let deadline = txn.deadline.unwrap_or(self.options.deadline);
-        let if_unknown = if txn.may_run_twice() { IfUnknown::Repeat } else { IfUnknown::Stop };
+        let if_unknown = if txn.may_run_twice() {
+            IfUnknown::Repeat
+        } else {
+            IfUnknown::Stop
+        };
         let request = txn.request;
         check_size(request.encoded_len())?;
-        let call = |node: Connection, budget| node.txn(with_timeout(&request, budget), self.open_stream);
-        let (response, tries) = self.run(if_unknown, deadline, call).await.map_err(txn_error)?;
+        let call =
+            |node: Connection, budget| node.txn(with_timeout(&request, budget), self.open_stream);
+        let (response, tries) = self
+            .run(if_unknown, deadline, call)
+            .await
+            .map_err(txn_error)?;
         let done = committed(response, tries)?;
         if !done.guards_held && tries.unknown > 0 {
             return Err(unknown(

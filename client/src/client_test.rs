@@ -11,7 +11,10 @@ use crate::*;
 
 /// The attempt timeout allows for a loaded machine, because tests count attempts.
 fn options() -> Options {
-    let backoff = Backoff { first: Duration::from_millis(2), most: Duration::from_millis(20) };
+    let backoff = Backoff {
+        first: Duration::from_millis(2),
+        most: Duration::from_millis(20),
+    };
     Options {
         deadline: Duration::from_secs(10),
         attempt_timeout: Duration::from_secs(3),
@@ -22,11 +25,16 @@ fn options() -> Options {
 
 /// For tests in which a node hangs.
 fn short_attempts() -> Options {
-    Options { attempt_timeout: Duration::from_millis(300), ..options() }
+    Options {
+        attempt_timeout: Duration::from_millis(300),
+        ..options()
+    }
 }
 
 async fn connect(fakes: &[Fake], options: Options) -> Client {
-    Client::connect(fakes.iter().map(|fake| fake.address.clone()), options).await.unwrap()
+    Client::connect(fakes.iter().map(|fake| fake.address.clone()), options)
+        .await
+        .unwrap()
 }
 
 fn put() -> Txn {
@@ -37,12 +45,17 @@ fn put() -> Txn {
 async fn the_leader_is_found_from_any_one_address() {
     let fakes = cluster(3);
     for seed in &fakes {
-        let client = Client::connect([seed.address.clone()], options()).await.unwrap();
+        let client = Client::connect([seed.address.clone()], options())
+            .await
+            .unwrap();
         let before = fakes[0].txns();
         assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
         assert_eq!(fakes[0].txns(), before + 1);
         let topology = client.topology();
-        assert_eq!((topology.nodes.len(), topology.leader.as_ref()), (3, Some(&fakes[0].address)));
+        assert_eq!(
+            (topology.nodes.len(), topology.leader.as_ref()),
+            (3, Some(&fakes[0].address))
+        );
     }
     assert_eq!((fakes[1].txns(), fakes[2].txns()), (0, 0));
 }
@@ -62,7 +75,14 @@ async fn a_change_of_leader_is_followed_by_its_hint_and_remembered() {
 #[tokio::test]
 async fn a_hint_to_an_unresponsive_leader_is_ignored() {
     let fakes = cluster(3);
-    let client = connect(&fakes, Options { attempt_timeout: Duration::from_millis(200), ..options() }).await;
+    let client = connect(
+        &fakes,
+        Options {
+            attempt_timeout: Duration::from_millis(200),
+            ..options()
+        },
+    )
+    .await;
     lead(&fakes, 0, 1, "cluster-1");
     // The leader hangs, but the followers still name it because there has been no election.
     fakes[0].answer([Answer::Hang]);
@@ -88,7 +108,10 @@ async fn a_permanent_rejection_is_not_committed_and_not_repeated() {
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(false, "value_too_large", "", false)]);
     let error = client.txn(put()).await.unwrap_err();
-    assert!(matches!(&error, TxnError::NotCommitted(f) if f.reason == "value_too_large" && f.attempts == 1), "{error}");
+    assert!(
+        matches!(&error, TxnError::NotCommitted(f) if f.reason == "value_too_large" && f.attempts == 1),
+        "{error}"
+    );
     assert_eq!(fakes[0].txns() + fakes[1].txns(), 1);
 }
 
@@ -97,8 +120,14 @@ async fn refusals_to_the_end_of_the_deadline_are_not_committed() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     fakes[0].answer(vec![refuse(false, "no_leader", "", true); 100_000]);
-    let error = client.txn(put().deadline(Duration::from_millis(800))).await.unwrap_err();
-    assert!(matches!(&error, TxnError::NotCommitted(f) if f.attempts > 2), "{error}");
+    let error = client
+        .txn(put().deadline(Duration::from_millis(800)))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, TxnError::NotCommitted(f) if f.attempts > 2),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -108,7 +137,10 @@ async fn a_connection_that_ends_after_receipt_is_unknown_and_never_sent_again_by
     fakes[0].answer([Answer::Die]);
     let error = client.txn(put()).await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
-    assert_eq!((fakes[0].txns(), fakes[1].txns(), fakes[2].txns()), (1, 0, 0));
+    assert_eq!(
+        (fakes[0].txns(), fakes[1].txns(), fakes[2].txns()),
+        (1, 0, 0)
+    );
 }
 
 #[tokio::test]
@@ -117,7 +149,10 @@ async fn an_unknown_outcome_reported_by_a_node_stays_unknown() {
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(true, "timeout", "", true)]);
     let error = client.txn(put()).await.unwrap_err();
-    assert!(matches!(&error, TxnError::Unknown(f) if f.reason == "timeout"), "{error}");
+    assert!(
+        matches!(&error, TxnError::Unknown(f) if f.reason == "timeout"),
+        "{error}"
+    );
     assert_eq!(fakes[0].txns() + fakes[1].txns(), 1);
 }
 
@@ -135,9 +170,15 @@ async fn an_idempotent_transaction_is_sent_again_elsewhere_and_the_unknown_attem
 async fn a_refusal_after_an_unknown_attempt_leaves_the_outcome_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
-    fakes[0].answer([refuse(true, "timeout", "", true), refuse(false, "no_such_tree", "", false)]);
+    fakes[0].answer([
+        refuse(true, "timeout", "", true),
+        refuse(false, "no_such_tree", "", false),
+    ]);
     let error = client.txn(put().idempotent()).await.unwrap_err();
-    assert!(matches!(&error, TxnError::Unknown(f) if f.reason == "no_such_tree"), "{error}");
+    assert!(
+        matches!(&error, TxnError::Unknown(f) if f.reason == "no_such_tree"),
+        "{error}"
+    );
     assert_eq!(fakes[0].txns(), 2);
 }
 
@@ -148,9 +189,13 @@ async fn silence_to_the_end_of_the_deadline_is_unknown() {
     fakes[0].answer([Answer::Hang]);
     let deadline = Duration::from_secs(2);
     let error = client.txn(put().deadline(deadline)).await.unwrap_err();
-    assert!(matches!(&error, TxnError::Unknown(f) if f.reason == "timeout"), "{error}");
+    assert!(
+        matches!(&error, TxnError::Unknown(f) if f.reason == "timeout"),
+        "{error}"
+    );
     assert_eq!(fakes[1].txns(), 0);
-    let node_timeout = Duration::from_millis(fakes[0].script.lock().unwrap().txns[0].timeout_ms.into());
+    let node_timeout =
+        Duration::from_millis(fakes[0].script.lock().unwrap().txns[0].timeout_ms.into());
     let early = deadline.saturating_sub(node_timeout);
     assert!(
         early >= Duration::from_millis(100) && node_timeout > deadline / 2,
@@ -161,11 +206,21 @@ async fn silence_to_the_end_of_the_deadline_is_unknown() {
 #[tokio::test]
 async fn work_that_takes_longer_than_an_attempt_is_done_within_the_deadline() {
     let fakes = cluster(1);
-    let client = connect(&fakes, Options { attempt_timeout: Duration::from_millis(100), ..options() }).await;
+    let client = connect(
+        &fakes,
+        Options {
+            attempt_timeout: Duration::from_millis(100),
+            ..options()
+        },
+    )
+    .await;
     // Every attempt takes this long.
     fakes[0].answer(vec![Answer::Late(Duration::from_millis(350)); 1000]);
     let done = client.txn(put().idempotent()).await.unwrap();
-    assert!(done.attempts > 1 && done.unknown_attempts == done.attempts - 1, "{done:?}");
+    assert!(
+        done.attempts > 1 && done.unknown_attempts == done.attempts - 1,
+        "{done:?}"
+    );
     // A call that cannot be retried gets the whole deadline for its only attempt.
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
 }
@@ -174,12 +229,20 @@ async fn work_that_takes_longer_than_an_attempt_is_done_within_the_deadline() {
 async fn guards_that_fail_after_an_unknown_attempt_leave_the_outcome_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
-    let guarded = || Txn::new().guard_missing("t", "k").put("t", "k", "v").idempotent();
+    let guarded = || {
+        Txn::new()
+            .guard_missing("t", "k")
+            .put("t", "k", "v")
+            .idempotent()
+    };
     fakes[0].answer([Answer::GuardsFail]);
     assert!(!client.txn(guarded()).await.unwrap().guards_held);
     fakes[0].answer([refuse(true, "timeout", "", true), Answer::GuardsFail]);
     let error = client.txn(guarded()).await.unwrap_err();
-    assert!(matches!(&error, TxnError::Unknown(f) if f.reason == "guards_after_unknown" && f.attempts == 2), "{error}");
+    assert!(
+        matches!(&error, TxnError::Unknown(f) if f.reason == "guards_after_unknown" && f.attempts == 2),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -187,7 +250,9 @@ async fn an_answer_that_does_not_say_committed_is_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([Answer::Empty]);
-    assert!(matches!(client.txn(put()).await.unwrap_err(), TxnError::Unknown(f) if f.reason == "bad_answer"));
+    assert!(
+        matches!(client.txn(put()).await.unwrap_err(), TxnError::Unknown(f) if f.reason == "bad_answer")
+    );
 }
 
 #[tokio::test]
@@ -217,16 +282,37 @@ async fn reads_avoid_hung_and_dead_nodes() {
 async fn reads_follow_the_routing_option() {
     let fakes = cluster(3);
     let seeds = [fakes[2].address.clone()];
-    let client = Client::connect(seeds, Options { read_from: ReadFrom::Endpoints, ..options() }).await.unwrap();
+    let client = Client::connect(
+        seeds,
+        Options {
+            read_from: ReadFrom::Endpoints,
+            ..options()
+        },
+    )
+    .await
+    .unwrap();
     let got = client.get_with("t", "k", Consistency::Local).await.unwrap();
     assert_eq!(got.read_point.unwrap().node, "n3");
-    let client = connect(&fakes, Options { read_from: ReadFrom::Spread, ..options() }).await;
+    let client = connect(
+        &fakes,
+        Options {
+            read_from: ReadFrom::Spread,
+            ..options()
+        },
+    )
+    .await;
     let before: Vec<usize> = fakes.iter().map(Fake::reads).collect();
     for _ in 0..30 {
         client.get("t", "k").await.unwrap();
     }
     let after: Vec<usize> = fakes.iter().map(Fake::reads).collect();
-    assert!(before.iter().zip(&after).all(|(before, after)| after - before == 10), "{before:?} {after:?}");
+    assert!(
+        before
+            .iter()
+            .zip(&after)
+            .all(|(before, after)| after - before == 10),
+        "{before:?} {after:?}"
+    );
 }
 
 #[tokio::test]
@@ -234,7 +320,10 @@ async fn a_permanently_rejected_read_is_not_retried() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
     fakes[0].answer([refuse(false, "no_such_tree", "", false)]);
-    assert_eq!(client.get("t", "k").await.unwrap_err().0.reason, "no_such_tree");
+    assert_eq!(
+        client.get("t", "k").await.unwrap_err().0.reason,
+        "no_such_tree"
+    );
     assert_eq!(fakes[0].reads(), 1);
 }
 
@@ -244,18 +333,40 @@ async fn a_scan_is_whole_or_an_error() {
     let client = connect(&fakes, options()).await;
     let scan = client.scan("t", ScanOptions::default()).await.unwrap();
     assert_eq!(scan.read_point().txn_id, 7);
-    let keys: Vec<String> = scan.map(|e| String::from_utf8(e.unwrap().key.to_vec()).unwrap()).collect().await;
+    let keys: Vec<String> = scan
+        .map(|e| String::from_utf8(e.unwrap().key.to_vec()).unwrap())
+        .collect()
+        .await;
     assert_eq!(keys, ["k0", "k1", "k2", "k3", "k4", "k5"]);
     // A break before the first chunk is retried. A later break yields the entries so far, then an error.
     fakes[0].answer([Answer::BreakAfter(0)]);
-    let whole: Vec<_> = client.scan("t", ScanOptions::default()).await.unwrap().collect().await;
+    let whole: Vec<_> = client
+        .scan("t", ScanOptions::default())
+        .await
+        .unwrap()
+        .collect()
+        .await;
     assert!(whole.len() == 6 && whole.iter().all(Result::is_ok));
     for fake in &fakes {
         fake.answer([Answer::BreakAfter(1)]);
     }
-    let broken: Vec<_> = client.scan("t", ScanOptions::default()).await.unwrap().collect().await;
+    let broken: Vec<_> = client
+        .scan("t", ScanOptions::default())
+        .await
+        .unwrap()
+        .collect()
+        .await;
     assert_eq!(broken.iter().filter(|e| e.is_ok()).count(), 2);
-    assert!(broken.last().unwrap().as_ref().unwrap_err().to_string().contains("broke off"), "{broken:?}");
+    assert!(
+        broken
+            .last()
+            .unwrap()
+            .as_ref()
+            .unwrap_err()
+            .to_string()
+            .contains("broke off"),
+        "{broken:?}"
+    );
 }
 
 #[tokio::test]
@@ -263,21 +374,38 @@ async fn an_unreachable_cluster_is_an_error_that_names_each_address() {
     let mut fakes = cluster(2);
     let seeds: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
     fakes.iter_mut().for_each(Fake::end);
-    let options = Options { deadline: Duration::from_millis(100), ..options() };
-    let error = Client::connect(seeds.clone(), options).await.unwrap_err().to_string();
-    assert!(seeds.iter().all(|seed| error.contains(seed.as_str())), "{error}");
+    let options = Options {
+        deadline: Duration::from_millis(100),
+        ..options()
+    };
+    let error = Client::connect(seeds.clone(), options)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        seeds.iter().all(|seed| error.contains(seed.as_str())),
+        "{error}"
+    );
     let none: [String; 0] = [];
-    assert!(matches!(Client::connect(none, Options::default()).await, Err(ConnectError::NoEndpoints)));
+    assert!(matches!(
+        Client::connect(none, Options::default()).await,
+        Err(ConnectError::NoEndpoints)
+    ));
 }
 
 #[tokio::test]
 async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("topology.json");
-    let kept = Options { topology_file: Some(file.clone()), ..options() };
+    let kept = Options {
+        topology_file: Some(file.clone()),
+        ..options()
+    };
     let mut fakes = cluster(3);
     let first = fakes[0].address.clone();
-    let client = Client::connect([first.clone()], kept.clone()).await.unwrap();
+    let client = Client::connect([first.clone()], kept.clone())
+        .await
+        .unwrap();
     assert_eq!(Topology::load(&file).unwrap().unwrap(), client.topology());
     lead(&fakes, 1, 2, "cluster-1");
     fakes[0].end();
@@ -290,12 +418,23 @@ async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone()
 async fn a_damaged_topology_file_is_an_error_only_if_no_address_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("topology.json");
-    let kept = Options { topology_file: Some(file.clone()), ..options() };
+    let kept = Options {
+        topology_file: Some(file.clone()),
+        ..options()
+    };
     let fakes = cluster(2);
     std::fs::write(&file, "{").unwrap();
     let none: [String; 0] = [];
-    assert!(matches!(Client::connect(none, kept.clone()).await, Err(ConnectError::Topology(_))));
-    Client::connect([fakes[1].address.clone()], kept).await.unwrap().txn(put()).await.unwrap();
+    assert!(matches!(
+        Client::connect(none, kept.clone()).await,
+        Err(ConnectError::Topology(_))
+    ));
+    Client::connect([fakes[1].address.clone()], kept)
+        .await
+        .unwrap()
+        .txn(put())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -311,15 +450,24 @@ async fn a_node_of_another_cluster_is_ignored() {
         client.txn(put()).await.unwrap();
     }
     let (own, other) = (fakes[0].txns(), foreign.txns());
-    assert_eq!((own, other), if ours == "cluster-1" { (5, 0) } else { (0, 5) });
+    assert_eq!(
+        (own, other),
+        if ours == "cluster-1" { (5, 0) } else { (0, 5) }
+    );
 }
 
 #[tokio::test]
 async fn a_transaction_too_large_for_a_message_is_refused_before_it_is_sent() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
-    let error = client.put("t", "k", vec![0; MAX_MESSAGE_BYTES]).await.unwrap_err();
-    assert!(matches!(&error, TxnError::NotCommitted(f) if f.reason == "txn_too_large"), "{error}");
+    let error = client
+        .put("t", "k", vec![0; MAX_MESSAGE_BYTES])
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, TxnError::NotCommitted(f) if f.reason == "txn_too_large"),
+        "{error}"
+    );
     assert_eq!(fakes[0].txns(), 0);
     client.put("t", "k", vec![0; 8 << 20]).await.unwrap();
 }
@@ -330,14 +478,38 @@ async fn changes_to_the_cluster_go_to_the_leader_and_end_like_transactions() {
     let client = connect(&fakes, options()).await;
     let status = client.cluster().status(true).await.unwrap();
     assert_eq!(status.members.len(), 2);
-    assert_eq!(client.cluster().status_of(&fakes[1].address).await.unwrap().node.unwrap().name, "n2");
+    assert_eq!(
+        client
+            .cluster()
+            .status_of(&fakes[1].address)
+            .await
+            .unwrap()
+            .node
+            .unwrap()
+            .name,
+        "n2"
+    );
     fakes[0].answer([refuse(true, "timeout", "", true)]);
-    client.cluster().add(proto::AddRequest::default()).await.unwrap();
+    client
+        .cluster()
+        .add(proto::AddRequest::default())
+        .await
+        .unwrap();
     fakes[0].answer([refuse(true, "timeout", "", true)]);
     let error = client.cluster().remove("n2", "").await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown);
     assert_eq!(client.cluster().transfer("n2").await.unwrap(), "n2");
-    assert_eq!(client.cluster().freeze(&fakes[1].address, true).await.unwrap().last_log.unwrap().index, 9);
+    assert_eq!(
+        client
+            .cluster()
+            .freeze(&fakes[1].address, true)
+            .await
+            .unwrap()
+            .last_log
+            .unwrap()
+            .index,
+        9
+    );
 }
 
 #[tokio::test]
@@ -353,6 +525,9 @@ async fn concurrent_calls_survive_the_loss_of_the_leader() {
         unknown += done.unwrap().unknown_attempts as usize;
     }
     let received: usize = fakes.iter().map(Fake::txns).sum();
-    assert!((64..=64 + unknown).contains(&received), "{received} received, {unknown} unknown");
+    assert!(
+        (64..=64 + unknown).contains(&received),
+        "{received} received, {unknown} unknown"
+    );
     assert!(fakes[1].txns() + fakes[2].txns() >= 1);
 }

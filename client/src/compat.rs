@@ -10,7 +10,13 @@ use crate::{Committed, Compare, Guard, Op, Txn};
 impl Txn {
     #[deprecated(note = "use `when(Guard::version(..))`")]
     #[must_use]
-    pub fn guard_version(self, tree: impl Into<String>, key: impl Into<Bytes>, compare: Compare, version: u64) -> Txn {
+    pub fn guard_version(
+        self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        compare: Compare,
+        version: u64,
+    ) -> Txn {
         self.when(Guard::version(tree, key.into(), compare, version))
     }
 
@@ -32,7 +38,9 @@ impl Txn {
 impl Committed {
     #[deprecated(note = "use `result` or `value`")]
     pub fn entry(&self, operation: usize) -> Option<&Entry> {
-        let Kind::Get(get) = self.raw_result(operation)? else { return None };
+        let Kind::Get(get) = self.raw_result(operation)? else {
+            return None;
+        };
         get.entry.as_ref()
     }
 }

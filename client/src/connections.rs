@@ -69,7 +69,9 @@ impl Caller {
     fn request<T>(&self, message: T, names_cluster: bool) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(cluster) = self.cluster.get().filter(|_| names_cluster) {
-            request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
+            request
+                .metadata_mut()
+                .insert(CLUSTER_METADATA, cluster.clone());
         }
         self.credentials.attach_token(&mut request);
         request
@@ -83,7 +85,9 @@ pub(crate) struct RunningScan {
 }
 
 fn kv(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
+    KvClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 impl Connection {
@@ -138,7 +142,9 @@ impl Connection {
 
 /// Whether the runtime that drove a connection has shut down. Synchronous programs often create a runtime per call.
 fn has_lost_its_runtime(mut channel: Channel) -> bool {
-    poll_fn(|context| channel.poll_ready(context)).now_or_never().is_some_and(|ready| ready.is_err())
+    poll_fn(|context| channel.poll_ready(context))
+        .now_or_never()
+        .is_some_and(|ready| ready.is_err())
 }
 
 /// The connections of a client, by address.
@@ -158,8 +164,18 @@ impl Pool {
     pub fn new(connect_timeout: Duration, per_node: usize, credentials: Credentials) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
         let (next, open) = (AtomicUsize::new(0), Mutex::default());
-        let caller = Arc::new(Caller { cluster: OnceLock::new(), credentials });
-        Pool { connect_timeout, per_node, next, stream_failures: Arc::default(), open, caller }
+        let caller = Arc::new(Caller {
+            cluster: OnceLock::new(),
+            credentials,
+        });
+        Pool {
+            connect_timeout,
+            per_node,
+            next,
+            stream_failures: Arc::default(),
+            open,
+            caller,
+        }
     }
 
     pub fn credentials(&self) -> &Credentials {
@@ -180,12 +196,17 @@ impl Pool {
             self.evict(&node);
             node = self.connect_once(address).await?;
         }
-        self.sign_in(&node.0.channel, address).await.map_err(|error| self.evict_if_broken(&node, error))?;
+        self.sign_in(&node.0.channel, address)
+            .await
+            .map_err(|error| self.evict_if_broken(&node, error))?;
         Ok(node)
     }
 
     async fn sign_in(&self, channel: &Channel, address: &str) -> Result<(), AttemptError> {
-        self.credentials().sign_in_if_due(channel).await.map_err(|status| AttemptError::of_sign_in(&status, address))
+        self.credentials()
+            .sign_in_if_due(channel)
+            .await
+            .map_err(|status| AttemptError::of_sign_in(&status, address))
     }
 
     /// Returns a connection if all connections to HOST:PORT are open already, and no sign-in is due.
@@ -195,8 +216,12 @@ impl Pool {
         }
         let node = {
             let open = self.open.lock().expect("no panic while held");
-            let slots = open.get(address).filter(|slots| slots.iter().all(|slot| slot.initialized()))?;
-            slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].get()?.clone()
+            let slots = open
+                .get(address)
+                .filter(|slots| slots.iter().all(|slot| slot.initialized()))?;
+            slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node]
+                .get()?
+                .clone()
         };
         (!has_lost_its_runtime(node.0.channel.clone())).then_some(node)
     }
@@ -210,9 +235,19 @@ impl Pool {
         };
         let connect = || async {
             let (channel, caller) = (self.dial(address).await?, self.caller.clone());
-            let (scans, multiplexer) = (Arc::default(), Multiplexer::new(self.stream_failures.clone()));
+            let (scans, multiplexer) = (
+                Arc::default(),
+                Multiplexer::new(self.stream_failures.clone()),
+            );
             let pulse = Pulse::default();
-            Ok(Connection(Arc::new(Link { address: address.to_owned(), channel, scans, multiplexer, pulse, caller })))
+            Ok(Connection(Arc::new(Link {
+                address: address.to_owned(),
+                channel,
+                scans,
+                multiplexer,
+                pulse,
+                caller,
+            })))
         };
         slot.get_or_try_init(connect).await.cloned()
     }
@@ -220,17 +255,29 @@ impl Pool {
     /// Whether any other node is connected.
     pub fn has_other_than(&self, address: &str) -> bool {
         let open = self.open.lock().expect("no panic while held");
-        open.iter().any(|(other, slots)| other != address && slots.iter().any(|slot| slot.initialized()))
+        open.iter()
+            .any(|(other, slots)| other != address && slots.iter().any(|slot| slot.initialized()))
     }
 
     /// Returns a connection for a scan, which the application may consume arbitrarily slowly.
-    pub async fn for_scan(&self, node: &Connection) -> Result<(KvClient<Channel>, RunningScan), AttemptError> {
+    pub async fn for_scan(
+        &self,
+        node: &Connection,
+    ) -> Result<(KvClient<Channel>, RunningScan), AttemptError> {
         let shares = node.0.scans.clone();
         // The count includes the connection's own reference and this scan's.
         if Arc::strong_count(&shares) <= 1 + SHARED_SCANS {
-            return Ok((node.kv(), RunningScan { _shares: Some(shares) }));
+            return Ok((
+                node.kv(),
+                RunningScan {
+                    _shares: Some(shares),
+                },
+            ));
         }
-        Ok((kv(self.dial(node.address()).await?), RunningScan { _shares: None }))
+        Ok((
+            kv(self.dial(node.address()).await?),
+            RunningScan { _shares: None },
+        ))
     }
 
     /// Opens a dedicated connection for a watch, which the application may consume arbitrarily slowly. It closes with
@@ -260,7 +307,11 @@ impl Pool {
             .http2_max_local_error_reset_streams(usize::MAX)
             .max_frame_size(FRAME_BYTES);
         // Connect eagerly, so that a connection failure proves that nothing was sent.
-        self.credentials().dialer().connect(endpoint).await.map_err(|e| AttemptError::unreachable(address, &e))
+        self.credentials()
+            .dialer()
+            .connect(endpoint)
+            .await
+            .map_err(|e| AttemptError::unreachable(address, &e))
     }
 
     /// Evicts the connection if `error` shows that it is broken, and returns `error`.
@@ -283,7 +334,10 @@ impl Pool {
     pub fn evict(&self, node: &Connection) {
         let mut open = self.open.lock().expect("no panic while held");
         if let Some(slots) = open.get_mut(node.address()) {
-            for slot in slots.iter_mut().filter(|slot| slot.get().is_some_and(|open| Arc::ptr_eq(&open.0, &node.0))) {
+            for slot in slots
+                .iter_mut()
+                .filter(|slot| slot.get().is_some_and(|open| Arc::ptr_eq(&open.0, &node.0)))
+            {
                 *slot = Arc::default();
             }
         }

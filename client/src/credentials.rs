@@ -63,10 +63,24 @@ impl Credentials {
 
     /// Signs in with a password, and renews the token. Without TLS, connecting fails and the password is not sent.
     #[must_use]
-    pub fn with_password(self, user: impl Into<String>, password: impl Into<String>) -> Credentials {
-        let request = SignInRequest { user: user.into(), password: password.into() };
+    pub fn with_password(
+        self,
+        user: impl Into<String>,
+        password: impl Into<String>,
+    ) -> Credentials {
+        let request = SignInRequest {
+            user: user.into(),
+            password: password.into(),
+        };
         let (token, refusal) = Default::default();
-        Credentials { account: Some(Arc::new(Account { request, token, refusal })), ..self }
+        Credentials {
+            account: Some(Arc::new(Account {
+                request,
+                token,
+                refusal,
+            })),
+            ..self
+        }
     }
 
     /// Opens channels for calls with the generated gRPC clients.
@@ -87,14 +101,23 @@ impl Credentials {
     }
 
     pub(crate) fn attach_token<T>(&self, request: &mut Request<T>) {
-        if let Some(token) = self.account.as_ref().and_then(|account| account.token().clone()) {
+        if let Some(token) = self
+            .account
+            .as_ref()
+            .and_then(|account| account.token().clone())
+        {
             request.metadata_mut().insert(TOKEN_METADATA, token.header);
         }
     }
 
     /// Whether a call can go ahead without [`Self::sign_in_if_due`].
     pub(crate) fn is_fresh(&self) -> bool {
-        self.account.as_ref().is_none_or(|account| account.token().as_ref().is_some_and(|token| !token.is_due()))
+        self.account.as_ref().is_none_or(|account| {
+            account
+                .token()
+                .as_ref()
+                .is_some_and(|token| !token.is_due())
+        })
     }
 
     /// Drops a token that a node has rejected.
@@ -105,12 +128,24 @@ impl Credentials {
     }
 
     pub(crate) async fn sign_in_if_due(&self, channel: &Channel) -> Result<(), Status> {
-        let Some(account) = &self.account else { return Ok(()) };
+        let Some(account) = &self.account else {
+            return Ok(());
+        };
         if !self.dialer.is_secure() {
-            let (reason, message) =
-                ("tls_required".to_owned(), "a password needs TLS; add the cluster's ca.crt".into());
-            let detail = Some(ErrorDetail { reason, message, ..ErrorDetail::default() });
-            return Err(StreamError { code: Code::Unauthenticated.into(), detail }.into());
+            let (reason, message) = (
+                "tls_required".to_owned(),
+                "a password needs TLS; add the cluster's ca.crt".into(),
+            );
+            let detail = Some(ErrorDetail {
+                reason,
+                message,
+                ..ErrorDetail::default()
+            });
+            return Err(StreamError {
+                code: Code::Unauthenticated.into(),
+                detail,
+            }
+            .into());
         }
         let (old, is_usable) = match &mut *account.token() {
             Some(token) if !token.is_due() => return Ok(()),
@@ -126,13 +161,18 @@ impl Credentials {
         if is_usable {
             return Ok(());
         }
-        signing_in.await.unwrap_or_else(|_| Err(Status::unavailable("the runtime has shut down")))
+        signing_in
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable("the runtime has shut down")))
     }
 }
 
 impl From<Dialer> for Credentials {
     fn from(dialer: Dialer) -> Credentials {
-        Credentials { dialer, account: None }
+        Credentials {
+            dialer,
+            account: None,
+        }
     }
 }
 
@@ -169,9 +209,17 @@ impl Account {
     }
 
     /// Signs in, unless a concurrent call has replaced the token `old` meanwhile.
-    async fn replace_token(self: Arc<Self>, old: Option<AsciiMetadataValue>, channel: Channel) -> Result<(), Status> {
+    async fn replace_token(
+        self: Arc<Self>,
+        old: Option<AsciiMetadataValue>,
+        channel: Channel,
+    ) -> Result<(), Status> {
         let mut refusal = self.refusal.lock().await;
-        if self.token().as_ref().is_some_and(|token| Some(&token.header) != old.as_ref()) {
+        if self
+            .token()
+            .as_ref()
+            .is_some_and(|token| Some(&token.header) != old.as_ref())
+        {
             return Ok(());
         }
         if let Some((status, _)) = refusal.as_ref().filter(|(_, at)| at.elapsed() < PAUSE) {
@@ -179,15 +227,23 @@ impl Account {
         }
         let (began, mut client) = (Instant::now(), AuthClient::new(channel));
         let answer = timeout(SIGN_IN_TIMEOUT, client.sign_in(self.request.clone())).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the sign-in got no answer")));
-        let answer = answer.map(tonic::Response::into_inner).inspect_err(|status| {
-            *refusal = (status.code() == Code::Unauthenticated).then(|| (status.clone(), Instant::now()));
-        })?;
+        let answer =
+            answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the sign-in got no answer")));
+        let answer = answer
+            .map(tonic::Response::into_inner)
+            .inspect_err(|status| {
+                *refusal = (status.code() == Code::Unauthenticated)
+                    .then(|| (status.clone(), Instant::now()));
+            })?;
         let header = format!("Bearer {}", answer.token).parse::<AsciiMetadataValue>();
         let mut header = header.map_err(|_| Status::internal("the node sent a malformed token"))?;
         header.set_sensitive(true);
         let lifetime = Duration::from_millis(answer.lifetime_ms).min(MAX_TIMEOUT);
-        *self.token() = Some(Token { header, renew_at: began + lifetime / 2, usable_until: began + lifetime / 10 * 9 });
+        *self.token() = Some(Token {
+            header,
+            renew_at: began + lifetime / 2,
+            usable_until: began + lifetime / 10 * 9,
+        });
         Ok(())
     }
 }
@@ -201,7 +257,13 @@ mod tests {
         let credentials = Credentials::default().with_password("ann", "open sesame");
         assert!(!format!("{credentials:?}").contains("sesame"));
         let node = crate::scripted_test::cluster(1);
-        let refused = crate::Client::connect_as([&node[0].address], Default::default(), credentials).await.unwrap_err();
-        assert!(refused.is_refusal() && refused.to_string().contains("a password needs TLS"), "{refused}");
+        let refused =
+            crate::Client::connect_as([&node[0].address], Default::default(), credentials)
+                .await
+                .unwrap_err();
+        assert!(
+            refused.is_refusal() && refused.to_string().contains("a password needs TLS"),
+            "{refused}"
+        );
     }
 }

@@ -33,7 +33,17 @@ impl Client {
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
         let (client, tree, rest) = (self.clone(), tree.into(), Some(range));
         let (deleted, parts, attempts, unknown_attempts) = (0, 0, 0, 0);
-        RangeDelete { client, tree, rest, session: None, deleted, parts, txn_id: None, attempts, unknown_attempts }
+        RangeDelete {
+            client,
+            tree,
+            rest,
+            session: None,
+            deleted,
+            parts,
+            txn_id: None,
+            attempts,
+            unknown_attempts,
+        }
     }
 }
 
@@ -44,22 +54,38 @@ impl RangeDelete {
     /// # Errors
     /// As [`Client::txn`]. The next call retries the same part.
     pub async fn next_part(&mut self) -> Result<bool, TxnError> {
-        let Some(range) = self.rest.clone() else { return Ok(false) };
+        let Some(range) = self.rest.clone() else {
+            return Ok(false);
+        };
         let mut reopen = false;
-        if let Some(session) = self.session.as_ref().filter(|session| !session.unanswered().is_empty()) {
+        if let Some(session) = self
+            .session
+            .as_ref()
+            .filter(|session| !session.unanswered().is_empty())
+        {
             // The outcome of the last part is unknown. Closing its session ensures that no copy of it runs later.
             session.close().await?;
             (self.session, reopen) = (None, true);
         }
-        let SplitResponse { first, rest, values } = self.split(range.clone()).await?;
-        if (self.parts == 0 || reopen) && (rest.is_some() || values.is_some()) && self.session.is_none() {
+        let SplitResponse {
+            first,
+            rest,
+            values,
+        } = self.split(range.clone()).await?;
+        if (self.parts == 0 || reopen)
+            && (rest.is_some() || values.is_some())
+            && self.session.is_none()
+        {
             // A cluster that is low on space rejects new sessions, but needs the delete all the more.
             self.session = self.client.session().await.ok();
         }
         let (part, rest) = match values {
             // The first key is too large for one part. It loses some values, and stays in the range.
             Some(values) => (Txn::new().then(Op(Kind::RemoveValues(values))), Some(range)),
-            None => (Txn::new().delete_range(&self.tree, first.unwrap_or(range)), rest),
+            None => (
+                Txn::new().delete_range(&self.tree, first.unwrap_or(range)),
+                rest,
+            ),
         };
         let done = match &self.session {
             Some(session) => session.txn(part).await?,
@@ -82,16 +108,24 @@ impl RangeDelete {
 
     async fn split(&self, range: Range) -> Result<SplitResponse, TxnError> {
         let call = |node: Connection, _| {
-            let request = SplitRequest { tree: self.tree.clone(), range: Some(range.clone()) };
+            let request = SplitRequest {
+                tree: self.tree.clone(),
+                range: Some(range.clone()),
+            };
             async move {
                 match node.ranges().split(node.request(request)).await {
                     // A node of version 0.1.0 cannot split, so the whole range becomes one part.
-                    Err(status) if status.code() == Code::Unimplemented => Ok(SplitResponse::default()),
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        Ok(SplitResponse::default())
+                    }
                     answer => answer.map(tonic::Response::into_inner),
                 }
             }
         };
-        self.client.read_unhedged(call).await.map_err(|error| TxnError::NotCommitted(error.0))
+        self.client
+            .read_unhedged(call)
+            .await
+            .map_err(|error| TxnError::NotCommitted(error.0))
     }
 
     /// Deletes the remaining parts, and returns the total number of deleted keys.

@@ -81,15 +81,20 @@ impl ConnectError {
 
 /// The address and the cause of the first refusal among failed probes.
 fn refusal(tried: &[String]) -> Option<(&str, &str)> {
-    tried
-        .iter()
-        .find_map(|one| one.split_once(": ").and_then(|(address, why)| Some((address, why.strip_prefix(REFUSED)?))))
+    tried.iter().find_map(|one| {
+        one.split_once(": ")
+            .and_then(|(address, why)| Some((address, why.strip_prefix(REFUSED)?)))
+    })
 }
 
 fn describe_failures(waited: Duration, tried: &[String]) -> String {
     match refusal(tried) {
         Some((address, why)) => format!("{address}: {why}"),
-        None => format!("no node answered within {} ms: {}", waited.as_millis(), tried.join("; ")),
+        None => format!(
+            "no node answered within {} ms: {}",
+            waited.as_millis(),
+            tried.join("; ")
+        ),
     }
 }
 
@@ -120,7 +125,10 @@ impl Discovery {
         credentials: Credentials,
         diagnostics: Diagnostics,
     ) -> Result<Arc<Discovery>, ConnectError> {
-        let lists = seeds.iter().map(|seed| Endpoint::list(seed)).collect::<Result<Vec<_>, _>>()?;
+        let lists = seeds
+            .iter()
+            .map(|seed| Endpoint::list(seed))
+            .collect::<Result<Vec<_>, _>>()?;
         let seeds: Vec<String> = lists.into_iter().flatten().map(String::from).collect();
         let topology = match options.topology_file.as_deref().map(Topology::load) {
             None | Some(Ok(None)) => Topology::default(),
@@ -135,7 +143,11 @@ impl Discovery {
             return Err(ConnectError::NoEndpoints);
         }
         let discovery = Arc::new(Discovery {
-            pool: Pool::new(options.connect_timeout, options.connections_per_node, credentials),
+            pool: Pool::new(
+                options.connect_timeout,
+                options.connections_per_node,
+                credentials,
+            ),
             diagnostics,
             starting_watches: Arc::default(),
             hedged_reads: Semaphore::new(MAX_HEDGED_READS),
@@ -166,7 +178,10 @@ impl Discovery {
             }
             let wait = options.backoff.wait(failures, &mut rng);
             if begun.elapsed() + wait >= options.deadline || refusal(&tried).is_some() {
-                return Err(ConnectError::Unreachable { waited: begun.elapsed(), tried });
+                return Err(ConnectError::Unreachable {
+                    waited: begun.elapsed(),
+                    tried,
+                });
             }
             sleep(wait).await;
         }
@@ -183,8 +198,12 @@ impl Discovery {
         if self.routing().seeds.len() < 2 {
             return None;
         }
-        let mut probes: FuturesUnordered<_> = addresses.iter().map(|address| self.probe(address.clone())).collect();
-        let (mut answers, mut silent, mut end) = (Vec::new(), Vec::new(), Instant::now() + 2 * PROBE_TIMEOUT);
+        let mut probes: FuturesUnordered<_> = addresses
+            .iter()
+            .map(|address| self.probe(address.clone()))
+            .collect();
+        let (mut answers, mut silent, mut end) =
+            (Vec::new(), Vec::new(), Instant::now() + 2 * PROBE_TIMEOUT);
         while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
             match answer {
                 Ok(status) => {
@@ -198,7 +217,10 @@ impl Discovery {
             self.look_up_names().await;
             return Some(silent);
         }
-        let ids: Vec<String> = answers.iter().map(|(_, status)| status.cluster_id.clone()).collect();
+        let ids: Vec<String> = answers
+            .iter()
+            .map(|(_, status)| status.cluster_id.clone())
+            .collect();
         answers.sort_by_key(|(address, status)| {
             let others = ids.iter().filter(|id| **id != status.cluster_id).count();
             (others, addresses.iter().position(|given| given == address))
@@ -231,7 +253,10 @@ impl Discovery {
              mean that cluster",
             routing.topology.cluster_id
         );
-        Some(TopologyError::Malformed { path: self.file.clone().unwrap_or_default(), what })
+        Some(TopologyError::Malformed {
+            path: self.file.clone().unwrap_or_default(),
+            what,
+        })
     }
 
     pub fn routing(&self) -> MutexGuard<'_, Routing> {
@@ -246,15 +271,29 @@ impl Discovery {
     ///
     /// # Errors
     /// If every known address now belongs to another cluster.
-    pub fn pick(&self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Result<String, AttemptError> {
+    pub fn pick(
+        &self,
+        from: ReadFrom,
+        failed: Option<&str>,
+        purpose: Purpose,
+    ) -> Result<String, AttemptError> {
         let mut routing = self.routing();
-        routing.pick(from, failed, purpose).ok_or_else(|| AttemptError::only_foreign(only_foreign_message(&routing)))
+        routing
+            .pick(from, failed, purpose)
+            .ok_or_else(|| AttemptError::only_foreign(only_foreign_message(&routing)))
     }
 
     /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do too.
     pub fn failed(self: &Arc<Self>, address: &str, unreachable: bool) {
         self.routing().failed(address);
-        self.avoid(address, if unreachable { Avoided::ByAll } else { Avoided::ByReads });
+        self.avoid(
+            address,
+            if unreachable {
+                Avoided::ByAll
+            } else {
+                Avoided::ByReads
+            },
+        );
     }
 
     /// Records the leader that a node named in an error.
@@ -289,7 +328,10 @@ impl Discovery {
             routing.refreshed_at = Instant::now();
             routing.addresses(false)
         };
-        let mut probes: FuturesUnordered<_> = addresses.into_iter().map(|address| self.probe(address)).collect();
+        let mut probes: FuturesUnordered<_> = addresses
+            .into_iter()
+            .map(|address| self.probe(address))
+            .collect();
         let mut tried = Vec::new();
         let (mut answered, mut leader_found) = (None, false);
         while let Some((address, result)) = probes.next().await {
@@ -321,7 +363,11 @@ impl Discovery {
             let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
             // Wait for the member list only if the client has none. Wait longer if the topology file needs it.
             if !members_known {
-                let limit = if self.file.is_some() { MEMBERS_TIMEOUT } else { MEMBERS_GRACE };
+                let limit = if self.file.is_some() {
+                    MEMBERS_TIMEOUT
+                } else {
+                    MEMBERS_GRACE
+                };
                 let _ = timeout(limit, learning).await;
             }
         }
@@ -331,7 +377,9 @@ impl Discovery {
     /// Returns a node's status, or a short explanation of the failure.
     pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, String>) {
         let result = match self.status(&address, false, PROBE_TIMEOUT).await {
-            Ok(StatusResponse { node: Some(status), .. }) => Ok(status),
+            Ok(StatusResponse {
+                node: Some(status), ..
+            }) => Ok(status),
             Ok(_) => Err("its status is empty".to_owned()),
             Err(error) => Err(error.cause),
         };
@@ -351,7 +399,9 @@ impl Discovery {
             Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
         };
         let mut request = node.request_to_any_cluster(StatusRequest { all_nodes });
-        request.metadata_mut().insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+        request
+            .metadata_mut()
+            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
         let error = match timeout_at(end, node.cluster().status(request)).await {
             Ok(Ok(answer)) => {
                 node.pulse().note_answer();
@@ -382,13 +432,24 @@ impl Discovery {
     async fn learn_members(&self, address: &str) {
         let ours = self.routing().topology.cluster_id.clone();
         let members = match self.status(address, true, MEMBERS_TIMEOUT).await {
-            Ok(StatusResponse { node: Some(node), members, .. }) if node.cluster_id == ours => members,
+            Ok(StatusResponse {
+                node: Some(node),
+                members,
+                ..
+            }) if node.cluster_id == ours => members,
             _ => return,
         };
         let mut nodes: Vec<KnownNode> = members
             .into_iter()
-            .filter(|member| !member.address.is_empty() && (member.cluster_id.is_empty() || member.cluster_id == ours))
-            .map(|member| KnownNode { name: member.name, address: member.address, voter: member.voter })
+            .filter(|member| {
+                !member.address.is_empty()
+                    && (member.cluster_id.is_empty() || member.cluster_id == ours)
+            })
+            .map(|member| KnownNode {
+                name: member.name,
+                address: member.address,
+                voter: member.voter,
+            })
             .collect();
         if nodes.is_empty() {
             return;
@@ -403,7 +464,9 @@ impl Discovery {
 
     /// Updates the topology file if it differs. A failure is only logged, because the file is just a hint.
     async fn save(&self) {
-        let Some(path) = self.file.clone() else { return };
+        let Some(path) = self.file.clone() else {
+            return;
+        };
         let _one_at_a_time = self.saving.lock().await;
         let topology = self.topology();
         let saved = tokio::task::spawn_blocking(move || match Topology::load(&path) {

@@ -16,7 +16,11 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn expand(endpoints: &[String]) -> Vec<String> {
     let lookups = endpoints.iter().map(|endpoint| async {
         let found = timeout(LOOKUP_TIMEOUT, lookup_host(endpoint.as_str())).await;
-        found.ok().and_then(Result::ok).map(|found| several(found.collect())).unwrap_or_default()
+        found
+            .ok()
+            .and_then(Result::ok)
+            .map(|found| several(found.collect()))
+            .unwrap_or_default()
     });
     join_all(lookups).await.concat()
 }
@@ -26,7 +30,11 @@ fn several(mut found: Vec<SocketAddr>) -> Vec<String> {
     found.retain(|address| !address.ip().is_loopback());
     found.sort_unstable();
     found.dedup();
-    if found.len() < 2 { Vec::new() } else { found.iter().map(ToString::to_string).collect() }
+    if found.len() < 2 {
+        Vec::new()
+    } else {
+        found.iter().map(ToString::to_string).collect()
+    }
 }
 
 #[cfg(test)]
@@ -36,8 +44,14 @@ mod tests {
     #[tokio::test]
     async fn only_names_of_several_machines_count() {
         let parsed = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
-        assert_eq!(several(parsed(&["10.0.0.2:1", "10.0.0.1:1", "10.0.0.2:1"])), ["10.0.0.1:1", "10.0.0.2:1"]);
-        assert!(several(parsed(&["10.0.0.1:1"])).is_empty() && several(parsed(&["127.0.0.1:1", "[::1]:1"])).is_empty());
+        assert_eq!(
+            several(parsed(&["10.0.0.2:1", "10.0.0.1:1", "10.0.0.2:1"])),
+            ["10.0.0.1:1", "10.0.0.2:1"]
+        );
+        assert!(
+            several(parsed(&["10.0.0.1:1"])).is_empty()
+                && several(parsed(&["127.0.0.1:1", "[::1]:1"])).is_empty()
+        );
         assert!(expand(&["127.0.0.1:1".to_owned()]).await.is_empty());
     }
 }

@@ -46,7 +46,12 @@ impl Endpoint {
     /// The port.
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.0.rsplit_once(':').expect("checked when parsed").1.parse().expect("checked when parsed")
+        self.0
+            .rsplit_once(':')
+            .expect("checked when parsed")
+            .1
+            .parse()
+            .expect("checked when parsed")
     }
 
     /// Parses zero or more addresses separated by commas, semicolons or whitespace.
@@ -55,7 +60,10 @@ impl Endpoint {
     /// If one of them is malformed.
     pub fn list(text: &str) -> Result<Vec<Endpoint>, EndpointError> {
         let between = |c: char| matches!(c, ',' | ';') || is_padding(c);
-        text.split(between).filter(|one| !one.is_empty()).map(str::parse).collect()
+        text.split(between)
+            .filter(|one| !one.is_empty())
+            .map(str::parse)
+            .collect()
     }
 }
 
@@ -95,7 +103,9 @@ impl FromStr for Endpoint {
         let text = text.trim_matches(is_padding);
         parse(text).map(Endpoint).map_err(|what| {
             // The text before an `@` may hold a password.
-            let endpoint = text.rsplit_once('@').map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
+            let endpoint = text
+                .rsplit_once('@')
+                .map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
             EndpointError { endpoint, what }
         })
     }
@@ -140,8 +150,15 @@ fn parse(text: &str) -> Result<String, &'static str> {
 fn parse_host(host: &str) -> Result<String, &'static str> {
     // A socket address, unlike `Ipv6Addr`, may have a zone: `fe80::1%2`.
     let is_ipv6 = |text: &str| format!("[{text}]:0").parse::<SocketAddrV6>().is_ok();
-    if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        return if is_ipv6(inner) { Ok(host.to_owned()) } else { Err("the text in brackets is not an IPv6 address") };
+    if let Some(inner) = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+    {
+        return if is_ipv6(inner) {
+            Ok(host.to_owned())
+        } else {
+            Err("the text in brackets is not an IPv6 address")
+        };
     }
     // The port has already been removed, so an address without brackets is unambiguous.
     if is_ipv6(host) {
@@ -177,7 +194,11 @@ mod tests {
             ("2001:db8:0:0:0:0:0:1:7001", "[2001:db8:0:0:0:0:0:1]:7001"),
             ("localhost:0", "localhost:0"),
         ] {
-            assert_eq!(typed.parse::<Endpoint>().unwrap().as_str(), address, "{typed:?}");
+            assert_eq!(
+                typed.parse::<Endpoint>().unwrap().as_str(),
+                address,
+                "{typed:?}"
+            );
         }
         let endpoint: Endpoint = "[::1]:7001".parse().unwrap();
         assert_eq!((endpoint.host(), endpoint.port()), ("[::1]", 7001));
@@ -207,16 +228,31 @@ mod tests {
             ("dü:1", "invalid character"),
         ] {
             let error = typed.parse::<Endpoint>().unwrap_err().to_string();
-            assert!(error.contains(word) && error.contains("HOST:PORT"), "{typed:?}: {error}");
+            assert!(
+                error.contains(word) && error.contains("HOST:PORT"),
+                "{typed:?}: {error}"
+            );
         }
     }
 
     #[test]
     fn lists_accept_common_separators() {
-        let texts = |text: &str| Endpoint::list(text).unwrap().into_iter().map(String::from).collect::<Vec<_>>();
-        for typed in
-            ["a:1,b:2", " a:1, b:2 ,\n", "a:1;b:2", "a:1 b:2", "a:1\r\nb:2\r\n", "\"a:1,b:2\"", "http://a:1/,b:2"]
-        {
+        let texts = |text: &str| {
+            Endpoint::list(text)
+                .unwrap()
+                .into_iter()
+                .map(String::from)
+                .collect::<Vec<_>>()
+        };
+        for typed in [
+            "a:1,b:2",
+            " a:1, b:2 ,\n",
+            "a:1;b:2",
+            "a:1 b:2",
+            "a:1\r\nb:2\r\n",
+            "\"a:1,b:2\"",
+            "http://a:1/,b:2",
+        ] {
             assert_eq!(texts(typed), ["a:1", "b:2"], "{typed:?}");
         }
         assert!(texts(" ,\n").is_empty());

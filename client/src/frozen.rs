@@ -46,18 +46,24 @@ pub(crate) struct Pulse {
 
 impl Default for Pulse {
     fn default() -> Pulse {
-        Pulse { opened_at: Instant::now(), alive_until_ms: AtomicU64::new(0), asking: Mutex::default() }
+        Pulse {
+            opened_at: Instant::now(),
+            alive_until_ms: AtomicU64::new(0),
+            asking: Mutex::default(),
+        }
     }
 }
 
 impl Pulse {
     pub fn note_answer(&self) {
         let until = self.opened_at.elapsed() + ALIVE_FOR;
-        self.alive_until_ms.store(until.as_millis() as u64, Ordering::Relaxed);
+        self.alive_until_ms
+            .store(until.as_millis() as u64, Ordering::Relaxed);
     }
 
     pub fn is_recent(&self) -> bool {
-        self.opened_at.elapsed() < Duration::from_millis(self.alive_until_ms.load(Ordering::Relaxed))
+        self.opened_at.elapsed()
+            < Duration::from_millis(self.alive_until_ms.load(Ordering::Relaxed))
     }
 }
 
@@ -69,7 +75,9 @@ impl Connection {
             return Ok(());
         }
         let mut request = self.request_to_any_cluster(StatusRequest { all_nodes: false });
-        request.metadata_mut().insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+        request
+            .metadata_mut()
+            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
         if let Err(status) = self.cluster().status(request).await {
             if was_closed(&status) {
                 // The caller's request meets the same error, and opens a new connection.
@@ -107,7 +115,11 @@ impl Elections {
 impl Discovery {
     /// Resolves when the cluster has gone on without the node at `address`, in a later term than `term`.
     pub async fn gone_on_without(&self, address: &str, term: u64) {
-        while self.shared_look(address).await.is_none_or(|later| later <= term) {
+        while self
+            .shared_look(address)
+            .await
+            .is_none_or(|later| later <= term)
+        {
             sleep(LOOK_EVERY).await;
         }
     }
@@ -127,7 +139,8 @@ impl Discovery {
     async fn look(&self, address: &str) -> Option<u64> {
         let mut others = self.routing().addresses(false);
         others.retain(|other| other != address);
-        let mut probes: FuturesUnordered<_> = others.into_iter().map(|other| self.probe(other)).collect();
+        let mut probes: FuturesUnordered<_> =
+            others.into_iter().map(|other| self.probe(other)).collect();
         let end = Instant::now() + STATUS_LIMIT;
         while let Ok(Some((other, answer))) = timeout_at(end, probes.next()).await {
             let _ = answer.and_then(|status| self.learn(&other, status));

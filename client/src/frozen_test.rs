@@ -9,8 +9,14 @@ use crate::{Client, Options, Txn, TxnError};
 /// No call in these tests ends by a timeout.
 async fn connect(fakes: &[Fake]) -> Client {
     let minute = Duration::from_secs(60);
-    let options = Options { deadline: minute, attempt_timeout: minute, ..Options::default() };
-    Client::connect(fakes.iter().map(|fake| fake.address.clone()), options).await.unwrap()
+    let options = Options {
+        deadline: minute,
+        attempt_timeout: minute,
+        ..Options::default()
+    };
+    Client::connect(fakes.iter().map(|fake| fake.address.clone()), options)
+        .await
+        .unwrap()
 }
 
 fn put() -> Txn {
@@ -39,8 +45,14 @@ async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
     fakes[0].answer([Answer::Hang]);
     elect_without_the_first(&fakes);
     let error = client.txn(put()).await.unwrap_err();
-    assert!(matches!(&error, TxnError::Unknown(failure) if failure.reason == "leader_lost"), "{error}");
-    assert_eq!([fakes[0].txns(), fakes[1].txns(), fakes[2].txns()], [1, 0, 0]);
+    assert!(
+        matches!(&error, TxnError::Unknown(failure) if failure.reason == "leader_lost"),
+        "{error}"
+    );
+    assert_eq!(
+        [fakes[0].txns(), fakes[1].txns(), fakes[2].txns()],
+        [1, 0, 0]
+    );
 }
 
 #[tokio::test]
@@ -49,8 +61,18 @@ async fn an_idempotent_write_moves_to_the_new_leader() {
     let client = connect(&fakes).await;
     fakes[0].answer([Answer::Hang]);
     elect_without_the_first(&fakes);
-    assert_eq!(client.txn(put().idempotent()).await.unwrap().unknown_attempts, 1);
-    assert_eq!([fakes[0].txns(), fakes[1].txns(), fakes[2].txns()], [1, 1, 0]);
+    assert_eq!(
+        client
+            .txn(put().idempotent())
+            .await
+            .unwrap()
+            .unknown_attempts,
+        1
+    );
+    assert_eq!(
+        [fakes[0].txns(), fakes[1].txns(), fakes[2].txns()],
+        [1, 1, 0]
+    );
 }
 
 #[tokio::test]

@@ -39,15 +39,24 @@ impl Client {
             return Ok(first);
         }
         let age = |answer: &T| origin(answer).1.map(|point| point.age_micros);
-        let second = Box::pin(timeout(HEALTHY_READ, self.read(&call))).await.ok().and_then(Result::ok);
-        Ok(second.filter(|second| age(second) < age(&first)).unwrap_or(first))
+        let second = Box::pin(timeout(HEALTHY_READ, self.read(&call)))
+            .await
+            .ok()
+            .and_then(Result::ok);
+        Ok(second
+            .filter(|second| age(second) < age(&first))
+            .unwrap_or(first))
     }
 
     /// Avoids a node that returned stale data, unless the application asked for that node only. Returns whether the
     /// node is now avoided.
     pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
-        let is_named = || self.options.read_from == ReadFrom::Endpoints && self.discovery.routing().seeds == [address];
-        let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG) && !is_named();
+        let is_named = || {
+            self.options.read_from == ReadFrom::Endpoints
+                && self.discovery.routing().seeds == [address]
+        };
+        let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG)
+            && !is_named();
         if lags {
             self.discovery.avoid(address, Avoided::ByReads);
         }
@@ -69,16 +78,22 @@ impl Discovery {
                 sleep(wait).await;
                 wait = (2 * wait).min(most);
                 // Stop if the client was dropped.
-                let Some(discovery) = discovery.upgrade() else { return };
+                let Some(discovery) = discovery.upgrade() else {
+                    return;
+                };
                 let scope = discovery.routing().start_probe(&address);
                 let answers = match scope {
                     // The node is no longer avoided or known, so there is nothing to probe.
                     None => true,
                     Some(Avoided::ByAll) => {
                         let (address, answer) = discovery.probe(address.clone()).await;
-                        answer.and_then(|status| discovery.learn(&address, status)).is_ok()
+                        answer
+                            .and_then(|status| discovery.learn(&address, status))
+                            .is_ok()
                     }
-                    Some(Avoided::ByReads) => timeout(HEALTHY_READ, discovery.serves_reads(&address)).await == Ok(true),
+                    Some(Avoided::ByReads) => {
+                        timeout(HEALTHY_READ, discovery.serves_reads(&address)).await == Ok(true)
+                    }
                 };
                 if answers {
                     tracing::debug!(address, "a node has recovered");
@@ -93,15 +108,23 @@ impl Discovery {
     pub async fn other_serves_reads(&self, address: &str) -> bool {
         let mut others = self.routing().addresses(false);
         others.retain(|other| other != address);
-        let reads: FuturesUnordered<_> = others.iter().map(|other| self.serves_reads(other)).collect();
+        let reads: FuturesUnordered<_> = others
+            .iter()
+            .map(|other| self.serves_reads(other))
+            .collect();
         timeout(HEALTHY_READ, reads.any(std::future::ready)).await == Ok(true)
     }
 
     /// Whether a node answers a linearizable read.
     async fn serves_reads(&self, address: &str) -> bool {
-        let Ok(node) = self.pool.connect(address).await else { return false };
+        let Ok(node) = self.pool.connect(address).await else {
+            return false;
+        };
         let consistency = Consistency::Linearizable.into();
-        let request = ListTreesRequest { consistency, ..ListTreesRequest::default() };
+        let request = ListTreesRequest {
+            consistency,
+            ..ListTreesRequest::default()
+        };
         node.kv().list_trees(node.request(request)).await.is_ok()
     }
 
@@ -111,7 +134,9 @@ impl Discovery {
         tokio::spawn(async move {
             loop {
                 sleep(IDLE_FRESH_FOR).await;
-                let Some(discovery) = discovery.upgrade() else { return };
+                let Some(discovery) = discovery.upgrade() else {
+                    return;
+                };
                 if discovery.routing().refreshed_at.elapsed() >= IDLE_FRESH_FOR {
                     discovery.refresh().await;
                 }

@@ -73,7 +73,11 @@ macro_rules! from_bounds {
     )*};
 }
 from_bounds!(ops::Range<K>, ops::RangeFrom<K>, ops::RangeTo<K>);
-from_bounds!(ops::RangeInclusive<K>, ops::RangeToInclusive<K>, (Bound<K>, Bound<K>));
+from_bounds!(
+    ops::RangeInclusive<K>,
+    ops::RangeToInclusive<K>,
+    (Bound<K>, Bound<K>)
+);
 
 /// The smallest possible key after `key`, if there is one.
 fn successor(key: &[u8]) -> Option<Bytes> {
@@ -81,7 +85,9 @@ fn successor(key: &[u8]) -> Option<Bytes> {
         return Some([key, &[0]].concat().into());
     }
     // The key cannot grow, so increment its last byte that is below 0xff.
-    let last = key[..MAX_KEY_BYTES].iter().rposition(|byte| *byte != 0xff)?;
+    let last = key[..MAX_KEY_BYTES]
+        .iter()
+        .rposition(|byte| *byte != 0xff)?;
     Some([&key[..last], &[key[last] + 1]].concat().into())
 }
 

@@ -24,7 +24,10 @@
 // connections, endpoint      the connection pool, address parsing
 // credentials                TLS, signing in, renewing the token
 
-#![allow(clippy::result_large_err, reason = "an error is built once per failed network call")]
+#![allow(
+    clippy::result_large_err,
+    reason = "an error is built once per failed network call"
+)]
 
 mod access;
 mod admin;
@@ -87,7 +90,9 @@ pub use tree::{KeyValue, ReadInfo, Tree, TreeStats};
 pub use txn::{Compare, Guard, Op, Txn};
 pub use values::{KeyValues, ValuePages};
 pub use waiting::{Waiting, WaitingReason};
-pub use watch::{Change, Position, PositionError, Previous, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn};
+pub use watch::{
+    Change, Position, PositionError, Previous, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn,
+};
 #[doc(hidden)]
 pub use {
     calamus_proto::v1::{Consistency, Entry, Range, ReadPoint, SeenTxn, TreeInfo},

@@ -22,7 +22,9 @@ pub enum Outcome {
 impl Outcome {
     /// Classifies the result of [`crate::Client::txn`].
     pub fn of<T>(result: &Result<T, TxnError>) -> Outcome {
-        result.as_ref().map_or_else(TxnError::outcome, |_| Outcome::Committed)
+        result
+            .as_ref()
+            .map_or_else(TxnError::outcome, |_| Outcome::Committed)
     }
 }
 
@@ -74,24 +76,44 @@ pub enum OpResult {
 impl Committed {
     /// The transaction's id and timeline; `None` if it changed nothing.
     pub fn position(&self) -> Option<Position> {
-        nonzero(self.txn_id).map(|txn_id| Position { timeline: self.timeline, ..Position::after_txn(txn_id) })
+        nonzero(self.txn_id).map(|txn_id| Position {
+            timeline: self.timeline,
+            ..Position::after_txn(txn_id)
+        })
     }
 
     /// The result at this index among the operations that ran; `None` past the end, or if the results were dropped.
     pub fn result(&self, operation: usize) -> Option<OpResult> {
         Some(match self.raw_result(operation)?.clone() {
-            Kind::Put(put) => OpResult::Put { previous_version: nonzero(put.previous_version) },
-            Kind::Delete(delete) => OpResult::Delete { previous_version: nonzero(delete.previous_version) },
-            Kind::DeleteRange(range) => OpResult::DeleteRange { deleted: range.deleted },
+            Kind::Put(put) => OpResult::Put {
+                previous_version: nonzero(put.previous_version),
+            },
+            Kind::Delete(delete) => OpResult::Delete {
+                previous_version: nonzero(delete.previous_version),
+            },
+            Kind::DeleteRange(range) => OpResult::DeleteRange {
+                deleted: range.deleted,
+            },
             Kind::Get(get) => OpResult::Get(get.entry.map(KeyValue::from)),
-            Kind::Scan(scan) => {
-                OpResult::Scan { entries: scan.entries.into_iter().map(KeyValue::from).collect(), more: scan.more }
-            }
-            Kind::ValuesChanged(changed) => OpResult::ValuesChanged { count: changed.count },
-            Kind::GetValues(get) => OpResult::Values { found: get.found.unwrap_or_default().into(), more: get.more },
+            Kind::Scan(scan) => OpResult::Scan {
+                entries: scan.entries.into_iter().map(KeyValue::from).collect(),
+                more: scan.more,
+            },
+            Kind::ValuesChanged(changed) => OpResult::ValuesChanged {
+                count: changed.count,
+            },
+            Kind::GetValues(get) => OpResult::Values {
+                found: get.found.unwrap_or_default().into(),
+                more: get.more,
+            },
             Kind::Add(add) => OpResult::Add { value: add.value },
-            Kind::PutNext(next) => OpResult::PutNext { key: next.key, number: next.number },
-            Kind::Tree(tree) => OpResult::Tree { changed: tree.changed },
+            Kind::PutNext(next) => OpResult::PutNext {
+                key: next.key,
+                number: next.number,
+            },
+            Kind::Tree(tree) => OpResult::Tree {
+                changed: tree.changed,
+            },
             // Internal to the nodes.
             Kind::Session(_) | Kind::Layer(_) => return None,
         })
@@ -99,19 +121,25 @@ impl Committed {
 
     /// The value that the get at this index found; `None` if the key is missing or the operation is not a get.
     pub fn value(&self, operation: usize) -> Option<&Bytes> {
-        let Kind::Get(get) = self.raw_result(operation)? else { return None };
+        let Kind::Get(get) = self.raw_result(operation)? else {
+            return None;
+        };
         Some(&get.entry.as_ref()?.value)
     }
 
     /// The integer after the add at this index; `None` for any other operation.
     pub fn added(&self, operation: usize) -> Option<i64> {
-        let Kind::Add(add) = self.raw_result(operation)? else { return None };
+        let Kind::Add(add) = self.raw_result(operation)? else {
+            return None;
+        };
         Some(add.value)
     }
 
     /// The key and number that the put-next at this index chose; `None` for any other operation.
     pub fn numbered(&self, operation: usize) -> Option<(&Bytes, u64)> {
-        let Kind::PutNext(next) = self.raw_result(operation)? else { return None };
+        let Kind::PutNext(next) = self.raw_result(operation)? else {
+            return None;
+        };
         Some((&next.key, next.number))
     }
 
@@ -164,9 +192,10 @@ impl Failure {
     /// The broad class of the failure.
     pub fn kind(&self) -> FailureKind {
         match self.code {
-            Code::InvalidArgument | Code::OutOfRange | Code::PermissionDenied | Code::Unauthenticated => {
-                FailureKind::InvalidRequest
-            }
+            Code::InvalidArgument
+            | Code::OutOfRange
+            | Code::PermissionDenied
+            | Code::Unauthenticated => FailureKind::InvalidRequest,
             Code::NotFound => FailureKind::NotFound,
             Code::AlreadyExists | Code::FailedPrecondition => FailureKind::Conflict,
             Code::ResourceExhausted => FailureKind::Exhausted,
@@ -177,7 +206,13 @@ impl Failure {
     }
 
     pub(crate) fn new(reason: &str, message: impl Into<String>, code: Code) -> Failure {
-        Failure { reason: reason.to_owned(), message: message.into(), code, node: None, attempts: 0 }
+        Failure {
+            reason: reason.to_owned(),
+            message: message.into(),
+            code,
+            node: None,
+            attempts: 0,
+        }
     }
 
     pub(crate) fn at(mut self, node: &str) -> Failure {
@@ -240,9 +275,18 @@ mod tests {
     fn every_result_has_an_outcome() {
         let failure = Failure::new("timeout", "no answer", Code::DeadlineExceeded).at("n1:1");
         assert_eq!(Outcome::of::<()>(&Ok(())), Outcome::Committed);
-        assert_eq!(Outcome::of::<()>(&Err(TxnError::NotCommitted(failure.clone()))), Outcome::NotCommitted);
-        let unknown = TxnError::Unknown(Failure { attempts: 3, ..failure });
+        assert_eq!(
+            Outcome::of::<()>(&Err(TxnError::NotCommitted(failure.clone()))),
+            Outcome::NotCommitted
+        );
+        let unknown = TxnError::Unknown(Failure {
+            attempts: 3,
+            ..failure
+        });
         assert_eq!(unknown.outcome(), Outcome::Unknown);
-        assert_eq!(unknown.to_string(), "outcome unknown: no answer [timeout, from n1:1, after 3 attempts]");
+        assert_eq!(
+            unknown.to_string(),
+            "outcome unknown: no answer [timeout, from n1:1, after 3 attempts]"
+        );
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
-    self, Consistency, DescribeTreesRequest, DescribeTreesResponse, Entry, GetRequest, GetResponse, ListTreesRequest,
-    ListTreesResponse, Range, SeenTxn, TxnRequest, operation_result,
+    self, Consistency, DescribeTreesRequest, DescribeTreesResponse, Entry, GetRequest, GetResponse,
+    ListTreesRequest, ListTreesResponse, Range, SeenTxn, TxnRequest, operation_result,
 };
 
 use crate::calls::rpc;
@@ -27,12 +27,19 @@ pub mod range {
 
     /// Keys k with `start <= k < end`; an empty `end` means no upper bound.
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Range {
-        Range { start: start.into(), end: end.into(), prefix: Bytes::new() }
+        Range {
+            start: start.into(),
+            end: end.into(),
+            prefix: Bytes::new(),
+        }
     }
 
     /// Keys that begin with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Range {
-        Range { prefix: prefix.into(), ..Range::default() }
+        Range {
+            prefix: prefix.into(),
+            ..Range::default()
+        }
     }
 }
 
@@ -53,18 +60,27 @@ impl ReadAs {
 
     #[must_use]
     pub fn local() -> ReadAs {
-        ReadAs { consistency: Consistency::Local, ..ReadAs::default() }
+        ReadAs {
+            consistency: Consistency::Local,
+            ..ReadAs::default()
+        }
     }
 
     #[must_use]
     pub fn at_least(self, seen: impl Into<SeenTxn>) -> ReadAs {
-        ReadAs { at_least: seen.into(), ..self }
+        ReadAs {
+            at_least: seen.into(),
+            ..self
+        }
     }
 }
 
 impl From<Consistency> for ReadAs {
     fn from(consistency: Consistency) -> ReadAs {
-        ReadAs { consistency, ..ReadAs::default() }
+        ReadAs {
+            consistency,
+            ..ReadAs::default()
+        }
     }
 }
 
@@ -79,11 +95,19 @@ impl Client {
         self.txn(Txn::new().put(tree, key, value)).await
     }
 
-    pub async fn delete(&self, tree: impl Into<String>, key: impl Into<Bytes>) -> Result<Committed, TxnError> {
+    pub async fn delete(
+        &self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+    ) -> Result<Committed, TxnError> {
         self.txn(Txn::new().delete(tree, key)).await
     }
 
-    pub async fn get(&self, tree: impl Into<String>, key: impl Into<Bytes>) -> Result<Option<Entry>, ReadError> {
+    pub async fn get(
+        &self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<Entry>, ReadError> {
         Ok(self.get_with(tree, key, ReadAs::default()).await?.entry)
     }
 
@@ -93,9 +117,17 @@ impl Client {
         key: impl Into<Bytes>,
         read: impl Into<ReadAs>,
     ) -> Result<GetResponse, ReadError> {
-        let ReadAs { consistency, at_least } = read.into();
+        let ReadAs {
+            consistency,
+            at_least,
+        } = read.into();
         let (tree, key, consistency) = (tree.into(), key.into(), consistency.into());
-        let request = GetRequest { tree, key, consistency, at_least: Some(at_least) };
+        let request = GetRequest {
+            tree,
+            key,
+            consistency,
+            at_least: Some(at_least),
+        };
         let call = |node: Connection, _| {
             let request = request.clone();
             async move {
@@ -103,27 +135,58 @@ impl Client {
                 Ok((node, got))
             }
         };
-        Ok(self.read_recent(call, |(node, got)| (node.address(), got.read_point.as_ref())).await?.1)
+        Ok(self
+            .read_recent(call, |(node, got)| {
+                (node.address(), got.read_point.as_ref())
+            })
+            .await?
+            .1)
     }
 
-    pub async fn trees(&self, read: impl Into<ReadAs>, include_system: bool) -> Result<ListTreesResponse, ReadError> {
-        let ReadAs { consistency, at_least } = read.into();
-        let request = ListTreesRequest { consistency: consistency.into(), include_system, at_least: Some(at_least) };
+    pub async fn trees(
+        &self,
+        read: impl Into<ReadAs>,
+        include_system: bool,
+    ) -> Result<ListTreesResponse, ReadError> {
+        let ReadAs {
+            consistency,
+            at_least,
+        } = read.into();
+        let request = ListTreesRequest {
+            consistency: consistency.into(),
+            include_system,
+            at_least: Some(at_least),
+        };
         self.read(rpc!(kv.list_trees, request)).await
     }
 
     /// As [`Self::trees`], with bytes and depths. A node of version 0.1.0 answers UNIMPLEMENTED.
-    pub async fn describe_trees(&self, read: ReadAs, include_system: bool) -> Result<DescribeTreesResponse, ReadError> {
-        let ReadAs { consistency, at_least } = read;
-        let list = Some(ListTreesRequest { consistency: consistency.into(), include_system, at_least: Some(at_least) });
-        self.read(rpc!(kv.describe_trees, DescribeTreesRequest { list })).await
+    pub async fn describe_trees(
+        &self,
+        read: ReadAs,
+        include_system: bool,
+    ) -> Result<DescribeTreesResponse, ReadError> {
+        let ReadAs {
+            consistency,
+            at_least,
+        } = read;
+        let list = Some(ListTreesRequest {
+            consistency: consistency.into(),
+            include_system,
+            at_least: Some(at_least),
+        });
+        self.read(rpc!(kv.describe_trees, DescribeTreesRequest { list }))
+            .await
     }
 }
 
 #[doc(hidden)]
 impl Txn {
     pub fn from_request(request: TxnRequest) -> Txn {
-        Txn { request, ..Txn::default() }
+        Txn {
+            request,
+            ..Txn::default()
+        }
     }
 
     #[must_use]
@@ -142,55 +205,111 @@ impl Txn {
     }
 
     #[must_use]
-    pub fn guard_value(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+    pub fn guard_value(
+        self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Txn {
         self.guard(tree, key, Condition::ValueEquals(value.into()))
     }
 
     fn guard(self, tree: impl Into<String>, key: impl Into<Bytes>, condition: Condition) -> Txn {
-        self.when(Guard(v1::Guard { tree: tree.into(), key: key.into(), condition: Some(condition) }))
+        self.when(Guard(v1::Guard {
+            tree: tree.into(),
+            key: key.into(),
+            condition: Some(condition),
+        }))
     }
 
     #[must_use]
-    pub fn put(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+    pub fn put(
+        self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Txn {
         let (tree, key, value) = (tree.into(), key.into(), value.into());
-        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: false }))
+        self.operation(Kind::Put(v1::Put {
+            tree,
+            key,
+            value,
+            tree_must_exist: false,
+        }))
     }
 
     #[must_use]
-    pub fn put_existing_tree(self, tree: impl Into<String>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+    pub fn put_existing_tree(
+        self,
+        tree: impl Into<String>,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Txn {
         let (tree, key, value) = (tree.into(), key.into(), value.into());
-        self.operation(Kind::Put(v1::Put { tree, key, value, tree_must_exist: true }))
+        self.operation(Kind::Put(v1::Put {
+            tree,
+            key,
+            value,
+            tree_must_exist: true,
+        }))
     }
 
     #[must_use]
     pub fn delete(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.operation(Kind::Delete(v1::Delete { tree: tree.into(), key: key.into() }))
+        self.operation(Kind::Delete(v1::Delete {
+            tree: tree.into(),
+            key: key.into(),
+        }))
     }
 
     #[must_use]
     pub fn delete_range(self, tree: impl Into<String>, range: Range) -> Txn {
-        self.operation(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range) }))
+        self.operation(Kind::DeleteRange(v1::DeleteRange {
+            tree: tree.into(),
+            range: Some(range),
+        }))
     }
 
     #[must_use]
     pub fn get(self, tree: impl Into<String>, key: impl Into<Bytes>) -> Txn {
-        self.operation(Kind::Get(v1::GetOperation { tree: tree.into(), key: key.into() }))
+        self.operation(Kind::Get(v1::GetOperation {
+            tree: tree.into(),
+            key: key.into(),
+        }))
     }
 
     #[must_use]
     pub fn scan(self, tree: impl Into<String>, range: Range, limit: u32, reverse: bool) -> Txn {
-        self.operation(Kind::Scan(v1::ScanOperation { tree: tree.into(), range: Some(range), limit, reverse }))
+        self.operation(Kind::Scan(v1::ScanOperation {
+            tree: tree.into(),
+            range: Some(range),
+            limit,
+            reverse,
+        }))
     }
 
     #[must_use]
     pub fn add(self, tree: impl Into<String>, key: impl Into<Bytes>, amount: i64) -> Txn {
-        self.operation(Kind::Add(v1::Add { tree: tree.into(), key: key.into(), amount }))
+        self.operation(Kind::Add(v1::Add {
+            tree: tree.into(),
+            key: key.into(),
+            amount,
+        }))
     }
 
     #[must_use]
-    pub fn put_next(self, tree: impl Into<String>, prefix: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
+    pub fn put_next(
+        self,
+        tree: impl Into<String>,
+        prefix: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Txn {
         let (tree, prefix, value) = (tree.into(), prefix.into(), value.into());
-        self.operation(Kind::PutNext(v1::PutNext { tree, prefix, value }))
+        self.operation(Kind::PutNext(v1::PutNext {
+            tree,
+            prefix,
+            value,
+        }))
     }
 
     #[must_use]
@@ -212,11 +331,16 @@ impl Txn {
 impl Committed {
     #[must_use]
     pub fn seen(&self) -> SeenTxn {
-        SeenTxn { txn_id: self.txn_id, timeline: self.timeline }
+        SeenTxn {
+            txn_id: self.txn_id,
+            timeline: self.timeline,
+        }
     }
 
     pub fn entries(&self, operation: usize) -> Option<&[Entry]> {
-        let operation_result::Kind::Scan(scan) = self.raw_result(operation)? else { return None };
+        let operation_result::Kind::Scan(scan) = self.raw_result(operation)? else {
+            return None;
+        };
         Some(&scan.entries)
     }
 }

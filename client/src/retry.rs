@@ -25,7 +25,10 @@ pub struct Backoff {
 impl Default for Backoff {
     /// From 10 ms, about the duration of an immediate election, to 500 ms, the minimum election timeout.
     fn default() -> Self {
-        Backoff { first: Duration::from_millis(10), most: Duration::from_millis(500) }
+        Backoff {
+            first: Duration::from_millis(10),
+            most: Duration::from_millis(500),
+        }
     }
 }
 
@@ -80,27 +83,55 @@ impl AttemptError {
         let cause = cause(why);
         let message = format!("node {node} cannot be reached: {cause}");
         let failure = Failure::new(UNREACHABLE, message, Code::Unavailable).at(node);
-        AttemptError { failure, cause, unknown: false, retryable: true, leader: None, broken: true }
+        AttemptError {
+            failure,
+            cause,
+            unknown: false,
+            retryable: true,
+            leader: None,
+            broken: true,
+        }
     }
 
     /// Signing in failed, so the call itself was not sent.
     pub fn of_sign_in(status: &Status, node: &str) -> AttemptError {
         let error = AttemptError::of(status, node);
-        if error.unknown { AttemptError::unreachable(node, &io::Error::other(error.cause)) } else { error }
+        if error.unknown {
+            AttemptError::unreachable(node, &io::Error::other(error.cause))
+        } else {
+            error
+        }
     }
 
     /// Every known address belongs to another cluster, so nothing was sent.
     pub fn only_foreign(message: String) -> AttemptError {
         let failure = Failure::new(OTHER_CLUSTER, &*message, Code::FailedPrecondition);
-        AttemptError { failure, cause: message, unknown: false, retryable: true, leader: None, broken: false }
+        AttemptError {
+            failure,
+            cause: message,
+            unknown: false,
+            retryable: true,
+            leader: None,
+            broken: false,
+        }
     }
 
     /// The request was sent and timed out, so its outcome is unknown.
     pub fn silent(node: &str, waited: Duration) -> AttemptError {
         let cause = format!("no answer within {} ms", waited.as_millis());
-        let message = format!("node {node} did not answer within {} ms", waited.as_millis());
+        let message = format!(
+            "node {node} did not answer within {} ms",
+            waited.as_millis()
+        );
         let failure = Failure::new(TIMEOUT, message, Code::DeadlineExceeded).at(node);
-        AttemptError { failure, cause, unknown: true, retryable: true, leader: None, broken: true }
+        AttemptError {
+            failure,
+            cause,
+            unknown: true,
+            retryable: true,
+            leader: None,
+            broken: true,
+        }
     }
 
     /// The request was sent, and the cluster has gone on without the node. Its outcome is unknown.
@@ -108,7 +139,14 @@ impl AttemptError {
         let cause = "no answer, and another node leads now".to_owned();
         let message = format!("node {node} has not answered, and another node leads now");
         let failure = Failure::new("leader_lost", message, Code::Unknown).at(node);
-        AttemptError { failure, cause, unknown: true, retryable: true, leader: None, broken: true }
+        AttemptError {
+            failure,
+            cause,
+            unknown: true,
+            retryable: true,
+            leader: None,
+            broken: true,
+        }
     }
 
     /// Whether the node names a leader from which it got no response itself.
@@ -119,21 +157,40 @@ impl AttemptError {
     /// Classifies an error status. A status without an `ErrorDetail` comes from the transport or a proxy. Its outcome
     /// is unknown, unless it proves that the request was not sent or had no handler.
     pub fn of(status: &Status, node: &str) -> AttemptError {
-        let encoded = status.metadata().get_bin(ERROR_DETAIL_METADATA).and_then(|value| value.to_bytes().ok());
+        let encoded = status
+            .metadata()
+            .get_bin(ERROR_DETAIL_METADATA)
+            .and_then(|value| value.to_bytes().ok());
         let Some(detail) = encoded.and_then(|bytes| ErrorDetail::decode(bytes).ok()) else {
             return AttemptError::without_detail(status, node);
         };
-        let message = if detail.message.is_empty() { status.message().to_owned() } else { detail.message };
+        let message = if detail.message.is_empty() {
+            status.message().to_owned()
+        } else {
+            detail.message
+        };
         let is_refusal = status.code() == Code::Unauthenticated && detail.reason != BAD_TOKEN;
-        let cause = if is_refusal { format!("{REFUSED}{message}") } else { message.clone() };
+        let cause = if is_refusal {
+            format!("{REFUSED}{message}")
+        } else {
+            message.clone()
+        };
         let failure = Failure::new(&detail.reason, message, status.code()).at(node);
         // An outcome class from a newer version counts as unknown.
         let unknown = detail.outcome != OutcomeClass::NotCommitted as i32;
         let leader = Some(detail.leader).filter(|leader| !leader.is_empty());
         // Another address may lead to this client's cluster.
         let elsewhere = detail.reason == OTHER_CLUSTER;
-        let retryable = detail.retryable || elsewhere || (unknown && !GONE.contains(&detail.reason.as_str()));
-        AttemptError { failure, cause, unknown, retryable, leader, broken: detail.reason == BAD_CERTIFICATE }
+        let retryable =
+            detail.retryable || elsewhere || (unknown && !GONE.contains(&detail.reason.as_str()));
+        AttemptError {
+            failure,
+            cause,
+            unknown,
+            retryable,
+            leader,
+            broken: detail.reason == BAD_CERTIFICATE,
+        }
     }
 
     fn without_detail(status: &Status, node: &str) -> AttemptError {
@@ -142,36 +199,73 @@ impl AttemptError {
         }
         let unimplemented = status.code() == Code::Unimplemented;
         let (reason, next) = if unimplemented {
-            ("unimplemented", "is this the address of a Calamus node of this version?")
+            (
+                "unimplemented",
+                "is this the address of a Calamus node of this version?",
+            )
         } else if is_other_protocol(status) {
-            ("connection_lost", "another program seems to answer there, not a Calamus node")
+            (
+                "connection_lost",
+                "another program seems to answer there, not a Calamus node",
+            )
         } else {
-            ("connection_lost", "the connection ended before the answer came")
+            (
+                "connection_lost",
+                "the connection ended before the answer came",
+            )
         };
-        let message = format!("node {node}: {}: {}; {next}", status.code(), status.message());
+        let message = format!(
+            "node {node}: {}: {}; {next}",
+            status.code(),
+            status.message()
+        );
         let cause = if unimplemented || is_other_protocol(status) {
             "another program answers there, not a Calamus node of this version".to_owned()
         } else {
             format!("the connection ended: {}", status.message())
         };
         let failure = Failure::new(reason, message, status.code()).at(node);
-        AttemptError { failure, cause, unknown: !unimplemented, retryable: !unimplemented, leader: None, broken: true }
+        AttemptError {
+            failure,
+            cause,
+            unknown: !unimplemented,
+            retryable: !unimplemented,
+            leader: None,
+            broken: true,
+        }
     }
 
     /// A stream ended without an error status.
     pub fn lost(node: &str, what: &str) -> AttemptError {
-        let failure = Failure::new("connection_lost", format!("node {node}: {what}"), Code::Unavailable).at(node);
+        let failure = Failure::new(
+            "connection_lost",
+            format!("node {node}: {what}"),
+            Code::Unavailable,
+        )
+        .at(node);
         let cause = what.to_owned();
-        AttemptError { failure, cause, unknown: false, retryable: true, leader: None, broken: true }
+        AttemptError {
+            failure,
+            cause,
+            unknown: false,
+            retryable: true,
+            leader: None,
+            broken: true,
+        }
     }
 }
 
 /// Whether the peer does not speak HTTP/2. It may be a web server, another database or a TLS port.
 fn is_other_protocol(status: &Status) -> bool {
     let text = status.source().map(chain).unwrap_or_default();
-    ["frame with invalid size", "invalid preface", "FRAME_SIZE_ERROR", "PROTOCOL_ERROR"]
-        .iter()
-        .any(|word| text.contains(word))
+    [
+        "frame with invalid size",
+        "invalid preface",
+        "FRAME_SIZE_ERROR",
+        "PROTOCOL_ERROR",
+    ]
+    .iter()
+    .any(|word| text.contains(word))
 }
 
 /// Explains briefly why connecting failed.
@@ -182,7 +276,9 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
         }
         if let Some(error) = error.downcast_ref::<io::Error>() {
             return match error.kind() {
-                io::ErrorKind::ConnectionRefused => "connection refused: nothing listens there".to_owned(),
+                io::ErrorKind::ConnectionRefused => {
+                    "connection refused: nothing listens there".to_owned()
+                }
                 io::ErrorKind::TimedOut => NO_CONNECTION.to_owned(),
                 _ => chain(error),
             };
@@ -198,7 +294,8 @@ const NO_CONNECTION: &str = "no connection in time: the machine is down, or a fi
 
 /// Returns the error that proves a request was not sent: connecting failed, or the connection was already closed.
 fn never_sent(status: &Status) -> Option<&(dyn Error + 'static)> {
-    sources(status.source()).find(|error| error.is::<tonic::ConnectError>() || is_closed_connection(*error))
+    sources(status.source())
+        .find(|error| error.is::<tonic::ConnectError>() || is_closed_connection(*error))
 }
 
 /// Whether the connection was already closed, so that the request was not sent.
@@ -209,14 +306,20 @@ pub(crate) fn was_closed(status: &Status) -> bool {
 fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
     // A node that stops in order names the last request that it takes. `h2` fails only the later ones with its GOAWAY.
     if let Some(error) = error.downcast_ref::<h2::Error>() {
-        return error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
+        return error.is_go_away()
+            && error.is_remote()
+            && error.reason() == Some(h2::Reason::NO_ERROR);
     }
     // On HTTP/2, `hyper` reports "canceled" only for requests that it never sent.
-    error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
+    error
+        .downcast_ref::<hyper::Error>()
+        .is_some_and(hyper::Error::is_canceled)
 }
 
 /// Iterates over `first` and its chain of sources.
-fn sources<'a>(first: Option<&'a (dyn Error + 'static)>) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+fn sources<'a>(
+    first: Option<&'a (dyn Error + 'static)>,
+) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(first, |&error| error.source())
 }
 
@@ -239,29 +342,55 @@ mod tests {
 
     fn status(detail: &[u8]) -> Status {
         let mut status = Status::unavailable("refused");
-        status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(detail));
+        status
+            .metadata_mut()
+            .insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(detail));
         status
     }
 
     fn detail(outcome: i32) -> ErrorDetail {
         let (message, reason) = ("there is no leader".to_owned(), "no_leader".to_owned());
-        ErrorDetail { outcome, message, reason, leader: "n2:2".into(), retryable: true }
+        ErrorDetail {
+            outcome,
+            message,
+            reason,
+            leader: "n2:2".into(),
+            retryable: true,
+        }
     }
 
     #[test]
     fn the_detail_decides_when_there_is_one() {
-        let error = AttemptError::of(&status(&detail(OutcomeClass::NotCommitted.into()).encode_to_vec()), "n1:1");
+        let error = AttemptError::of(
+            &status(&detail(OutcomeClass::NotCommitted.into()).encode_to_vec()),
+            "n1:1",
+        );
         assert!(!error.unknown && error.retryable && !error.broken);
-        assert_eq!((error.failure.reason.as_str(), error.leader.as_deref()), ("no_leader", Some("n2:2")));
-        assert!(AttemptError::of(&status(&detail(OutcomeClass::Unknown.into()).encode_to_vec()), "n1:1").unknown);
-        assert!(AttemptError::of(&status(&detail(77).encode_to_vec()), "n1:1").unknown, "a class of a later version");
+        assert_eq!(
+            (error.failure.reason.as_str(), error.leader.as_deref()),
+            ("no_leader", Some("n2:2"))
+        );
+        assert!(
+            AttemptError::of(
+                &status(&detail(OutcomeClass::Unknown.into()).encode_to_vec()),
+                "n1:1"
+            )
+            .unknown
+        );
+        assert!(
+            AttemptError::of(&status(&detail(77).encode_to_vec()), "n1:1").unknown,
+            "a class of a later version"
+        );
     }
 
     #[test]
     fn without_a_detail_the_outcome_is_unknown_unless_no_handler_was_there() {
-        for bad in
-            [status(b"\xff\xff\xff"), Status::unavailable("broken pipe"), Status::internal("h2"), Status::cancelled("")]
-        {
+        for bad in [
+            status(b"\xff\xff\xff"),
+            Status::unavailable("broken pipe"),
+            Status::internal("h2"),
+            Status::cancelled(""),
+        ] {
             let error = AttemptError::of(&bad, "n1:1");
             assert!(error.unknown && error.broken, "{bad:?}");
         }
@@ -272,12 +401,19 @@ mod tests {
     #[test]
     fn delays_double_with_jitter_up_to_the_maximum() {
         let mut rng = rand::rngs::SmallRng::seed_from_u64(7);
-        let backoff = Backoff { first: Duration::from_millis(10), most: Duration::from_millis(100) };
+        let backoff = Backoff {
+            first: Duration::from_millis(10),
+            most: Duration::from_millis(100),
+        };
         let mut distinct = std::collections::BTreeSet::new();
         for failures in 1..40 {
-            let bound = Duration::from_millis(10 << (failures - 1).min(4)).min(Duration::from_millis(100));
+            let bound =
+                Duration::from_millis(10 << (failures - 1).min(4)).min(Duration::from_millis(100));
             let wait = backoff.wait(failures, &mut rng);
-            assert!(wait <= bound && wait >= bound / 2, "{failures}: {wait:?} of {bound:?}");
+            assert!(
+                wait <= bound && wait >= bound / 2,
+                "{failures}: {wait:?} of {bound:?}"
+            );
             distinct.insert(wait);
         }
         assert!(distinct.len() > 30, "waits must differ: {distinct:?}");

@@ -82,7 +82,11 @@ impl Routing {
     pub fn addresses(&self, seeds_first: bool) -> Vec<String> {
         let members = self.topology.nodes.iter().map(|node| node.address.clone());
         let seeds = self.seeds.iter().cloned();
-        let mut all: Vec<_> = if seeds_first { seeds.chain(members).collect() } else { members.chain(seeds).collect() };
+        let mut all: Vec<_> = if seeds_first {
+            seeds.chain(members).collect()
+        } else {
+            members.chain(seeds).collect()
+        };
         all.extend_from_slice(&self.resolved);
         let mut distinct = Vec::with_capacity(all.len());
         for address in all {
@@ -94,11 +98,16 @@ impl Routing {
     }
 
     fn is_suspect(&self, address: &str) -> bool {
-        self.suspects.get(address).is_some_and(|at| at.elapsed() < SUSPECT_FOR)
+        self.suspects
+            .get(address)
+            .is_some_and(|at| at.elapsed() < SUSPECT_FOR)
     }
 
     fn avoided_by(&self, address: &str) -> Option<Avoided> {
-        self.avoided.get(address).filter(|(_, asked)| asked.elapsed() < PROBED_WITHIN).map(|(scope, _)| *scope)
+        self.avoided
+            .get(address)
+            .filter(|(_, asked)| asked.elapsed() < PROBED_WITHIN)
+            .map(|(scope, _)| *scope)
     }
 
     /// The preference for a node: 0 is best, and a node that just failed comes last.
@@ -113,7 +122,12 @@ impl Routing {
 
     /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all addresses belong to other
     /// clusters.
-    pub fn pick(&mut self, from: ReadFrom, failed: Option<&str>, purpose: Purpose) -> Option<String> {
+    pub fn pick(
+        &mut self,
+        from: ReadFrom,
+        failed: Option<&str>,
+        purpose: Purpose,
+    ) -> Option<String> {
         let leader = self
             .topology
             .leader
@@ -127,12 +141,19 @@ impl Routing {
         let best = all.iter().map(|address| self.rank(address, failed)).min()?;
         if let Some(leader) = leader {
             // Writes go to the leader even if reads avoid it.
-            let enough = if purpose == Purpose::Write { best.max(1) } else { best };
+            let enough = if purpose == Purpose::Write {
+                best.max(1)
+            } else {
+                best
+            };
             if self.rank(leader, failed) <= enough.min(2) {
                 return Some(leader.clone());
             }
         }
-        let mut good: Vec<String> = all.into_iter().filter(|address| self.rank(address, failed) == best).collect();
+        let mut good: Vec<String> = all
+            .into_iter()
+            .filter(|address| self.rank(address, failed) == best)
+            .collect();
         if from == ReadFrom::Endpoints && best < 3 {
             return Some(good.swap_remove(0));
         }
@@ -160,8 +181,15 @@ impl Routing {
         }
         // Only members count, because seeds may be aliases of them.
         let unasked = |node: &&KnownNode| !asked.contains(&node.address);
-        let suspect = |node: &&KnownNode| self.is_suspect(&node.address) || self.avoided_by(&node.address).is_some();
-        self.topology.nodes.iter().filter(unasked).min_by_key(suspect).map(|node| node.address.clone())
+        let suspect = |node: &&KnownNode| {
+            self.is_suspect(&node.address) || self.avoided_by(&node.address).is_some()
+        };
+        self.topology
+            .nodes
+            .iter()
+            .filter(unasked)
+            .min_by_key(suspect)
+            .map(|node| node.address.clone())
     }
 
     /// Marks a node as suspect.
@@ -173,7 +201,13 @@ impl Routing {
     /// Marks a node as avoided. Returns `true` if it was not avoided before.
     pub fn avoid(&mut self, address: &str, scope: Avoided) -> bool {
         let before = self.avoided_by(address);
-        self.avoided.insert(address.to_owned(), (before.map_or(scope, |before| before.max(scope)), Instant::now()));
+        self.avoided.insert(
+            address.to_owned(),
+            (
+                before.map_or(scope, |before| before.max(scope)),
+                Instant::now(),
+            ),
+        );
         before.is_none()
     }
 
@@ -202,15 +236,22 @@ impl Routing {
 
     /// Whether every known address belongs to another cluster.
     pub fn only_foreign(&self) -> bool {
-        !self.foreign.is_empty() && self.addresses(false).iter().all(|address| self.foreign.contains_key(address))
+        !self.foreign.is_empty()
+            && self
+                .addresses(false)
+                .iter()
+                .all(|address| self.foreign.contains_key(address))
     }
 
     /// Describes the addresses that belong to other clusters, if there are any.
     pub fn foreign(&self) -> Option<String> {
-        let parts = self.foreign.iter().map(|(address, cluster)| match cluster.as_str() {
-            "" => format!("{address} belongs to another cluster"),
-            cluster => format!("{address} belongs to cluster {cluster}"),
-        });
+        let parts = self
+            .foreign
+            .iter()
+            .map(|(address, cluster)| match cluster.as_str() {
+                "" => format!("{address} belongs to another cluster"),
+                cluster => format!("{address} belongs to cluster {cluster}"),
+            });
         (!self.foreign.is_empty()).then(|| parts.collect::<Vec<_>>().join(", "))
     }
 
@@ -229,10 +270,20 @@ impl Routing {
             self.foreign.remove(address);
             if ours.is_empty() {
                 // Keep this node until the member list arrives. A client without seeds would otherwise have no address.
-                let this = KnownNode { name: status.name, address: address.to_owned(), voter: status.voter };
+                let this = KnownNode {
+                    name: status.name,
+                    address: address.to_owned(),
+                    voter: status.voter,
+                };
                 self.topology = Topology::new(status.cluster_id, vec![this], None);
                 self.members_known = false;
-            } else if !self.confirmed && self.topology.nodes.iter().all(|node| node.address != status.address) {
+            } else if !self.confirmed
+                && self
+                    .topology
+                    .nodes
+                    .iter()
+                    .all(|node| node.address != status.address)
+            {
                 // The file is out of date.
                 self.members_known = false;
             }
@@ -242,7 +293,9 @@ impl Routing {
         // Do not trust a suspect leader unless it has won a newer term: a partitioned leader answers probes, but never
         // completes a call. If it does still lead, the other nodes forward to it.
         let elected = leader == address && status.term > self.term;
-        let credible = !leader.is_empty() && status.term >= self.term && (!self.is_suspect(&leader) || elected);
+        let credible = !leader.is_empty()
+            && status.term >= self.term
+            && (!self.is_suspect(&leader) || elected);
         if credible {
             self.term = status.term;
             self.suspects.remove(&leader);
@@ -257,9 +310,16 @@ mod tests {
     use super::*;
 
     fn known() -> Routing {
-        let node = |name: &str| KnownNode { name: name.into(), address: format!("{name}:1"), voter: true };
+        let node = |name: &str| KnownNode {
+            name: name.into(),
+            address: format!("{name}:1"),
+            voter: true,
+        };
         let nodes = ["a", "b", "c"].map(node).to_vec();
-        Routing::new(vec!["b:1".into(), "a:1".into()], Topology::new("ours".into(), nodes, Some("a:1".into())))
+        Routing::new(
+            vec!["b:1".into(), "a:1".into()],
+            Topology::new("ours".into(), nodes, Some("a:1".into())),
+        )
     }
 
     #[tokio::test]
@@ -283,17 +343,35 @@ mod tests {
     #[tokio::test]
     async fn a_foreign_address_is_not_picked_until_it_rejoins_the_cluster() {
         let mut known = known();
-        let status = |cluster: &str| NodeStatus { cluster_id: cluster.into(), ..NodeStatus::default() };
+        let status = |cluster: &str| NodeStatus {
+            cluster_id: cluster.into(),
+            ..NodeStatus::default()
+        };
         for address in ["a:1", "b:1", "c:1"] {
             assert!(!known.only_foreign());
-            assert!(known.learn(address, status("theirs")).unwrap_err().contains("theirs"));
+            assert!(
+                known
+                    .learn(address, status("theirs"))
+                    .unwrap_err()
+                    .contains("theirs")
+            );
         }
         assert!(known.only_foreign());
         for from in [ReadFrom::Leader, ReadFrom::Endpoints, ReadFrom::Spread] {
             assert_eq!(known.pick(from, None, Purpose::Write), None);
         }
-        assert!(known.foreign().unwrap().contains("b:1 belongs to cluster theirs"));
+        assert!(
+            known
+                .foreign()
+                .unwrap()
+                .contains("b:1 belongs to cluster theirs")
+        );
         known.learn("c:1", status("ours")).unwrap();
-        assert_eq!(known.pick(ReadFrom::Leader, Some("c:1"), Purpose::Write).as_deref(), Some("c:1"));
+        assert_eq!(
+            known
+                .pick(ReadFrom::Leader, Some("c:1"), Purpose::Write)
+                .as_deref(),
+            Some("c:1")
+        );
     }
 }

@@ -31,17 +31,32 @@ pub struct Scan {
 impl Scan {
     /// Returns at most this many entries.
     pub fn limit(self, limit: u64) -> Scan {
-        Scan { limit: Some(limit), ..self }
+        Scan {
+            limit: Some(limit),
+            ..self
+        }
     }
 
     /// Returns the entries in descending key order.
     pub fn reverse(self) -> Scan {
-        Scan { options: ScanOptions { reverse: true, ..self.options }, ..self }
+        Scan {
+            options: ScanOptions {
+                reverse: true,
+                ..self.options
+            },
+            ..self
+        }
     }
 
     /// Omits the values.
     pub fn keys_only(self) -> Scan {
-        Scan { options: ScanOptions { keys_only: true, ..self.options }, ..self }
+        Scan {
+            options: ScanOptions {
+                keys_only: true,
+                ..self.options
+            },
+            ..self
+        }
     }
 }
 
@@ -112,7 +127,9 @@ impl ScanStream {
 
 impl std::fmt::Debug for ScanStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ScanStream").field("read_point", &self.read_point).finish_non_exhaustive()
+        f.debug_struct("ScanStream")
+            .field("read_point", &self.read_point)
+            .finish_non_exhaustive()
     }
 }
 
@@ -126,7 +143,11 @@ impl Stream for ScanStream {
 
 impl Client {
     #[doc(hidden)]
-    pub async fn scan(&self, tree: impl Into<String>, options: ScanOptions) -> Result<ScanStream, ReadError> {
+    pub async fn scan(
+        &self,
+        tree: impl Into<String>,
+        options: ScanOptions,
+    ) -> Result<ScanStream, ReadError> {
         self.start_scan(tree.into(), options, false).await
     }
 
@@ -135,36 +156,70 @@ impl Client {
     /// # Errors
     /// As [`Self::scan`], and with `reverse` or `keys_only`. The reason is `tree_kind` for a plain tree, and on a node of
     /// a version that lacks this scan.
-    pub async fn scan_values(&self, tree: impl Into<String>, options: ScanOptions) -> Result<ScanStream, ReadError> {
+    pub async fn scan_values(
+        &self,
+        tree: impl Into<String>,
+        options: ScanOptions,
+    ) -> Result<ScanStream, ReadError> {
         self.start_scan(tree.into(), options, true).await
     }
 
-    async fn start_scan(&self, tree: String, options: ScanOptions, of_values: bool) -> Result<ScanStream, ReadError> {
-        let ScanOptions { range, limit, reverse, keys_only, read } = options;
+    async fn start_scan(
+        &self,
+        tree: String,
+        options: ScanOptions,
+        of_values: bool,
+    ) -> Result<ScanStream, ReadError> {
+        let ScanOptions {
+            range,
+            limit,
+            reverse,
+            keys_only,
+            read,
+        } = options;
         let (consistency, at_least) = (read.consistency.into(), Some(read.at_least));
-        let request = ScanRequest { tree, range: Some(range), limit, reverse, consistency, keys_only, at_least };
+        let request = ScanRequest {
+            tree,
+            range: Some(range),
+            limit,
+            reverse,
+            consistency,
+            keys_only,
+            at_least,
+        };
         let begin = |node: Connection, _| {
             let (request, discovery) = (request.clone(), self.discovery.clone());
             async move {
                 let connected = discovery.pool.for_scan(&node).await;
-                let (mut kv, running) = connected.map_err(|error| Status::unavailable(error.failure.message))?;
+                let (mut kv, running) =
+                    connected.map_err(|error| Status::unavailable(error.failure.message))?;
                 let mut request = node.request(request);
                 if of_values {
-                    request.metadata_mut().insert(SCAN_VALUES_METADATA, MetadataValue::from_static("1"));
+                    request
+                        .metadata_mut()
+                        .insert(SCAN_VALUES_METADATA, MetadataValue::from_static("1"));
                 }
                 let mut chunks = kv.scan(request).await?.into_inner();
                 let first = chunks.message().await?;
-                let first = first.ok_or_else(|| Status::unavailable("the scan ended before its first chunk"))?;
+                let first = first
+                    .ok_or_else(|| Status::unavailable("the scan ended before its first chunk"))?;
                 Ok((node.address().to_owned(), first, chunks, running))
             }
         };
-        let (address, first, chunks, running) =
-            self.read_recent(begin, |(address, first, ..)| (address, first.read_point.as_ref())).await?;
+        let (address, first, chunks, running) = self
+            .read_recent(begin, |(address, first, ..)| {
+                (address, first.read_point.as_ref())
+            })
+            .await?;
         let read_point = first.read_point.clone().unwrap_or_default();
         let gap = self.options.attempt_timeout;
         let first = stream::iter(first.entries.into_iter().map(Ok));
         let entries = first.chain(rest(address, chunks, gap)).boxed();
-        Ok(ScanStream { read_point, _running: running, entries })
+        Ok(ScanStream {
+            read_point,
+            _running: running,
+            entries,
+        })
     }
 }
 
@@ -176,16 +231,34 @@ fn rest(
 ) -> impl Stream<Item = Result<Entry, ReadError>> + Send + 'static {
     let next = move |(address, mut chunks): (String, Streaming<ScanResponse>)| async move {
         let chunk = match tokio::time::timeout(gap, chunks.message()).await {
-            Ok(chunk) => chunk.map_err(|status| broken(AttemptError::of(&status, &address).failure))?,
+            Ok(chunk) => {
+                chunk.map_err(|status| broken(AttemptError::of(&status, &address).failure))?
+            }
             Err(_) => return Err(broken(AttemptError::silent(&address, gap).failure)),
         };
-        Ok(chunk.map(|chunk| (stream::iter(chunk.entries.into_iter().map(Ok)), (address, chunks))))
+        Ok(chunk.map(|chunk| {
+            (
+                stream::iter(chunk.entries.into_iter().map(Ok)),
+                (address, chunks),
+            )
+        }))
     };
     stream::try_unfold((address, chunks), next).try_flatten()
 }
 
 fn broken(failure: Failure) -> ReadError {
-    let message = format!("the scan broke off: {}; start a new scan after the last key received", failure.message);
-    let code = if failure.code == Code::Ok { Code::Unavailable } else { failure.code };
-    ReadError(Failure { message, code, ..failure })
+    let message = format!(
+        "the scan broke off: {}; start a new scan after the last key received",
+        failure.message
+    );
+    let code = if failure.code == Code::Ok {
+        Code::Unavailable
+    } else {
+        failure.code
+    };
+    ReadError(Failure {
+        message,
+        code,
+        ..failure
+    })
 }

@@ -26,7 +26,12 @@ pub enum Answer {
     /// Succeeds.
     Ok,
     /// An error with a detail.
-    Refuse { unknown: bool, reason: &'static str, leader: String, retryable: bool },
+    Refuse {
+        unknown: bool,
+        reason: &'static str,
+        leader: String,
+        retryable: bool,
+    },
     /// The process dies after it received the call.
     Die,
     /// Never responds.
@@ -44,7 +49,12 @@ pub enum Answer {
 }
 
 pub fn refuse(unknown: bool, reason: &'static str, leader: &str, retryable: bool) -> Answer {
-    Answer::Refuse { unknown, reason, leader: leader.to_owned(), retryable }
+    Answer::Refuse {
+        unknown,
+        reason,
+        leader: leader.to_owned(),
+        retryable,
+    }
 }
 
 #[derive(Debug, Default)]
@@ -85,9 +95,19 @@ impl Fake {
         listener.set_nonblocking(true).unwrap();
         let (kill, killed) = channel();
         let script = Arc::new(Mutex::new(Script::default()));
-        let service = Service { script: script.clone(), kill: kill.clone() };
-        let thread = Some(std::thread::spawn(move || serve(listener, service, &killed)));
-        Fake { address: address.to_string(), script, kill, thread }
+        let service = Service {
+            script: script.clone(),
+            kill: kill.clone(),
+        };
+        let thread = Some(std::thread::spawn(move || {
+            serve(listener, service, &killed)
+        }));
+        Fake {
+            address: address.to_string(),
+            script,
+            kill,
+            thread,
+        }
     }
 
     pub fn answer(&self, answers: impl IntoIterator<Item = Answer>) {
@@ -128,7 +148,11 @@ pub fn lead(fakes: &[Fake], leader: usize, term: u64, cluster_id: &str) {
     let status = |(n, fake): (usize, &Fake)| NodeStatus {
         name: format!("n{}", n + 1),
         address: fake.address.clone(),
-        role: if n == leader { Role::Leader.into() } else { Role::Follower.into() },
+        role: if n == leader {
+            Role::Leader.into()
+        } else {
+            Role::Follower.into()
+        },
         term,
         leader: format!("n{}", leader + 1),
         leader_address: fakes[leader].address.clone(),
@@ -145,7 +169,11 @@ pub fn lead(fakes: &[Fake], leader: usize, term: u64, cluster_id: &str) {
 }
 
 fn serve(listener: TcpListener, service: Service, killed: &Receiver<()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).unwrap();
         let kv = KvServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -173,7 +201,13 @@ struct Service {
 
 impl Service {
     async fn next(&self) -> Result<Answer, Status> {
-        let answer = self.script.lock().unwrap().answers.pop_front().unwrap_or(Answer::Ok);
+        let answer = self
+            .script
+            .lock()
+            .unwrap()
+            .answers
+            .pop_front()
+            .unwrap_or(Answer::Ok);
         match answer {
             Answer::Die => {
                 self.kill.send(()).unwrap();
@@ -184,13 +218,31 @@ impl Service {
                 tokio::time::sleep(time).await;
                 Ok(Answer::Ok)
             }
-            Answer::Refuse { unknown, reason, leader, retryable } => {
-                let outcome = if unknown { OutcomeClass::Unknown } else { OutcomeClass::NotCommitted }.into();
+            Answer::Refuse {
+                unknown,
+                reason,
+                leader,
+                retryable,
+            } => {
+                let outcome = if unknown {
+                    OutcomeClass::Unknown
+                } else {
+                    OutcomeClass::NotCommitted
+                }
+                .into();
                 let (reason, message) = (reason.to_owned(), format!("scripted: {reason}"));
-                let detail = ErrorDetail { outcome, message, reason, leader, retryable };
+                let detail = ErrorDetail {
+                    outcome,
+                    message,
+                    reason,
+                    leader,
+                    retryable,
+                };
                 let mut status = Status::new(Code::FailedPrecondition, "scripted");
                 let value = MetadataValue::from_bytes(&detail.encode_to_vec());
-                status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, value);
+                status
+                    .metadata_mut()
+                    .insert_bin(ERROR_DETAIL_METADATA, value);
                 Err(status)
             }
             other => Ok(other),
@@ -200,7 +252,12 @@ impl Service {
     fn read_point(&self) -> Option<ReadPoint> {
         let mut script = self.script.lock().unwrap();
         script.reads += 1;
-        Some(ReadPoint { txn_id: 7, age_micros: 0, node: script.status.name.clone(), timeline: 1 })
+        Some(ReadPoint {
+            txn_id: 7,
+            age_micros: 0,
+            node: script.status.name.clone(),
+            timeline: 1,
+        })
     }
 }
 
@@ -211,15 +268,28 @@ impl Kv for Service {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let txn_id = {
             let mut script = self.script.lock().unwrap();
-            let cluster_ids = request.metadata().get("calamus-cluster").map_or("", |value| value.to_str().unwrap());
+            let cluster_ids = request
+                .metadata()
+                .get("calamus-cluster")
+                .map_or("", |value| value.to_str().unwrap());
             script.cluster_ids.push(cluster_ids.to_owned());
             script.txns.push(request.into_inner());
             script.txns.len() as u64
         };
         let outcome = Outcome::Committed.into();
-        let done = TxnResponse { outcome, guards_held: true, txn_id, timeline: 1, ..TxnResponse::default() };
+        let done = TxnResponse {
+            outcome,
+            guards_held: true,
+            txn_id,
+            timeline: 1,
+            ..TxnResponse::default()
+        };
         Ok(Response::new(match self.next().await? {
-            Answer::GuardsFail => TxnResponse { guards_held: false, txn_id: 0, ..done },
+            Answer::GuardsFail => TxnResponse {
+                guards_held: false,
+                txn_id: 0,
+                ..done
+            },
             Answer::Empty => TxnResponse::default(),
             _ => done,
         }))
@@ -230,22 +300,39 @@ impl Kv for Service {
         &self,
         request: Request<tonic::Streaming<TxnStreamRequest>>,
     ) -> Result<Response<BoxStream<'static, Result<TxnStreamResponse, Status>>>, Status> {
-        self.script.lock().unwrap().streamed.as_ref().ok_or(Status::unimplemented("scripted"))?;
-        let messages = request.into_inner().zip(futures::stream::repeat(self.clone()));
+        self.script
+            .lock()
+            .unwrap()
+            .streamed
+            .as_ref()
+            .ok_or(Status::unimplemented("scripted"))?;
+        let messages = request
+            .into_inner()
+            .zip(futures::stream::repeat(self.clone()));
         let responses = messages.then(|(message, service)| async move {
             let calls = message?.calls;
-            service.script.lock().unwrap().streamed.as_mut().unwrap().push(calls.len());
+            service
+                .script
+                .lock()
+                .unwrap()
+                .streamed
+                .as_mut()
+                .unwrap()
+                .push(calls.len());
             let mut answers = Vec::new();
             for StreamCall { number, request } in calls.into_iter().rev() {
                 let result = match request.unwrap() {
-                    stream_call::Request::Txn(txn) => {
-                        stream_answer::Result::Txn(service.txn(Request::new(txn)).await?.into_inner())
-                    }
-                    stream_call::Request::Get(get) => {
-                        stream_answer::Result::Get(service.get(Request::new(get)).await?.into_inner())
-                    }
+                    stream_call::Request::Txn(txn) => stream_answer::Result::Txn(
+                        service.txn(Request::new(txn)).await?.into_inner(),
+                    ),
+                    stream_call::Request::Get(get) => stream_answer::Result::Get(
+                        service.get(Request::new(get)).await?.into_inner(),
+                    ),
                 };
-                answers.push(StreamAnswer { number, result: Some(result) });
+                answers.push(StreamAnswer {
+                    number,
+                    result: Some(result),
+                });
             }
             Ok(TxnStreamResponse { answers })
         });
@@ -255,8 +342,15 @@ impl Kv for Service {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let read_point = self.read_point();
         self.next().await?;
-        let entry = Entry { key: request.into_inner().key, value: "v".into(), version: 3 };
-        Ok(Response::new(GetResponse { entry: Some(entry), read_point }))
+        let entry = Entry {
+            key: request.into_inner().key,
+            value: "v".into(),
+            version: 3,
+        };
+        Ok(Response::new(GetResponse {
+            entry: Some(entry),
+            read_point,
+        }))
     }
 
     async fn open_session(
@@ -264,15 +358,24 @@ impl Kv for Service {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         self.next().await?;
-        Ok(Response::new(OpenSessionResponse { session_id: 7, ttl_ms: request.into_inner().ttl_ms }))
+        Ok(Response::new(OpenSessionResponse {
+            session_id: 7,
+            ttl_ms: request.into_inner().ttl_ms,
+        }))
     }
 
-    async fn close_session(&self, _: Request<CloseSessionRequest>) -> Result<Response<CloseSessionResponse>, Status> {
+    async fn close_session(
+        &self,
+        _: Request<CloseSessionRequest>,
+    ) -> Result<Response<CloseSessionResponse>, Status> {
         self.next().await?;
         Ok(Response::new(CloseSessionResponse { closed: true }))
     }
 
-    async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveResponse>, Status> {
+    async fn resolve(
+        &self,
+        request: Request<ResolveRequest>,
+    ) -> Result<Response<ResolveResponse>, Status> {
         let committed = {
             let mut script = self.script.lock().unwrap();
             script.resolves.push(request.into_inner());
@@ -288,9 +391,18 @@ impl Kv for Service {
         let whole = match self.next().await? {
             Answer::BreakAfter(chunks) => chunks,
             Answer::Endless => {
-                let entry = Entry { key: "k".into(), value: vec![7; 1 << 20].into(), version: 1 };
-                let chunk = ScanResponse { entries: vec![entry], read_point };
-                return Ok(Response::new(futures::stream::repeat_with(move || Ok(chunk.clone())).boxed()));
+                let entry = Entry {
+                    key: "k".into(),
+                    value: vec![7; 1 << 20].into(),
+                    version: 1,
+                };
+                let chunk = ScanResponse {
+                    entries: vec![entry],
+                    read_point,
+                };
+                return Ok(Response::new(
+                    futures::stream::repeat_with(move || Ok(chunk.clone())).boxed(),
+                ));
             }
             _ => 3,
         };
@@ -298,31 +410,61 @@ impl Kv for Service {
             if n == whole {
                 return Err(Status::unavailable("scripted break"));
             }
-            let entry = |k: usize| Entry { key: format!("k{k}").into(), value: "v".into(), version: 1 };
+            let entry = |k: usize| Entry {
+                key: format!("k{k}").into(),
+                value: "v".into(),
+                version: 1,
+            };
             let read_point = read_point.clone().filter(|_| n == 0);
-            Ok(ScanResponse { entries: vec![entry(2 * n), entry(2 * n + 1)], read_point })
+            Ok(ScanResponse {
+                entries: vec![entry(2 * n), entry(2 * n + 1)],
+                read_point,
+            })
         };
-        Ok(Response::new(futures::stream::iter((0..3).map(chunk)).boxed()))
+        Ok(Response::new(
+            futures::stream::iter((0..3).map(chunk)).boxed(),
+        ))
     }
 
-    async fn list_trees(&self, _: Request<ListTreesRequest>) -> Result<Response<ListTreesResponse>, Status> {
+    async fn list_trees(
+        &self,
+        _: Request<ListTreesRequest>,
+    ) -> Result<Response<ListTreesResponse>, Status> {
         self.next().await?;
-        Ok(Response::new(ListTreesResponse { trees: Vec::new(), read_point: self.read_point() }))
+        Ok(Response::new(ListTreesResponse {
+            trees: Vec::new(),
+            read_point: self.read_point(),
+        }))
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Service {
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
         let script = self.script.lock().unwrap();
-        let members = if request.into_inner().all_nodes { script.members.clone() } else { Vec::new() };
+        let members = if request.into_inner().all_nodes {
+            script.members.clone()
+        } else {
+            Vec::new()
+        };
         let (node, quorum) = (Some(script.status.clone()), script.quorum);
-        Ok(Response::new(StatusResponse { node, members, quorum, ..StatusResponse::default() }))
+        Ok(Response::new(StatusResponse {
+            node,
+            members,
+            quorum,
+            ..StatusResponse::default()
+        }))
     }
 
     async fn add(&self, _: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
         self.next().await?;
-        Ok(Response::new(AddResponse { cluster_id: "cluster-1".into(), ..AddResponse::default() }))
+        Ok(Response::new(AddResponse {
+            cluster_id: "cluster-1".into(),
+            ..AddResponse::default()
+        }))
     }
 
     async fn remove(&self, _: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
@@ -330,32 +472,51 @@ impl Cluster for Service {
         Ok(Response::new(RemoveResponse::default()))
     }
 
-    async fn promote(&self, _: Request<PromoteRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn promote(
+        &self,
+        _: Request<PromoteRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         self.next().await?;
         Ok(Response::new(ChangeResponse::default()))
     }
 
-    async fn observe(&self, _: Request<ObserveRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn observe(
+        &self,
+        _: Request<ObserveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         self.next().await?;
         Ok(Response::new(ChangeResponse::default()))
     }
 
-    async fn replace(&self, _: Request<ReplaceRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn replace(
+        &self,
+        _: Request<ReplaceRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         self.next().await?;
         Ok(Response::new(ChangeResponse::default()))
     }
 
-    async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<TransferResponse>, Status> {
+    async fn transfer(
+        &self,
+        request: Request<TransferRequest>,
+    ) -> Result<Response<TransferResponse>, Status> {
         self.next().await?;
-        Ok(Response::new(TransferResponse { leader: request.into_inner().to }))
+        Ok(Response::new(TransferResponse {
+            leader: request.into_inner().to,
+        }))
     }
 
     async fn freeze(&self, _: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
         self.next().await?;
-        Ok(Response::new(FreezeResponse { last_log: Some(Position { term: 1, index: 9 }) }))
+        Ok(Response::new(FreezeResponse {
+            last_log: Some(Position { term: 1, index: 9 }),
+        }))
     }
 
-    async fn seed_from(&self, _: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
+    async fn seed_from(
+        &self,
+        _: Request<SeedFromRequest>,
+    ) -> Result<Response<SeedFromResponse>, Status> {
         self.next().await?;
         Ok(Response::new(SeedFromResponse {}))
     }
@@ -365,11 +526,16 @@ impl Cluster for Service {
 impl Watch for Service {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let mut script = self.script.lock().unwrap();
         script.watch_requests.push(request.into_inner());
         match script.watches.pop_front() {
-            Some(messages) => Ok(Response::new(futures::stream::iter(messages.into_iter().map(Ok)).boxed())),
+            Some(messages) => Ok(Response::new(
+                futures::stream::iter(messages.into_iter().map(Ok)).boxed(),
+            )),
             None => Err(Status::unavailable("scripted: nothing more")),
         }
     }

@@ -8,12 +8,21 @@ use crate::scripted_test::{Answer, Fake, cluster, refuse};
 use crate::*;
 
 fn options() -> Options {
-    let backoff = Backoff { first: Duration::from_millis(2), most: Duration::from_millis(20) };
-    Options { deadline: Duration::from_secs(10), backoff, ..Options::default() }
+    let backoff = Backoff {
+        first: Duration::from_millis(2),
+        most: Duration::from_millis(20),
+    };
+    Options {
+        deadline: Duration::from_secs(10),
+        backoff,
+        ..Options::default()
+    }
 }
 
 async fn session(fakes: &[Fake]) -> (Client, Session) {
-    let client = Client::connect(fakes.iter().map(|fake| fake.address.clone()), options()).await.unwrap();
+    let client = Client::connect(fakes.iter().map(|fake| fake.address.clone()), options())
+        .await
+        .unwrap();
     let session = client.session_with(Duration::from_secs(60)).await.unwrap();
     (client, session)
 }
@@ -25,12 +34,21 @@ fn put() -> Txn {
 /// The sequence and the lowest unanswered sequence of each copy received.
 fn copies(fake: &Fake) -> Vec<(u64, u64)> {
     let script = fake.script.lock().unwrap();
-    let named = script.txns.iter().map(|txn| txn.session.expect("of a session"));
+    let named = script
+        .txns
+        .iter()
+        .map(|txn| txn.session.expect("of a session"));
     named
-        .map(|TxnSession { id, sequence, lowest_unanswered }| {
-            assert_eq!(id, 7);
-            (sequence, lowest_unanswered)
-        })
+        .map(
+            |TxnSession {
+                 id,
+                 sequence,
+                 lowest_unanswered,
+             }| {
+                assert_eq!(id, 7);
+                (sequence, lowest_unanswered)
+            },
+        )
         .collect()
 }
 
@@ -43,12 +61,19 @@ async fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     assert_eq!((session.id(), session.ttl()), (7, Duration::from_secs(60)));
-    fakes[0].answer([refuse(true, "leader_lost", "", false), refuse(true, "timeout", "", false)]);
+    fakes[0].answer([
+        refuse(true, "leader_lost", "", false),
+        refuse(true, "timeout", "", false),
+    ]);
     let done = session.txn(put()).await.unwrap();
     assert_eq!((done.attempts, done.unknown_attempts), (3, 2));
     session.txn(put()).await.unwrap();
     assert_eq!(copies(&fakes[0]), [(1, 1), (1, 1), (1, 1), (2, 2)]);
-    assert_eq!(resolves(&fakes[0]), 0, "the answer has a txn id: it is in the log");
+    assert_eq!(
+        resolves(&fakes[0]),
+        0,
+        "the answer has a txn id: it is in the log"
+    );
 }
 
 #[tokio::test]
@@ -69,7 +94,12 @@ async fn guards_that_fail_after_a_lost_response_are_resolved() {
     assert!(!session.txn(put()).await.unwrap().guards_held);
     assert_eq!(resolves(&fakes[0]), 1);
     // The lost copy had run.
-    let first = TxnResponse { outcome: 1, guards_held: true, txn_id: 99, ..TxnResponse::default() };
+    let first = TxnResponse {
+        outcome: 1,
+        guards_held: true,
+        txn_id: 99,
+        ..TxnResponse::default()
+    };
     fakes[0].script.lock().unwrap().resolved = Some(first);
     fakes[0].answer(lost());
     let done = session.txn(put()).await.unwrap();
@@ -92,7 +122,11 @@ async fn a_concurrent_run_resolves_a_response_without_a_txn_id() {
     }
     fakes[0].answer([Answer::GuardsFail]);
     assert!(!pending.run().await.unwrap().guards_held);
-    assert_eq!(resolves(&fakes[0]), 1, "the other copy could find different data");
+    assert_eq!(
+        resolves(&fakes[0]),
+        1,
+        "the other copy could find different data"
+    );
     // A cancelled run leaves its copy in flight.
     other.abort();
     assert!(other.await.is_err());
@@ -106,13 +140,28 @@ async fn a_refusal_is_not_committed_only_when_no_copy_can_come_after_it() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     fakes[0].answer([refuse(false, "key_too_long", "", false)]);
-    assert_eq!(Outcome::of(&session.txn(put()).await), Outcome::NotCommitted);
+    assert_eq!(
+        Outcome::of(&session.txn(put()).await),
+        Outcome::NotCommitted
+    );
     assert_eq!(resolves(&fakes[0]), 0);
-    fakes[0].answer([refuse(true, "timeout", "", false), refuse(false, "disk_full", "", false)]);
-    assert_eq!(Outcome::of(&session.txn(put()).await), Outcome::NotCommitted);
+    fakes[0].answer([
+        refuse(true, "timeout", "", false),
+        refuse(false, "disk_full", "", false),
+    ]);
+    assert_eq!(
+        Outcome::of(&session.txn(put()).await),
+        Outcome::NotCommitted
+    );
     assert_eq!(resolves(&fakes[0]), 1);
-    fakes[0].answer([refuse(true, "timeout", "", false), refuse(false, "resolved", "", false)]);
-    assert_eq!(Outcome::of(&session.txn(put()).await), Outcome::NotCommitted);
+    fakes[0].answer([
+        refuse(true, "timeout", "", false),
+        refuse(false, "resolved", "", false),
+    ]);
+    assert_eq!(
+        Outcome::of(&session.txn(put()).await),
+        Outcome::NotCommitted
+    );
     assert_eq!(resolves(&fakes[0]), 1, "it is in the log already");
     assert!(session.unanswered().is_empty());
 }
@@ -122,12 +171,22 @@ async fn at_the_deadline_the_outcome_is_unknown_and_can_be_asked_for_later() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
     fakes[0].answer((0..1000).map(|_| refuse(false, "no_leader", "", true)));
-    let result = session.txn(put().deadline(Duration::from_millis(300))).await;
-    assert_eq!(Outcome::of(&result), Outcome::Unknown, "a copy that was delivered twice may be in flight");
+    let result = session
+        .txn(put().deadline(Duration::from_millis(300)))
+        .await;
+    assert_eq!(
+        Outcome::of(&result),
+        Outcome::Unknown,
+        "a copy that was delivered twice may be in flight"
+    );
     fakes[0].script.lock().unwrap().answers.clear();
     session.txn(put()).await.unwrap();
     let [pending] = session.unanswered().try_into().unwrap();
-    assert_eq!((pending.sequence(), copies(&fakes[0]).last()), (1, Some(&(2, 1))), "sequence 1 is still unanswered");
+    assert_eq!(
+        (pending.sequence(), copies(&fakes[0]).last()),
+        (1, Some(&(2, 1))),
+        "sequence 1 is still unanswered"
+    );
     assert_eq!(pending.resolve().await.unwrap(), None);
     session.answered(1);
     session.txn(put()).await.unwrap();
@@ -140,9 +199,13 @@ async fn an_unsent_transaction_is_not_committed() {
     let (_, session) = session(&fakes).await;
     fakes[0].end();
     // The client notices the broken connection only when it sends on it.
-    let broken = session.txn(put().deadline(Duration::from_millis(300))).await;
+    let broken = session
+        .txn(put().deadline(Duration::from_millis(300)))
+        .await;
     assert_eq!(Outcome::of(&broken), Outcome::Unknown);
-    let result = session.txn(put().deadline(Duration::from_millis(300))).await;
+    let result = session
+        .txn(put().deadline(Duration::from_millis(300)))
+        .await;
     assert_eq!(Outcome::of(&result), Outcome::NotCommitted);
 }
 
@@ -152,7 +215,10 @@ async fn a_session_that_is_gone_is_unknown_at_once() {
     let (_, session) = session(&fakes).await;
     fakes[0].answer([refuse(true, "no_such_session", "", false)]);
     let error = session.txn(put()).await.unwrap_err();
-    assert_eq!((error.outcome(), error.failure().attempts), (Outcome::Unknown, 1));
+    assert_eq!(
+        (error.outcome(), error.failure().attempts),
+        (Outcome::Unknown, 1)
+    );
     assert!(session.close().await.unwrap());
 }
 
@@ -165,9 +231,15 @@ async fn another_process_resumes_from_the_state() {
     let text = serde_json::to_string(&session.state()).unwrap();
     // The process sends the transaction and dies before the response arrives.
     fakes[0].answer([Answer::Hang]);
-    assert!(tokio::time::timeout(Duration::from_millis(200), pending.run()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(200), pending.run())
+            .await
+            .is_err()
+    );
 
-    let resumed = client.resume(&serde_json::from_str(&text).unwrap()).unwrap();
+    let resumed = client
+        .resume(&serde_json::from_str(&text).unwrap())
+        .unwrap();
     let [again] = resumed.unanswered().try_into().unwrap();
     assert_eq!((again.sequence(), again.request()), (2, pending.request()));
     // The dead process's copy counts as in flight.
@@ -186,14 +258,27 @@ async fn a_malformed_state_is_rejected() {
     let _pending = session.begin(put()).await.unwrap();
     let good = serde_json::to_value(session.state()).unwrap();
     assert_eq!(good["unanswered"][0]["sequence"], 1);
-    for (field, value) in [("format", 2.into()), ("next_sequence", 1.into()), ("cluster_id", "other".into())] {
+    for (field, value) in [
+        ("format", 2.into()),
+        ("next_sequence", 1.into()),
+        ("cluster_id", "other".into()),
+    ] {
         let mut bad: serde_json::Value = good.clone();
         bad[field] = value;
-        assert!(client.resume(&serde_json::from_value(bad).unwrap()).is_err(), "{field}");
+        assert!(
+            client
+                .resume(&serde_json::from_value(bad).unwrap())
+                .is_err(),
+            "{field}"
+        );
     }
     let mut bad = good.clone();
     bad["unanswered"][0]["request"] = "0g".into();
-    assert!(client.resume(&serde_json::from_value(bad).unwrap()).is_err());
+    assert!(
+        client
+            .resume(&serde_json::from_value(bad).unwrap())
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -204,7 +289,10 @@ async fn a_window_that_is_full_waits_for_answers() {
     for _ in 0..256 {
         taken.push(session.begin(put()).await.unwrap());
     }
-    let error = session.begin(put().deadline(Duration::from_millis(50))).await.unwrap_err();
+    let error = session
+        .begin(put().deadline(Duration::from_millis(50)))
+        .await
+        .unwrap_err();
     assert_eq!(error.failure().reason, "session_full");
     let waiting = tokio::spawn({
         let session = session.clone();
@@ -222,5 +310,11 @@ async fn a_read_only_transaction_bypasses_the_session() {
     session.txn(Txn::new().get("t", "k")).await.unwrap();
     assert_eq!(fakes[0].script.lock().unwrap().txns[0].session, None);
     session.keep_alive().await.unwrap();
-    assert_eq!(fakes[0].script.lock().unwrap().txns[1].session.unwrap().sequence, 1);
+    assert_eq!(
+        fakes[0].script.lock().unwrap().txns[1]
+            .session
+            .unwrap()
+            .sequence,
+        1
+    );
 }

@@ -62,7 +62,12 @@ pub enum TopologyError {
 impl Topology {
     /// Creates a topology in the current file format.
     pub fn new(cluster_id: String, nodes: Vec<KnownNode>, leader: Option<String>) -> Topology {
-        Topology { format: FORMAT, cluster_id, nodes, leader }
+        Topology {
+            format: FORMAT,
+            cluster_id,
+            nodes,
+            leader,
+        }
     }
 
     /// Reads the file, or returns `None` if it does not exist.
@@ -73,15 +78,25 @@ impl Topology {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(TopologyError::Io { path: path.to_owned(), doing: "read it", source }),
+            Err(source) => {
+                return Err(TopologyError::Io {
+                    path: path.to_owned(),
+                    doing: "read it",
+                    source,
+                });
+            }
         };
         let malformed = |what: String| TopologyError::Malformed {
             path: path.to_owned(),
             what: format!("{what}; remove the file, it is only a hint"),
         };
-        let topology: Topology = serde_json::from_slice(&bytes).map_err(|e| malformed(e.to_string()))?;
+        let topology: Topology =
+            serde_json::from_slice(&bytes).map_err(|e| malformed(e.to_string()))?;
         if topology.format != FORMAT {
-            return Err(malformed(format!("format {} is not known to this client", topology.format)));
+            return Err(malformed(format!(
+                "format {} is not known to this client",
+                topology.format
+            )));
         }
         Ok(Some(topology))
     }
@@ -91,14 +106,22 @@ impl Topology {
     /// # Errors
     /// If writing, syncing or renaming fails. The old file is then unchanged.
     pub fn save(&self, path: &Path) -> Result<(), TopologyError> {
-        let failed = |doing| move |source| TopologyError::Io { path: path.to_owned(), doing, source };
+        let failed = |doing| {
+            move |source| TopologyError::Io {
+                path: path.to_owned(),
+                doing,
+                source,
+            }
+        };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         // Processes, and clients within one, may share the file, so each save has its own temporary name.
         name.push(format!(".{:016x}.new", rand::random::<u64>()));
         let temporary = path.with_file_name(name);
         let text = serde_json::to_vec_pretty(self).expect("strings and booleans encode");
         let mut file = File::create(&temporary).map_err(failed("create a temporary file"))?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed("write a temporary file"))?;
+        file.write_all(&text)
+            .and_then(|()| file.sync_all())
+            .map_err(failed("write a temporary file"))?;
         fs::rename(&temporary, path).map_err(failed("rename the temporary file"))
     }
 }
@@ -112,7 +135,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("topology.json");
         assert!(Topology::load(&path).unwrap().is_none());
-        let node = KnownNode { name: "n1".into(), address: "127.0.0.1:7001".into(), voter: true };
+        let node = KnownNode {
+            name: "n1".into(),
+            address: "127.0.0.1:7001".into(),
+            voter: true,
+        };
         for leader in [None, Some("127.0.0.1:7001".to_owned())] {
             let topology = Topology::new("c1".into(), vec![node.clone()], leader);
             topology.save(&path).unwrap();
@@ -139,10 +166,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("topology.json");
         let good = serde_json::to_string(&Topology::new("c".into(), vec![], None)).unwrap();
-        for bad in ["", "{", "[]", "\u{0}\u{1}", &good.replace("\"format\":1", "\"format\":9")] {
+        for bad in [
+            "",
+            "{",
+            "[]",
+            "\u{0}\u{1}",
+            &good.replace("\"format\":1", "\"format\":9"),
+        ] {
             fs::write(&path, bad).unwrap();
             let error = Topology::load(&path).unwrap_err();
-            assert!(matches!(error, TopologyError::Malformed { .. }), "{bad:?}: {error}");
+            assert!(
+                matches!(error, TopologyError::Malformed { .. }),
+                "{bad:?}: {error}"
+            );
             assert!(error.to_string().contains("topology.json"), "{error}");
         }
     }
@@ -150,7 +186,9 @@ mod tests {
     #[test]
     fn a_missing_folder_is_an_error_that_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let error = Topology::default().save(&dir.path().join("no/such/t.json")).unwrap_err();
+        let error = Topology::default()
+            .save(&dir.path().join("no/such/t.json"))
+            .unwrap_err();
         assert!(error.to_string().contains("no/such/t.json"), "{error}");
     }
 }

@@ -8,8 +8,8 @@ use calamus_proto::v1::{CountRequest, Entry, ReadPoint, SeenTxn, TreeInfo};
 use crate::calls::rpc;
 use crate::key_range::copy;
 use crate::{
-    Client, Committed, KeyRange, Op, Position, RangeDelete, ReadAs, ReadError, Scan, ScanOptions, Txn, TxnError, Watch,
-    WatchFrom, WatchOptions,
+    Client, Committed, KeyRange, Op, Position, RangeDelete, ReadAs, ReadError, Scan, ScanOptions,
+    Txn, TxnError, Watch, WatchFrom, WatchOptions,
 };
 
 /// A named, sorted map of byte keys to byte values. Created by [`Client::tree`].
@@ -59,7 +59,11 @@ pub struct TreeStats {
 impl Client {
     /// Returns a handle to a tree, without contacting the cluster. The first put creates the tree.
     pub fn tree(&self, name: impl Into<String>) -> Tree {
-        Tree { client: self.clone(), name: name.into(), read: ReadAs::linearizable() }
+        Tree {
+            client: self.clone(),
+            name: name.into(),
+            read: ReadAs::linearizable(),
+        }
     }
 
     /// Lists the trees, except the system trees (`$...`).
@@ -68,7 +72,20 @@ impl Client {
     /// If no node responds within the deadline.
     pub async fn list_trees(&self) -> Result<Vec<TreeStats>, ReadError> {
         let trees = self.trees(ReadAs::linearizable(), false).await?.trees;
-        Ok(trees.into_iter().map(|TreeInfo { name, entries, pages }| TreeStats { name, entries, pages }).collect())
+        Ok(trees
+            .into_iter()
+            .map(
+                |TreeInfo {
+                     name,
+                     entries,
+                     pages,
+                 }| TreeStats {
+                    name,
+                    entries,
+                    pages,
+                },
+            )
+            .collect())
     }
 }
 
@@ -79,8 +96,15 @@ impl Tree {
     /// [`Committed::position`] to read your own write, or [`ReadInfo::position`] to never see older data than before.
     #[must_use]
     pub fn local(&self, at_least: Option<Position>) -> Tree {
-        let seen = at_least.map(|Position { txn_id, timeline, .. }| SeenTxn { txn_id, timeline });
-        Tree { read: ReadAs::local().at_least(seen.unwrap_or_default()), ..self.clone() }
+        let seen = at_least.map(
+            |Position {
+                 txn_id, timeline, ..
+             }| SeenTxn { txn_id, timeline },
+        );
+        Tree {
+            read: ReadAs::local().at_least(seen.unwrap_or_default()),
+            ..self.clone()
+        }
     }
 
     /// Reads one key.
@@ -95,15 +119,33 @@ impl Tree {
     ///
     /// # Errors
     /// As [`Tree::get`].
-    pub async fn get_with_info(&self, key: impl AsRef<[u8]>) -> Result<(Option<KeyValue>, ReadInfo), ReadError> {
-        let response = self.client.get_with(&self.name, copy(key), self.read).await?;
-        Ok((response.entry.map(KeyValue::from), response.read_point.unwrap_or_default().into()))
+    pub async fn get_with_info(
+        &self,
+        key: impl AsRef<[u8]>,
+    ) -> Result<(Option<KeyValue>, ReadInfo), ReadError> {
+        let response = self
+            .client
+            .get_with(&self.name, copy(key), self.read)
+            .await?;
+        Ok((
+            response.entry.map(KeyValue::from),
+            response.read_point.unwrap_or_default().into(),
+        ))
     }
 
     /// Reads a range from one snapshot. Set options on the result, then await it.
     pub fn scan(&self, range: impl Into<KeyRange>) -> Scan {
-        let options = ScanOptions { range: range.into().0, read: self.read, ..ScanOptions::default() };
-        Scan { client: self.client.clone(), tree: self.name.clone(), options, limit: None }
+        let options = ScanOptions {
+            range: range.into().0,
+            read: self.read,
+            ..ScanOptions::default()
+        };
+        Scan {
+            client: self.client.clone(),
+            tree: self.name.clone(),
+            options,
+            limit: None,
+        }
     }
 
     /// Counts the keys of a range, without reading them.
@@ -112,16 +154,31 @@ impl Tree {
     /// As [`Tree::get`].
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64, ReadError> {
         let (consistency, at_least) = (self.read.consistency.into(), Some(self.read.at_least));
-        let request = CountRequest { tree: self.name.clone(), range: Some(range.into().0), consistency, at_least };
-        Ok(self.client.read_unhedged(rpc!(ranges.count, request.clone())).await?.keys)
+        let request = CountRequest {
+            tree: self.name.clone(),
+            range: Some(range.into().0),
+            consistency,
+            at_least,
+        };
+        Ok(self
+            .client
+            .read_unhedged(rpc!(ranges.count, request.clone()))
+            .await?
+            .keys)
     }
 
     /// Writes one value. It is not retried after an unknown outcome: see [`Txn::idempotent`] and [`crate::Session`].
     ///
     /// # Errors
     /// As [`Client::txn`].
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Committed, TxnError> {
-        self.client.txn(Txn::new().then(Op::put(&self.name, key, value))).await
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Committed, TxnError> {
+        self.client
+            .txn(Txn::new().then(Op::put(&self.name, key, value)))
+            .await
     }
 
     /// Deletes one key, if it exists.
@@ -129,7 +186,9 @@ impl Tree {
     /// # Errors
     /// As [`Client::txn`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Committed, TxnError> {
-        self.client.txn(Txn::new().then(Op::delete(&self.name, key))).await
+        self.client
+            .txn(Txn::new().then(Op::delete(&self.name, key)))
+            .await
     }
 
     /// Deletes a range of any size without blocking other writers: `tree.delete_range(.."2020").finish().await?`.
@@ -142,20 +201,51 @@ impl Tree {
 
     /// Watches the committed changes to a range of keys, and to the tree as a whole.
     pub fn watch(&self, range: impl Into<KeyRange>, from: WatchFrom) -> Watch {
-        self.client.watch(&self.name, WatchOptions { from, range: range.into().0, ..WatchOptions::default() })
+        self.client.watch(
+            &self.name,
+            WatchOptions {
+                from,
+                range: range.into().0,
+                ..WatchOptions::default()
+            },
+        )
     }
 }
 
 #[doc(hidden)]
 impl From<Entry> for KeyValue {
-    fn from(Entry { key, value, version }: Entry) -> KeyValue {
-        KeyValue { key, value, version }
+    fn from(
+        Entry {
+            key,
+            value,
+            version,
+        }: Entry,
+    ) -> KeyValue {
+        KeyValue {
+            key,
+            value,
+            version,
+        }
     }
 }
 
 impl From<ReadPoint> for ReadInfo {
-    fn from(ReadPoint { txn_id, age_micros, node, timeline }: ReadPoint) -> ReadInfo {
-        let position = Position { timeline, ..Position::after_txn(txn_id) };
-        ReadInfo { position, age: Duration::from_micros(age_micros), node }
+    fn from(
+        ReadPoint {
+            txn_id,
+            age_micros,
+            node,
+            timeline,
+        }: ReadPoint,
+    ) -> ReadInfo {
+        let position = Position {
+            timeline,
+            ..Position::after_txn(txn_id)
+        };
+        ReadInfo {
+            position,
+            age: Duration::from_micros(age_micros),
+            node,
+        }
     }
 }

@@ -42,18 +42,38 @@ impl Guard {
     }
 
     /// Compares the key's [version](crate::KeyValue::version) with `version`. A missing key compares as version 0.
-    pub fn version(tree: impl Into<String>, key: impl AsRef<[u8]>, compare: Compare, version: u64) -> Guard {
+    pub fn version(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        compare: Compare,
+        version: u64,
+    ) -> Guard {
         let operator = match compare {
             Compare::Equal => Operator::Equal,
             Compare::NotEqual => Operator::NotEqual,
             Compare::Less => Operator::Less,
             Compare::Greater => Operator::Greater,
         };
-        Guard::new(tree, key, Condition::Version(v1::VersionCompare { operator: operator.into(), version }))
+        Guard::new(
+            tree,
+            key,
+            Condition::Version(v1::VersionCompare {
+                operator: operator.into(),
+                version,
+            }),
+        )
     }
 
-    pub(crate) fn new(tree: impl Into<String>, key: impl AsRef<[u8]>, condition: Condition) -> Guard {
-        Guard(v1::Guard { tree: tree.into(), key: copy(key), condition: Some(condition) })
+    pub(crate) fn new(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        condition: Condition,
+    ) -> Guard {
+        Guard(v1::Guard {
+            tree: tree.into(),
+            key: copy(key),
+            condition: Some(condition),
+        })
     }
 }
 
@@ -64,43 +84,88 @@ pub struct Op(pub(crate) Kind);
 impl Op {
     /// Writes a value. Creates the tree if it is missing.
     pub fn put(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op(Kind::Put(v1::Put { tree: tree.into(), key: copy(key), value: copy(value), tree_must_exist: false }))
+        Op(Kind::Put(v1::Put {
+            tree: tree.into(),
+            key: copy(key),
+            value: copy(value),
+            tree_must_exist: false,
+        }))
     }
 
     /// Writes a value. Fails the transaction if the tree is missing.
-    pub fn put_existing_tree(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op(Kind::Put(v1::Put { tree: tree.into(), key: copy(key), value: copy(value), tree_must_exist: true }))
+    pub fn put_existing_tree(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Op {
+        Op(Kind::Put(v1::Put {
+            tree: tree.into(),
+            key: copy(key),
+            value: copy(value),
+            tree_must_exist: true,
+        }))
     }
 
     /// Deletes a key, if it exists.
     pub fn delete(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Op {
-        Op(Kind::Delete(v1::Delete { tree: tree.into(), key: copy(key) }))
+        Op(Kind::Delete(v1::Delete {
+            tree: tree.into(),
+            key: copy(key),
+        }))
     }
 
     /// Deletes a range. Blocks other transactions for about 0.1 s per GB, unlike [`crate::Tree::delete_range`].
     pub fn delete_range(tree: impl Into<String>, range: impl Into<KeyRange>) -> Op {
-        Op(Kind::DeleteRange(v1::DeleteRange { tree: tree.into(), range: Some(range.into().0) }))
+        Op(Kind::DeleteRange(v1::DeleteRange {
+            tree: tree.into(),
+            range: Some(range.into().0),
+        }))
     }
 
     /// Reads a key.
     pub fn get(tree: impl Into<String>, key: impl AsRef<[u8]>) -> Op {
-        Op(Kind::Get(v1::GetOperation { tree: tree.into(), key: copy(key) }))
+        Op(Kind::Get(v1::GetOperation {
+            tree: tree.into(),
+            key: copy(key),
+        }))
     }
 
     /// Reads up to `limit` entries of a range. The default and maximum is 1,000.
-    pub fn scan(tree: impl Into<String>, range: impl Into<KeyRange>, limit: Option<NonZeroU32>, reverse: bool) -> Op {
+    pub fn scan(
+        tree: impl Into<String>,
+        range: impl Into<KeyRange>,
+        limit: Option<NonZeroU32>,
+        reverse: bool,
+    ) -> Op {
         let limit = limit.map_or(0, NonZeroU32::get);
-        Op(Kind::Scan(v1::ScanOperation { tree: tree.into(), range: Some(range.into().0), limit, reverse }))
+        Op(Kind::Scan(v1::ScanOperation {
+            tree: tree.into(),
+            range: Some(range.into().0),
+            limit,
+            reverse,
+        }))
     }
 
     /// Adds to a signed 64-bit integer (8 bytes, little endian). A missing key counts as 0. Overflow fails the transaction.
     pub fn add(tree: impl Into<String>, key: impl AsRef<[u8]>, amount: i64) -> Op {
-        Op(Kind::Add(v1::Add { tree: tree.into(), key: copy(key), amount }))
+        Op(Kind::Add(v1::Add {
+            tree: tree.into(),
+            key: copy(key),
+            amount,
+        }))
     }
 
     /// Writes a value under `prefix` followed by the next number (8 bytes, big endian), starting at 1.
-    pub fn put_next(tree: impl Into<String>, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op(Kind::PutNext(v1::PutNext { tree: tree.into(), prefix: copy(prefix), value: copy(value) }))
+    pub fn put_next(
+        tree: impl Into<String>,
+        prefix: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Op {
+        Op(Kind::PutNext(v1::PutNext {
+            tree: tree.into(),
+            prefix: copy(prefix),
+            value: copy(value),
+        }))
     }
 
     /// Creates an empty tree, unless the tree exists.
@@ -115,12 +180,18 @@ impl Op {
 
     /// Sets whether the tree of this name keeps previous values for [`crate::Watch::with_previous`]. It need not exist.
     pub fn keep_previous(tree: impl Into<String>, keep: bool) -> Op {
-        Op(Kind::KeepPrevious(v1::KeepPrevious { tree: tree.into(), keep }))
+        Op(Kind::KeepPrevious(v1::KeepPrevious {
+            tree: tree.into(),
+            keep,
+        }))
     }
 
     /// Renames a tree.
     pub fn rename_tree(tree: impl Into<String>, new_name: impl Into<String>) -> Op {
-        Op(Kind::RenameTree(v1::RenameTree { tree: tree.into(), new_name: new_name.into() }))
+        Op(Kind::RenameTree(v1::RenameTree {
+            tree: tree.into(),
+            new_name: new_name.into(),
+        }))
     }
 }
 
@@ -179,8 +250,12 @@ impl Txn {
     }
 
     pub(crate) fn only_reads(&self) -> bool {
-        let reads =
-            |operation: &Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)));
+        let reads = |operation: &Operation| {
+            matches!(
+                operation.kind,
+                Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
+            )
+        };
         self.request.operations.iter().all(reads) && self.request.otherwise.iter().all(reads)
     }
 }
@@ -200,11 +275,27 @@ mod tests {
             .then(Op::add("t", "n", -3))
             .or_else(Op::get("t", "a"));
         assert_eq!(txn.request.guards.len(), 2);
-        assert_eq!(txn.request.guards[0].condition, Some(Condition::Exists(true)));
-        let version = v1::VersionCompare { operator: Operator::Less.into(), version: 7 };
-        assert_eq!(txn.request.guards[1].condition, Some(Condition::Version(version)));
-        let kinds: Vec<_> = txn.request.operations.iter().map(|o| o.kind.clone().unwrap()).collect();
-        assert!(matches!(&kinds[0], Kind::Put(p) if p.key == "a" && p.value == "1" && !p.tree_must_exist));
+        assert_eq!(
+            txn.request.guards[0].condition,
+            Some(Condition::Exists(true))
+        );
+        let version = v1::VersionCompare {
+            operator: Operator::Less.into(),
+            version: 7,
+        };
+        assert_eq!(
+            txn.request.guards[1].condition,
+            Some(Condition::Version(version))
+        );
+        let kinds: Vec<_> = txn
+            .request
+            .operations
+            .iter()
+            .map(|o| o.kind.clone().unwrap())
+            .collect();
+        assert!(
+            matches!(&kinds[0], Kind::Put(p) if p.key == "a" && p.value == "1" && !p.tree_must_exist)
+        );
         assert!(matches!(&kinds[1], Kind::DeleteRange(d) if d.range == Some(range::prefix("x"))));
         assert!(matches!(&kinds[2], Kind::Add(a) if a.amount == -3));
         assert_eq!(txn.request.otherwise.len(), 1);
@@ -212,9 +303,22 @@ mod tests {
 
     #[test]
     fn only_reads_and_idempotent_transactions_may_run_twice() {
-        assert!(Txn::new().get("t", "a").scan("t", range::all(), 0, false).may_run_twice());
-        assert!(!Txn::new().put("t", "a", "1").may_run_twice(), "a concurrent write would be lost");
-        assert!(!Txn::new().get("t", "a").or_else(Op::delete("t", "a")).may_run_twice());
+        assert!(
+            Txn::new()
+                .get("t", "a")
+                .scan("t", range::all(), 0, false)
+                .may_run_twice()
+        );
+        assert!(
+            !Txn::new().put("t", "a", "1").may_run_twice(),
+            "a concurrent write would be lost"
+        );
+        assert!(
+            !Txn::new()
+                .get("t", "a")
+                .or_else(Op::delete("t", "a"))
+                .may_run_twice()
+        );
         assert!(Txn::new().put("t", "a", "1").idempotent().may_run_twice());
     }
 }

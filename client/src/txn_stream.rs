@@ -27,8 +27,8 @@ use calamus_proto::v1::operation_result::Kind;
 use calamus_proto::v1::stream_answer::Result as CallResult;
 use calamus_proto::v1::stream_call::Request as CallRequest;
 use calamus_proto::v1::{
-    Entry, GetRequest, GetResponse, StreamAnswer, StreamCall, TxnRequest, TxnResponse, TxnStreamRequest,
-    TxnStreamResponse,
+    Entry, GetRequest, GetResponse, StreamAnswer, StreamCall, TxnRequest, TxnResponse,
+    TxnStreamRequest, TxnStreamResponse,
 };
 use futures::FutureExt;
 use futures::channel::mpsc::UnboundedSender;
@@ -75,10 +75,22 @@ impl Connection {
         }
     }
 
-    async fn call(&self, request: CallRequest, open: OpenStream) -> Result<Option<CallResult>, Status> {
+    async fn call(
+        &self,
+        request: CallRequest,
+        open: OpenStream,
+    ) -> Result<Option<CallResult>, Status> {
         let _in_flight = self.multiplexer().in_flight.clone();
         let (reply, delivery) = oneshot::channel();
-        self.multiplexer().submit(self, QueuedCall { slots: request.slots(), request, reply }, open);
+        self.multiplexer().submit(
+            self,
+            QueuedCall {
+                slots: request.slots(),
+                request,
+                reply,
+            },
+            open,
+        );
         match delivery.await {
             Ok(Delivery::Answered(result)) => Ok(result.map(detached)),
             Ok(Delivery::NotSent(request)) => Box::pin(self.single_call(request)).await.map(Some),
@@ -89,8 +101,12 @@ impl Connection {
 
     async fn single_call(&self, request: CallRequest) -> Result<CallResult, Status> {
         Ok(match request {
-            CallRequest::Txn(txn) => CallResult::Txn(self.kv().txn(self.request(txn)).await?.into_inner()),
-            CallRequest::Get(get) => CallResult::Get(self.kv().get(self.request(get)).await?.into_inner()),
+            CallRequest::Txn(txn) => {
+                CallResult::Txn(self.kv().txn(self.request(txn)).await?.into_inner())
+            }
+            CallRequest::Get(get) => {
+                CallResult::Get(self.kv().get(self.request(get)).await?.into_inner())
+            }
         })
     }
 }
@@ -98,7 +114,11 @@ impl Connection {
 /// Copies keys and values out of the stream's buffer. Otherwise a program that keeps one would keep the whole buffer.
 fn detached(mut result: CallResult) -> CallResult {
     let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
-    let copy_entry = |entry: &mut Entry| [&mut entry.key, &mut entry.value].into_iter().for_each(copy);
+    let copy_entry = |entry: &mut Entry| {
+        [&mut entry.key, &mut entry.value]
+            .into_iter()
+            .for_each(copy)
+    };
     let copy_result = |kind: &mut Kind| match kind {
         Kind::Get(got) => got.entry.iter_mut().for_each(copy_entry),
         Kind::Scan(scan) => scan.entries.iter_mut().for_each(copy_entry),
@@ -107,7 +127,11 @@ fn detached(mut result: CallResult) -> CallResult {
     };
     match &mut result {
         CallResult::Get(got) => got.entry.iter_mut().for_each(copy_entry),
-        CallResult::Txn(done) => done.results.iter_mut().flat_map(|result| &mut result.kind).for_each(copy_result),
+        CallResult::Txn(done) => done
+            .results
+            .iter_mut()
+            .flat_map(|result| &mut result.kind)
+            .for_each(copy_result),
         CallResult::Error(_) => {}
     }
     result
@@ -154,7 +178,11 @@ pub(crate) struct Multiplexer {
 
 impl Multiplexer {
     pub fn new(failures: StreamFailures) -> Multiplexer {
-        Multiplexer { stream: Mutex::default(), in_flight: Arc::default(), failures }
+        Multiplexer {
+            stream: Mutex::default(),
+            in_flight: Arc::default(),
+            failures,
+        }
     }
 
     fn submit(&self, node: &Connection, call: QueuedCall, open: OpenStream) {
@@ -164,13 +192,26 @@ impl Multiplexer {
         let mut stream = self.stream.lock().expect("no panic while held");
         // The count includes the field itself and this call.
         let wanted = open == OpenStream::Always || Arc::strong_count(&self.in_flight) > 2;
-        if wanted && stream.as_ref().is_none_or(|stream| stream.queue.is_closed()) && !self.failed_recently(node) {
+        if wanted
+            && stream
+                .as_ref()
+                .is_none_or(|stream| stream.queue.is_closed())
+            && !self.failed_recently(node)
+        {
             *stream = Some(StreamHandle::open(node, self.failures.clone()));
         }
         // Another runtime may be paused, and the stream's task with it.
-        match stream.as_ref().filter(|stream| stream.runtime == Handle::current().id()) {
-            Some(stream) if open == OpenStream::Always || stream.accepted.load(Ordering::Relaxed) => {
-                stream.queue.send(call).unwrap_or_else(|closed| closed.0.hand_back());
+        match stream
+            .as_ref()
+            .filter(|stream| stream.runtime == Handle::current().id())
+        {
+            Some(stream)
+                if open == OpenStream::Always || stream.accepted.load(Ordering::Relaxed) =>
+            {
+                stream
+                    .queue
+                    .send(call)
+                    .unwrap_or_else(|closed| closed.0.hand_back());
             }
             _ => call.hand_back(),
         }
@@ -178,7 +219,9 @@ impl Multiplexer {
 
     fn failed_recently(&self, node: &Connection) -> bool {
         let failures = self.failures.lock().expect("no panic while held");
-        failures.get(node.address()).is_some_and(|at| at.elapsed() < REOPEN_AFTER)
+        failures
+            .get(node.address())
+            .is_some_and(|at| at.elapsed() < REOPEN_AFTER)
     }
 }
 
@@ -193,12 +236,22 @@ struct StreamHandle {
 impl StreamHandle {
     fn open(node: &Connection, failures: StreamFailures) -> StreamHandle {
         let (queue, calls) = mpsc::unbounded_channel();
-        let handle = StreamHandle { queue, runtime: Handle::current().id(), accepted: Arc::default() };
+        let handle = StreamHandle {
+            queue,
+            runtime: Handle::current().id(),
+            accepted: Arc::default(),
+        };
         let (messages, body) = futures::channel::mpsc::unbounded();
         let (body, sending) = futures::stream::abortable(body);
         let (mut kv, request) = (node.kv(), node.request(body));
         let (address, accepted) = (node.address().to_owned(), handle.accepted.clone());
-        let mut task = StreamTask { calls, messages, unanswered: HashMap::new(), taken_slots: 0, sent: 0 };
+        let mut task = StreamTask {
+            calls,
+            messages,
+            unanswered: HashMap::new(),
+            taken_slots: 0,
+            sent: 0,
+        };
         tokio::spawn(async move {
             let ended = match timeout(OPEN_TIMEOUT, kv.txn_stream(request)).await {
                 Ok(Ok(answers)) => {
@@ -210,7 +263,10 @@ impl StreamHandle {
             // The transport would otherwise still send the messages of abandoned calls.
             sending.abort();
             if ended.is_err() {
-                failures.lock().expect("no panic while held").insert(address, Instant::now());
+                failures
+                    .lock()
+                    .expect("no panic while held")
+                    .insert(address, Instant::now());
             }
             task.end(&ended.err().unwrap_or_default()).await;
         });
@@ -232,7 +288,12 @@ impl StreamTask {
     /// Runs until the queue is closed and no caller waits. Returns the cause if the stream ends earlier.
     async fn run(&mut self, mut answers: Streaming<TxnStreamResponse>) -> Result<(), String> {
         let (mut accepting, mut ticks) = (true, interval_at(Instant::now() + LIFETIME, LIFETIME));
-        while accepting || self.unanswered.values().any(|(reply, _)| !reply.is_closed()) {
+        while accepting
+            || self
+                .unanswered
+                .values()
+                .any(|(reply, _)| !reply.is_closed())
+        {
             tokio::select! {
                 biased;
                 // Later ticks only check whether any caller still waits.
@@ -255,26 +316,43 @@ impl StreamTask {
         Ok(())
     }
 
-    fn receive(&mut self, message: Result<Option<TxnStreamResponse>, Status>) -> Result<(), String> {
+    fn receive(
+        &mut self,
+        message: Result<Option<TxnStreamResponse>, Status>,
+    ) -> Result<(), String> {
         // Keep only the text: a detail or source of the stream's status says nothing about the sent calls.
-        let message = message.map_err(|status| status.message().to_owned())?.ok_or("the node ended the stream")?;
-        message.answers.into_iter().for_each(|answer| self.deliver(answer));
+        let message = message
+            .map_err(|status| status.message().to_owned())?
+            .ok_or("the node ended the stream")?;
+        message
+            .answers
+            .into_iter()
+            .for_each(|answer| self.deliver(answer));
         Ok(())
     }
 
     fn send_message(&mut self, first: QueuedCall) {
-        let (mut calls, full) =
-            (Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len())), self.taken_slots + MESSAGE_SLOTS);
-        for call in std::iter::once(first).chain(std::iter::from_fn(|| self.calls.try_recv().ok())) {
+        let (mut calls, full) = (
+            Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len())),
+            self.taken_slots + MESSAGE_SLOTS,
+        );
+        for call in std::iter::once(first).chain(std::iter::from_fn(|| self.calls.try_recv().ok()))
+        {
             // A call never waits for a slot on the node, where its timeout would not run.
-            if call.reply.is_closed() || self.messages.is_closed() || self.taken_slots + call.slots > STREAM_SLOTS {
+            if call.reply.is_closed()
+                || self.messages.is_closed()
+                || self.taken_slots + call.slots > STREAM_SLOTS
+            {
                 call.hand_back();
                 continue;
             }
             self.sent += 1;
             self.taken_slots += call.slots;
             self.unanswered.insert(self.sent, (call.reply, call.slots));
-            calls.push(StreamCall { number: self.sent, request: Some(call.request) });
+            calls.push(StreamCall {
+                number: self.sent,
+                request: Some(call.request),
+            });
             if self.taken_slots >= full {
                 break;
             }
@@ -288,7 +366,10 @@ impl StreamTask {
     fn deliver(&mut self, answer: StreamAnswer) {
         // A stopping node first freezes. It lets single calls finish, but must cut a stream that stays in use.
         if let Some(CallResult::Error(error)) = &answer.result
-            && error.detail.as_ref().is_some_and(|detail| matches!(&*detail.reason, "frozen" | "stopping"))
+            && error
+                .detail
+                .as_ref()
+                .is_some_and(|detail| matches!(&*detail.reason, "frozen" | "stopping"))
         {
             self.calls.close();
         }

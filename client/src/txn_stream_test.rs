@@ -9,7 +9,9 @@ use crate::{Client, Options, Outcome, Txn};
 async fn node_and_client(has_streams: bool) -> (Fake, Client) {
     let node = cluster(1).remove(0);
     node.script.lock().unwrap().streamed = has_streams.then(Vec::new);
-    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    let client = Client::connect([&node.address], Options::default())
+        .await
+        .unwrap();
     (node, client)
 }
 
@@ -24,16 +26,25 @@ async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
     assert!(messages(&node).is_empty(), "a lone call opens no stream");
     let gets = async || {
         let entries = join_all((0..20).map(|key| client.get("t", vec![key]))).await;
-        let entries: Vec<_> = entries.into_iter().map(|entry| entry.unwrap().unwrap()).collect();
+        let entries: Vec<_> = entries
+            .into_iter()
+            .map(|entry| entry.unwrap().unwrap())
+            .collect();
         assert!(entries.iter().map(|entry| entry.key[0]).eq(0..20));
         entries
     };
     gets().await;
-    assert!(messages(&node).is_empty(), "no call waits for the stream to open");
+    assert!(
+        messages(&node).is_empty(),
+        "no call waits for the stream to open"
+    );
     for _ in 0..1000 {
         let entries = gets().await;
         if !messages(&node).is_empty() {
-            assert!(entries.iter().all(|entry| entry.value.is_unique()), "a value keeps the stream's buffer");
+            assert!(
+                entries.iter().all(|entry| entry.value.is_unique()),
+                "a value keeps the stream's buffer"
+            );
             break;
         }
     }
@@ -45,7 +56,11 @@ async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
 async fn a_node_whose_stream_was_cut_gets_single_calls() {
     let (node, client) = node_and_client(true).await;
     node.answer([refuse(false, "cut", "", true)]);
-    let done = client.streaming().txn(Txn::new().put("t", "k", "v").idempotent()).await.unwrap();
+    let done = client
+        .streaming()
+        .txn(Txn::new().put("t", "k", "v").idempotent())
+        .await
+        .unwrap();
     assert_eq!((done.attempts, messages(&node)), (2, vec![1]));
 }
 
@@ -80,7 +95,12 @@ async fn sent_calls_are_unknown_and_not_repeated_however_the_stream_ends() {
         let client = client.streaming();
         node.answer([Answer::Ok, end]);
         let results = join_all((0..5).map(|_| client.put("t", "k", "v"))).await;
-        assert!(results.iter().all(|result| Outcome::of(result) == Outcome::Unknown), "{results:?}");
+        assert!(
+            results
+                .iter()
+                .all(|result| Outcome::of(result) == Outcome::Unknown),
+            "{results:?}"
+        );
         assert_eq!((messages(&node), node.txns()), (vec![5], 2));
     }
 }

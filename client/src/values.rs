@@ -27,37 +27,81 @@ pub struct KeyValues {
 
 #[doc(hidden)]
 impl From<v1::KeyValues> for KeyValues {
-    fn from(v1::KeyValues { key, values, count, version }: v1::KeyValues) -> KeyValues {
-        KeyValues { key, values, count, version }
+    fn from(
+        v1::KeyValues {
+            key,
+            values,
+            count,
+            version,
+        }: v1::KeyValues,
+    ) -> KeyValues {
+        KeyValues {
+            key,
+            values,
+            count,
+            version,
+        }
     }
 }
 
 impl Guard {
     /// Holds if the key, in a multi-value tree, has this value.
-    pub fn has_value(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Guard {
+    pub fn has_value(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Guard {
         Guard::new(tree, key, Condition::HasValue(copy(value)))
     }
 
     /// The opposite of [`Guard::has_value`].
-    pub fn lacks_value(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Guard {
+    pub fn lacks_value(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Guard {
         Guard::new(tree, key, Condition::LacksValue(copy(value)))
     }
 }
 
 impl Op {
     /// Adds a value of 1 to 2,048 bytes to a key's set. Creates the tree, as a multi-value tree, if it is missing.
-    pub fn add_value(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op(Kind::AddValue(v1::AddValue { tree: tree.into(), key: copy(key), value: copy(value) }))
+    pub fn add_value(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Op {
+        Op(Kind::AddValue(v1::AddValue {
+            tree: tree.into(),
+            key: copy(key),
+            value: copy(value),
+        }))
     }
 
     /// Removes a value from a key's set, and the key with its last value. [`Op::delete`] removes all values.
-    pub fn remove_value(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Op {
-        Op(Kind::RemoveValue(v1::RemoveValue { tree: tree.into(), key: copy(key), value: copy(value) }))
+    pub fn remove_value(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Op {
+        Op(Kind::RemoveValue(v1::RemoveValue {
+            tree: tree.into(),
+            key: copy(key),
+            value: copy(value),
+        }))
     }
 
     /// Removes a range of a key's values.
-    pub fn remove_values(tree: impl Into<String>, key: impl AsRef<[u8]>, values: impl Into<KeyRange>) -> Op {
-        Op(Kind::RemoveValues(v1::RemoveValues { tree: tree.into(), key: copy(key), range: Some(values.into().0) }))
+    pub fn remove_values(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        values: impl Into<KeyRange>,
+    ) -> Op {
+        Op(Kind::RemoveValues(v1::RemoveValues {
+            tree: tree.into(),
+            key: copy(key),
+            range: Some(values.into().0),
+        }))
     }
 
     /// Reads up to `limit` values of a key. The default and maximum is 1,000.
@@ -69,7 +113,13 @@ impl Op {
         reverse: bool,
     ) -> Op {
         let (range, limit) = (Some(values.into().0), limit.map_or(0, NonZeroU32::get));
-        Op(Kind::GetValues(v1::GetValues { tree: tree.into(), key: copy(key), range, limit, reverse }))
+        Op(Kind::GetValues(v1::GetValues {
+            tree: tree.into(),
+            key: copy(key),
+            range,
+            limit,
+            reverse,
+        }))
     }
 }
 
@@ -89,8 +139,18 @@ impl Tree {
     pub fn list_values(&self, keys: impl Into<KeyRange>) -> ValuePages {
         let (consistency, at_least) = (self.read.consistency.into(), Some(self.read.at_least));
         let (tree, keys) = (self.name.clone(), Some(keys.into().0));
-        let request = ListValuesRequest { tree, keys, consistency, at_least, ..ListValuesRequest::default() };
-        ValuePages { client: self.client.clone(), request, done: false }
+        let request = ListValuesRequest {
+            tree,
+            keys,
+            consistency,
+            at_least,
+            ..ListValuesRequest::default()
+        };
+        ValuePages {
+            client: self.client.clone(),
+            request,
+            done: false,
+        }
     }
 }
 

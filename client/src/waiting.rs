@@ -76,19 +76,31 @@ pub(crate) struct Diagnostics {
 
 impl fmt::Debug for Diagnostics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Waits").field("found", &self.found).finish_non_exhaustive()
+        f.debug_struct("Waits")
+            .field("found", &self.found)
+            .finish_non_exhaustive()
     }
 }
 
 impl Diagnostics {
     pub fn new(report: impl Fn(&Waiting) + Send + Sync + 'static) -> Diagnostics {
-        let (diagnosed_at, found, refused) = (tokio::sync::Mutex::default(), Mutex::default(), Mutex::default());
-        Diagnostics { report: Box::new(report), diagnosed_at, found, refused }
+        let (diagnosed_at, found, refused) = (
+            tokio::sync::Mutex::default(),
+            Mutex::default(),
+            Mutex::default(),
+        );
+        Diagnostics {
+            report: Box::new(report),
+            diagnosed_at,
+            found,
+            refused,
+        }
     }
 
     /// Records a retryable error.
     pub fn refused(&self, message: &str) {
-        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), message.to_owned()));
+        *self.refused.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((Instant::now(), message.to_owned()));
     }
 
     /// The reason diagnosed since `begun`, if it adds anything to the call's own error.
@@ -133,18 +145,24 @@ impl Discovery {
     /// Runs a diagnosis, unless one is running or has just ended. Reports [`WaitingReason::Slow`] only with
     /// `report_slow`.
     pub async fn diagnose(self: &Arc<Self>, report_slow: bool) {
-        let Ok(mut last) = self.diagnostics.diagnosed_at.try_lock() else { return };
+        let Ok(mut last) = self.diagnostics.diagnosed_at.try_lock() else {
+            return;
+        };
         if last.is_some_and(|last| last.elapsed() < DIAGNOSE_EVERY / 2) {
             return;
         }
         let found = Some(self.find_reason().await);
-        self.diagnostics.note(found.filter(|waiting| report_slow || waiting.reason != WaitingReason::Slow));
+        self.diagnostics
+            .note(found.filter(|waiting| report_slow || waiting.reason != WaitingReason::Slow));
         *last = Some(Instant::now());
     }
 
     async fn find_reason(self: &Arc<Self>) -> Waiting {
         let addresses = self.routing().addresses(false);
-        let mut probes: FuturesUnordered<_> = addresses.into_iter().map(|address| self.probe(address)).collect();
+        let mut probes: FuturesUnordered<_> = addresses
+            .into_iter()
+            .map(|address| self.probe(address))
+            .collect();
         let mut silent = Vec::new();
         while let Some((address, answer)) = probes.next().await {
             if let Err(why) = answer.and_then(|status| self.learn(&address, status)) {
@@ -153,19 +171,34 @@ impl Discovery {
             }
             // Ask the first responding node about the others. It may reach nodes that this client cannot.
             if let Ok(view) = self.status(&address, true, VIEW_TIMEOUT).await {
-                let refused = self.diagnostics.refused.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                let refused = refused.filter(|(at, _)| at.elapsed() < 2 * DIAGNOSE_AFTER).map(|(_, message)| message);
+                let refused = self
+                    .diagnostics
+                    .refused
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone();
+                let refused = refused
+                    .filter(|(at, _)| at.elapsed() < 2 * DIAGNOSE_AFTER)
+                    .map(|(_, message)| message);
                 return reason_from(&view, refused);
             }
-            silent.push(format!("{address}: it did not report the status of the other nodes"));
+            silent.push(format!(
+                "{address}: it did not report the status of the other nodes"
+            ));
         }
         let known = self.routing();
         if known.only_foreign() {
-            return Waiting { reason: WaitingReason::OtherCluster, message: only_foreign_message(&known) };
+            return Waiting {
+                reason: WaitingReason::OtherCluster,
+                message: only_foreign_message(&known),
+            };
         }
         silent.sort();
         let message = format!("no node answers: {}", silent.join("; "));
-        Waiting { reason: WaitingReason::Unreachable, message }
+        Waiting {
+            reason: WaitingReason::Unreachable,
+            message,
+        }
     }
 }
 
@@ -173,24 +206,44 @@ impl Discovery {
 fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
     let waiting = |reason, message| Waiting { reason, message };
     let voters = view.members.iter().filter(|member| member.voter);
-    if let Some(Quorum { voters: all, tolerates, .. }) = view.quorum.filter(|quorum| quorum.tolerates < 0) {
+    if let Some(Quorum {
+        voters: all,
+        tolerates,
+        ..
+    }) = view.quorum.filter(|quorum| quorum.tolerates < 0)
+    {
         let asked = view.node.as_ref().map_or("this client", |node| &node.name);
-        let missing: Vec<String> = voters.filter(|voter| voter.unreachable).map(missing).collect();
+        let missing: Vec<String> = voters
+            .filter(|voter| voter.unreachable)
+            .map(missing)
+            .collect();
         let (count, least, names) = (missing.len(), tolerates.unsigned_abs(), missing.join("; "));
         let message = format!(
             "there is no quorum: {count} of {all} voters do not answer {asked}, and {least} must come back: {names}"
         );
         return waiting(WaitingReason::NoQuorum, message);
     }
-    let leaders = view.members.iter().filter(|node| node.role() == Role::Leader && !node.unreachable);
+    let leaders = view
+        .members
+        .iter()
+        .filter(|node| node.role() == Role::Leader && !node.unreachable);
     let Some(leader) = leaders.max_by_key(|node| node.term) else {
         let states: Vec<String> = voters.map(state).collect();
-        return waiting(WaitingReason::NoLeader, format!("no node leads yet: {}", states.join(", ")));
+        return waiting(
+            WaitingReason::NoLeader,
+            format!("no node leads yet: {}", states.join(", ")),
+        );
     };
     match refused {
-        Some(message) => waiting(WaitingReason::Refused, format!("the cluster rejects the call for now: {message}")),
+        Some(message) => waiting(
+            WaitingReason::Refused,
+            format!("the cluster rejects the call for now: {message}"),
+        ),
         None => {
-            let message = format!("{} at {} leads, and the answer takes long", leader.name, leader.address);
+            let message = format!(
+                "{} at {} leads, and the answer takes long",
+                leader.name, leader.address
+            );
             waiting(WaitingReason::Slow, message)
         }
     }
@@ -205,7 +258,16 @@ fn missing(node: &NodeStatus) -> String {
 }
 
 fn state(node: &NodeStatus) -> String {
-    format!("{} ({}) {}", node.name, node.address, if node.unreachable { "does not answer" } else { &node.state })
+    format!(
+        "{} ({}) {}",
+        node.name,
+        node.address,
+        if node.unreachable {
+            "does not answer"
+        } else {
+            &node.state
+        }
+    )
 }
 
 #[cfg(test)]
@@ -220,22 +282,42 @@ mod tests {
             role: role.into(),
             voter: true,
             unreachable,
-            state: if unreachable { "no connection".into() } else { "ready".into() },
+            state: if unreachable {
+                "no connection".into()
+            } else {
+                "ready".into()
+            },
             ..NodeStatus::default()
         };
         let view = |members: &[NodeStatus], tolerates| StatusResponse {
             node: Some(members[0].clone()),
             members: members.to_vec(),
-            quorum: Some(Quorum { voters: 3, answer: 0, tolerates }),
+            quorum: Some(Quorum {
+                voters: 3,
+                answer: 0,
+                tolerates,
+            }),
             ..StatusResponse::default()
         };
-        let (leader, follower) = (node("a", Role::Leader, false), node("b", Role::Follower, false));
+        let (leader, follower) = (
+            node("a", Role::Leader, false),
+            node("b", Role::Follower, false),
+        );
         let gone = node("c", Role::Unspecified, true);
 
-        let found = reason_from(&view(&[leader.clone(), gone.clone(), gone.clone()], -1), None);
+        let found = reason_from(
+            &view(&[leader.clone(), gone.clone(), gone.clone()], -1),
+            None,
+        );
         assert_eq!(found.reason, WaitingReason::NoQuorum);
-        assert!(found.message.contains("no quorum") && found.message.contains("c (c:1)"), "{found}");
-        let found = reason_from(&view(&[follower.clone(), follower.clone(), gone.clone()], 0), None);
+        assert!(
+            found.message.contains("no quorum") && found.message.contains("c (c:1)"),
+            "{found}"
+        );
+        let found = reason_from(
+            &view(&[follower.clone(), follower.clone(), gone.clone()], 0),
+            None,
+        );
         assert_eq!(found.reason, WaitingReason::NoLeader, "{found}");
         let whole = view(&[follower, leader, gone], 0);
         assert_eq!(reason_from(&whole, None).reason, WaitingReason::Slow);

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, LosingDisk, OpenMode, RealDisk, SimDisk, create_dir_durable};
+use crate::{
+    BLOCK_BYTES, CrashChoice, Disk, DiskFile, LosingDisk, OpenMode, RealDisk, SimDisk,
+    create_dir_durable,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -30,8 +33,11 @@ enum Step {
 const SPAN: u64 = 20_000;
 
 fn step() -> impl Strategy<Value = Step> {
-    let bytes = (any::<u8>(), 1..9000_usize)
-        .prop_map(|(fill, length)| (0..length).map(|at| fill.wrapping_add((at % 251) as u8)).collect::<Vec<u8>>());
+    let bytes = (any::<u8>(), 1..9000_usize).prop_map(|(fill, length)| {
+        (0..length)
+            .map(|at| fill.wrapping_add((at % 251) as u8))
+            .collect::<Vec<u8>>()
+    });
     prop_oneof![
         6 => (0..SPAN, bytes, 0..9000_usize).prop_map(|(offset, bytes, split)| Step::Write { offset, bytes, split }),
         3 => (0..5_u64, 1..4_usize, any::<u8>()).prop_map(|(first, count, fill)| Step::WriteBlocks(first, count, fill)),
@@ -49,27 +55,37 @@ fn read_all(file: &dyn DiskFile) -> Vec<u8> {
     assert_eq!(file.len().expect("length"), got as u64);
     let mut past_cache = vec![0xAA; 70_000];
     let got = file.read_past_cache(&mut past_cache, 0).expect("read");
-    assert!(past_cache[..got] == bytes, "a direct read returns the same bytes");
+    assert!(
+        past_cache[..got] == bytes,
+        "a direct read returns the same bytes"
+    );
     bytes
 }
 
 /// Runs the steps. Returns the last synced content and the final content.
 fn run(disk: &dyn Disk, path: &Path, steps: &[Step]) -> (Vec<u8>, Vec<u8>) {
     let mut file: Arc<dyn DiskFile> = disk.open(path, OpenMode::CreateNew).expect("create");
-    disk.sync_dir(path.parent().expect("a parent")).expect("sync");
+    disk.sync_dir(path.parent().expect("a parent"))
+        .expect("sync");
     let (mut synced, mut model) = (Vec::new(), Vec::new());
     for step in steps {
         match step {
-            Step::Write { offset, bytes, split } => {
+            Step::Write {
+                offset,
+                bytes,
+                split,
+            } => {
                 let (first, second) = bytes.split_at(*split % bytes.len());
-                file.write_at(&[IoSlice::new(first), IoSlice::new(second)], *offset).expect("write");
+                file.write_at(&[IoSlice::new(first), IoSlice::new(second)], *offset)
+                    .expect("write");
                 let offset = *offset as usize;
                 model.resize(model.len().max(offset + bytes.len()), 0);
                 model[offset..offset + bytes.len()].copy_from_slice(bytes);
             }
             Step::WriteBlocks(first, count, fill) => {
                 let bytes = vec![*fill; count * BLOCK_BYTES as usize];
-                file.write_past_cache(&bytes, first * BLOCK_BYTES).expect("write");
+                file.write_past_cache(&bytes, first * BLOCK_BYTES)
+                    .expect("write");
                 let offset = (first * BLOCK_BYTES) as usize;
                 model.resize(model.len().max(offset + bytes.len()), 0);
                 model[offset..offset + bytes.len()].copy_from_slice(&bytes);
@@ -94,7 +110,10 @@ fn run(disk: &dyn Disk, path: &Path, steps: &[Step]) -> (Vec<u8>, Vec<u8>) {
         assert_eq!(read_all(&*file), model, "after {step:?}");
         let mut middle = [0; 777];
         let got = file.read_at(&mut middle, 5000).expect("read");
-        assert_eq!(middle[..got], model[model.len().min(5000)..model.len().min(5777)]);
+        assert_eq!(
+            middle[..got],
+            model[model.len().min(5000)..model.len().min(5777)]
+        );
     }
     (synced, model)
 }
@@ -146,13 +165,21 @@ proptest! {
 #[test]
 fn seeds_tear_differently_and_repeat() {
     let disk = SimDisk::new(3);
-    let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("create");
+    let file = disk
+        .open(Path::new("/file"), OpenMode::CreateNew)
+        .expect("create");
     file.set_len(16 << 10).expect("length");
     file.sync_data().expect("sync");
     disk.sync_dir(Path::new("/")).expect("sync");
-    file.write_at(&[IoSlice::new(&[7; 16 << 10])], 0).expect("write");
+    file.write_at(&[IoSlice::new(&[7; 16 << 10])], 0)
+        .expect("write");
     let left = |seed| {
-        read_all(&*disk.crash(CrashChoice::Seeded(seed)).open(Path::new("/file"), OpenMode::Read).expect("open"))
+        read_all(
+            &*disk
+                .crash(CrashChoice::Seeded(seed))
+                .open(Path::new("/file"), OpenMode::Read)
+                .expect("open"),
+        )
     };
     let images: std::collections::BTreeSet<Vec<u8>> = (0..20).map(left).collect();
     assert!(images.len() > 10, "only {} different images", images.len());
@@ -173,45 +200,71 @@ fn names_are_durable_after_sync_dir_only() {
     disk.rename(&path("a"), &path("b")).expect("rename");
     disk.remove_file(&path("c")).expect("remove");
     assert_eq!(names(&disk), ["b", "journal"]);
-    assert_eq!(names(&disk.crash(CrashChoice::LoseAll)), ["a", "b", "c", "journal"]);
+    assert_eq!(
+        names(&disk.crash(CrashChoice::LoseAll)),
+        ["a", "b", "c", "journal"]
+    );
     assert_eq!(names(&disk.crash(CrashChoice::KeepAll)), ["b", "journal"]);
     for seed in 0..50 {
         let left = names(&disk.crash(CrashChoice::Seeded(seed)));
-        assert!(left.contains(&"b".into()), "a rename replaces as a whole: {left:?}");
+        assert!(
+            left.contains(&"b".into()),
+            "a rename replaces as a whole: {left:?}"
+        );
     }
     disk.sync_dir(Path::new("/db")).expect("sync");
     assert_eq!(names(&disk.crash(CrashChoice::LoseAll)), ["b", "journal"]);
-    disk.remove_dir_all(Path::new("/db/journal")).expect("remove");
+    disk.remove_dir_all(Path::new("/db/journal"))
+        .expect("remove");
     assert!(!disk.exists(Path::new("/db/journal")).expect("look"));
 }
 
 #[test]
 fn the_power_fails_after_a_number_of_operations() {
     let disk = SimDisk::new(5);
-    let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("create");
+    let file = disk
+        .open(Path::new("/file"), OpenMode::CreateNew)
+        .expect("create");
     disk.sync_dir(Path::new("/")).expect("sync");
     assert_eq!(disk.operation_count(), 2);
     disk.crash_after(2);
     file.write_at(&[IoSlice::new(b"kept")], 0).expect("write");
     file.sync_data().expect("sync");
-    let error = file.write_at(&[IoSlice::new(b"gone")], 0).expect_err("no power");
+    let error = file
+        .write_at(&[IoSlice::new(b"gone")], 0)
+        .expect_err("no power");
     assert!(error.to_string().contains("the disk is gone"), "{error}");
     assert!(file.read_at(&mut [0; 4], 0).is_err() && disk.list_dir(Path::new("/")).is_err());
     let after = disk.crash(CrashChoice::KeepAll);
-    assert_eq!(read_all(&*after.open(Path::new("/file"), OpenMode::Read).expect("open")), b"kept");
+    assert_eq!(
+        read_all(
+            &*after
+                .open(Path::new("/file"), OpenMode::Read)
+                .expect("open")
+        ),
+        b"kept"
+    );
 }
 
 #[test]
 fn a_simulated_disk_injects_faults() {
     let disk = SimDisk::new(5);
-    let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("create");
+    let file = disk
+        .open(Path::new("/file"), OpenMode::CreateNew)
+        .expect("create");
     disk.set_space_limit(Some(1000));
     file.set_len(900).expect("fits");
-    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no space");
-    assert!(error.is_no_space() && file.len().expect("length") == 900, "{error}");
+    let error = file
+        .write_at(&[IoSlice::new(&[1; 101])], 900)
+        .expect_err("no space");
+    assert!(
+        error.is_no_space() && file.len().expect("length") == 900,
+        "{error}"
+    );
     assert_eq!(disk.free_bytes(Path::new("/")).expect("free"), 100);
     disk.set_space_limit(None);
-    file.write_at(&[IoSlice::new(&[1; 101])], 900).expect("space was freed");
+    file.write_at(&[IoSlice::new(&[1; 101])], 900)
+        .expect("space was freed");
     disk.flip_bit(Path::new("/file"), 950, 3);
     assert_eq!(read_all(&*file)[950], 1 ^ 8);
     let read_only = disk.open(Path::new("/file"), OpenMode::Read).expect("open");
@@ -219,7 +272,10 @@ fn a_simulated_disk_injects_faults() {
     let lock = disk.lock(Path::new("/")).expect("lock").expect("free");
     assert!(disk.lock(Path::new("/")).expect("lock").is_none(), "taken");
     drop(lock);
-    assert!(disk.lock(Path::new("/")).expect("lock").is_some(), "free again");
+    assert!(
+        disk.lock(Path::new("/")).expect("lock").is_some(),
+        "free again"
+    );
 }
 
 /// Unsynced writes survive a kill, but not a power cut.
@@ -231,18 +287,30 @@ fn a_killed_process_leaves_everything_to_the_next() {
     file.write_at(&[IoSlice::new(&[1; 600])], 0).expect("write");
     let lock = disk.lock(Path::new("/")).expect("lock").expect("free");
     let next = disk.kill();
-    assert!(next.lock(Path::new("/")).expect("lock").is_some(), "a kill releases the lock");
+    assert!(
+        next.lock(Path::new("/")).expect("lock").is_some(),
+        "a kill releases the lock"
+    );
     let again = next.open(path, OpenMode::Write).expect("it has its name");
     assert_eq!(read_all(&*again), [1; 600]);
     again.write_at(&[IoSlice::new(&[2; 10])], 0).expect("write");
     assert_eq!(read_all(&*file), [1; 600], "only the next process sees it");
-    assert!(!next.crash(CrashChoice::LoseAll).exists(path).expect("look"), "its name was never synced");
+    assert!(
+        !next.crash(CrashChoice::LoseAll).exists(path).expect("look"),
+        "its name was never synced"
+    );
     next.sync_dir(Path::new("/")).expect("sync");
     let lost = next.crash(CrashChoice::LoseAll);
-    assert!(read_all(&*lost.open(path, OpenMode::Read).expect("open")).is_empty(), "and its bytes were not");
+    assert!(
+        read_all(&*lost.open(path, OpenMode::Read).expect("open")).is_empty(),
+        "and its bytes were not"
+    );
     again.sync_data().expect("sync");
     let kept = next.crash(CrashChoice::LoseAll);
-    assert_eq!(read_all(&*kept.open(path, OpenMode::Read).expect("open"))[..11], [2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 1]);
+    assert_eq!(
+        read_all(&*kept.open(path, OpenMode::Read).expect("open"))[..11],
+        [2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 1]
+    );
     drop(lock);
 }
 
@@ -252,13 +320,16 @@ fn data_abandoned_by_a_failed_sync_is_readable_until_a_power_cut() {
     let disk = SimDisk::new(5);
     let path = Path::new("/file");
     let file = disk.open(path, OpenMode::CreateNew).expect("create");
-    file.write_at(&[IoSlice::new(&[1; 2048])], 0).expect("write");
+    file.write_at(&[IoSlice::new(&[1; 2048])], 0)
+        .expect("write");
     file.sync_data().expect("sync");
     disk.sync_dir(Path::new("/")).expect("sync");
-    file.write_at(&[IoSlice::new(&[2; 1024])], 512).expect("write");
+    file.write_at(&[IoSlice::new(&[2; 1024])], 512)
+        .expect("write");
     disk.fail_next_sync();
     file.sync_data().expect_err("injected failure");
-    file.write_at(&[IoSlice::new(&[3; 10])], 512).expect("write");
+    file.write_at(&[IoSlice::new(&[3; 10])], 512)
+        .expect("write");
     file.sync_data().expect("once");
     let next = disk.kill();
     let again = next.open(path, OpenMode::Write).expect("open");
@@ -266,9 +337,17 @@ fn data_abandoned_by_a_failed_sync_is_readable_until_a_power_cut() {
     assert_eq!(read_all(&*again)[1024..1536], [2; 512], "it can be read");
     let left = |choice| read_all(&*next.crash(choice).open(path, OpenMode::Read).expect("open"));
     let lost = left(CrashChoice::LoseAll);
-    assert_eq!((&lost[512..522], &lost[522..1024]), (&[3; 10][..], &[2; 502][..]), "a sector that was rewritten");
+    assert_eq!(
+        (&lost[512..522], &lost[522..1024]),
+        (&[3; 10][..], &[2; 502][..]),
+        "a sector that was rewritten"
+    );
     assert_eq!(lost[1024..], [1; 1024], "one that was not");
-    assert_eq!(left(CrashChoice::KeepAll), read_all(&*again), "the disk may have it all the same");
+    assert_eq!(
+        left(CrashChoice::KeepAll),
+        read_all(&*again),
+        "the disk may have it all the same"
+    );
 }
 
 #[test]
@@ -279,18 +358,32 @@ fn a_losing_disk_injects_faults() {
     let file = disk.open(&path, OpenMode::CreateNew).expect("create");
     disk.set_space_limit(Some(1000));
     file.write_at(&[IoSlice::new(&[1; 900])], 0).expect("fits");
-    let error = file.write_at(&[IoSlice::new(&[1; 101])], 900).expect_err("no space");
-    assert!(error.is_no_space() && file.len().expect("length") == 900, "{error}");
+    let error = file
+        .write_at(&[IoSlice::new(&[1; 101])], 900)
+        .expect_err("no space");
+    assert!(
+        error.is_no_space() && file.len().expect("length") == 900,
+        "{error}"
+    );
     assert_eq!(disk.free_bytes(folder.path()).expect("free"), 100);
-    file.write_at(&[IoSlice::new(&[2; 900])], 0).expect("overwriting needs no space");
+    file.write_at(&[IoSlice::new(&[2; 900])], 0)
+        .expect("overwriting needs no space");
     disk.set_space_limit(Some(1000));
     disk.fail_syncs(true);
     file.sync_data().expect_err("injected failure");
     assert!(std::fs::read(&path).expect("read").is_empty());
     disk.fail_syncs(false);
     file.sync_data().expect("the next sync succeeds");
-    assert_eq!(std::fs::read(&path).expect("read"), [0; 900], "only the length");
-    assert_eq!(read_all(&*disk.open(&path, OpenMode::Read).expect("open")), [2; 900], "though it is read");
+    assert_eq!(
+        std::fs::read(&path).expect("read"),
+        [0; 900],
+        "only the length"
+    );
+    assert_eq!(
+        read_all(&*disk.open(&path, OpenMode::Read).expect("open")),
+        [2; 900],
+        "though it is read"
+    );
     file.write_at(&[IoSlice::new(&[2])], 0).expect("write");
     disk.hang_syncs(true);
     let (sender, synced) = mpsc::channel();
@@ -299,7 +392,10 @@ fn a_losing_disk_injects_faults() {
         let outcome = hanging.sync_data();
         sender.send(outcome).expect("the test is waiting");
     });
-    assert!(synced.recv_timeout(Duration::from_millis(50)).is_err(), "it hangs");
+    assert!(
+        synced.recv_timeout(Duration::from_millis(50)).is_err(),
+        "it hangs"
+    );
     assert_eq!(read_all(&*file), [2; 900], "reads do not");
     disk.hang_syncs(false);
     synced.recv().expect("the sync resumes").expect("synced");
@@ -321,16 +417,26 @@ fn a_losing_disk_keeps_changes_with_the_file() {
     let disk = LosingDisk::new();
     let (one, two) = (folder.path().join("one"), folder.path().join("two"));
     let file = disk.open(&one, OpenMode::CreateNew).expect("create");
-    file.write_at(&[IoSlice::new(b"changed")], 3).expect("write");
+    file.write_at(&[IoSlice::new(b"changed")], 3)
+        .expect("write");
     drop(file);
     disk.rename(&one, &two).expect("rename");
-    assert_eq!(read_all(&*disk.open(&two, OpenMode::Read).expect("open")), b"\0\0\0changed");
-    assert!(disk.open(&two, OpenMode::Read).expect("open").write_at(&[IoSlice::new(b"x")], 0).is_err());
+    assert_eq!(
+        read_all(&*disk.open(&two, OpenMode::Read).expect("open")),
+        b"\0\0\0changed"
+    );
+    assert!(
+        disk.open(&two, OpenMode::Read)
+            .expect("open")
+            .write_at(&[IoSlice::new(b"x")], 0)
+            .is_err()
+    );
     for _ in 0..20 {
         disk.remove_file(&two).expect("remove");
         let file = disk.open(&two, OpenMode::CreateNew).expect("create");
         assert_eq!(read_all(&*file), b"");
-        file.write_at(&[IoSlice::new(b"not synced")], 0).expect("write");
+        file.write_at(&[IoSlice::new(b"not synced")], 0)
+            .expect("write");
     }
 }
 
@@ -340,23 +446,36 @@ fn a_directory_has_one_lock() {
     let disk = RealDisk::new();
     let lock = disk.lock(folder.path()).expect("lock").expect("free");
     assert!(disk.lock(folder.path()).expect("lock").is_none(), "taken");
-    assert!(disk.lock(&folder.path().join("lock")).expect("lock").is_none(), "the same lock");
+    assert!(
+        disk.lock(&folder.path().join("lock"))
+            .expect("lock")
+            .is_none(),
+        "the same lock"
+    );
     drop(lock);
-    assert!(disk.lock(folder.path()).expect("lock").is_some(), "free again");
+    assert!(
+        disk.lock(folder.path()).expect("lock").is_some(),
+        "free again"
+    );
     assert!(disk.free_bytes(folder.path()).expect("free") > 0);
 }
 
 #[test]
 fn a_real_file_takes_more_parts_than_one_call_does() {
     let folder = tempfile::tempdir().expect("a folder");
-    let file = RealDisk::new().open(&folder.path().join("file"), OpenMode::CreateNew).expect("create");
+    let file = RealDisk::new()
+        .open(&folder.path().join("file"), OpenMode::CreateNew)
+        .expect("create");
     let bytes: Vec<u8> = (0..9000_u32).map(|at| (at % 251) as u8).collect();
     let mut parts = vec![IoSlice::new(&[]); 1500];
     parts.extend(bytes.chunks(3).map(IoSlice::new));
     file.write_at(&parts, 10).expect("write");
     assert_eq!(read_all(&*file)[10..], bytes);
     file.write_at(&[], 0).expect("nothing to write");
-    let map = file.map(1 << 20).expect("map").expect("real files have maps");
+    let map = file
+        .map(1 << 20)
+        .expect("map")
+        .expect("real files have maps");
     assert_eq!(&map.contents()[10..100], &bytes[..90]);
 }
 
@@ -367,25 +486,44 @@ fn writes_of_whole_blocks_are_seen_by_readers() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("file");
     let disk = RealDisk::new();
-    disk.open(&path, OpenMode::CreateNew).expect("create").write_zeros(0, 16 * BLOCK as u64).expect("zeros");
+    disk.open(&path, OpenMode::CreateNew)
+        .expect("create")
+        .write_zeros(0, 16 * BLOCK as u64)
+        .expect("zeros");
     let writer = disk.open(&path, OpenMode::WriteBlocks).expect("open");
     let reader = disk.open(&path, OpenMode::Read).expect("open");
     // Larger than one system call.
     let large = (5 << 20) + BLOCK;
     let bytes: Vec<u8> = (0..large).map(|at| (at % 249) as u8).collect();
     let (head, tail) = bytes.split_at(3 << 20);
-    writer.write_at(&[IoSlice::new(head), IoSlice::new(tail)], 0).expect("write");
+    writer
+        .write_at(&[IoSlice::new(head), IoSlice::new(tail)], 0)
+        .expect("write");
     let mut read = vec![0; large];
     assert_eq!(reader.read_at(&mut read, 0).expect("read"), large);
     assert!(read == bytes, "a long write");
     writer.set_len(16 * BLOCK as u64).expect("set length");
     let mut model = bytes[..16 * BLOCK].to_vec();
     // (offset, length) of whole blocks, partial blocks and overlapping writes.
-    let writes = [(0, BLOCK), (BLOCK, 2 * BLOCK), (100, 300), (BLOCK - 1, BLOCK), (0, 16 * BLOCK), (5 * BLOCK, BLOCK)];
+    let writes = [
+        (0, BLOCK),
+        (BLOCK, 2 * BLOCK),
+        (100, 300),
+        (BLOCK - 1, BLOCK),
+        (0, 16 * BLOCK),
+        (5 * BLOCK, BLOCK),
+    ];
     for (turn, (offset, length)) in writes.into_iter().enumerate() {
-        let bytes: Vec<u8> = (0..length).map(|at| (at % 253) as u8 ^ (turn as u8 + 1)).collect();
+        let bytes: Vec<u8> = (0..length)
+            .map(|at| (at % 253) as u8 ^ (turn as u8 + 1))
+            .collect();
         let (head, tail) = bytes.split_at(length / 3);
-        writer.write_at(&[IoSlice::new(head), IoSlice::new(&[]), IoSlice::new(tail)], offset as u64).expect("write");
+        writer
+            .write_at(
+                &[IoSlice::new(head), IoSlice::new(&[]), IoSlice::new(tail)],
+                offset as u64,
+            )
+            .expect("write");
         model[offset..offset + length].copy_from_slice(&bytes);
         for file in [&reader, &writer] {
             assert!(read_all(&**file) == model, "after write {turn}");

@@ -74,23 +74,56 @@ pub enum StorageError {
 
 impl StorageError {
     /// Wraps an error of the standard library.
-    pub fn io(file: impl Into<PathBuf>, offset: u64, operation: &'static str, source: &std::io::Error) -> Self {
+    pub fn io(
+        file: impl Into<PathBuf>,
+        offset: u64,
+        operation: &'static str,
+        source: &std::io::Error,
+    ) -> Self {
         // The standard library has no stable name for "too many open files".
-        let is_file_limit = |code| [Errno::MFILE, Errno::NFILE].iter().any(|errno| errno.raw_os_error() == code);
-        let kind =
-            if source.raw_os_error().is_some_and(is_file_limit) { ErrorKind::ResourceBusy } else { source.kind() };
-        Self::Io { file: file.into(), offset, operation, kind, message: source.to_string() }
+        let is_file_limit = |code| {
+            [Errno::MFILE, Errno::NFILE]
+                .iter()
+                .any(|errno| errno.raw_os_error() == code)
+        };
+        let kind = if source.raw_os_error().is_some_and(is_file_limit) {
+            ErrorKind::ResourceBusy
+        } else {
+            source.kind()
+        };
+        Self::Io {
+            file: file.into(),
+            offset,
+            operation,
+            kind,
+            message: source.to_string(),
+        }
     }
 
     /// An `Io` error that Calamus raises itself, without a failed system call.
     #[doc(hidden)]
-    pub fn with_kind(file: &Path, operation: &'static str, kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self::Io { file: file.into(), offset: 0, operation, kind, message: message.into() }
+    pub fn with_kind(
+        file: &Path,
+        operation: &'static str,
+        kind: ErrorKind,
+        message: impl Into<String>,
+    ) -> Self {
+        Self::Io {
+            file: file.into(),
+            offset: 0,
+            operation,
+            kind,
+            message: message.into(),
+        }
     }
 
     /// Reports damage.
     pub fn corrupted(file: impl Into<PathBuf>, offset: u64, what: impl Into<String>) -> Self {
-        Self::Corrupted { file: file.into(), offset, what: what.into() }
+        Self::Corrupted {
+            file: file.into(),
+            offset,
+            what: what.into(),
+        }
     }
 
     /// The file, byte offset and description of the damage, if this error reports damage.
@@ -98,8 +131,12 @@ impl StorageError {
     pub fn damage(&self) -> Option<(&Path, u64, &str)> {
         match self {
             Self::Corrupted { file, offset, what }
-            | Self::DamagedPage { file, offset, what, .. }
-            | Self::DamagedFrame { file, offset, what, .. } => Some((file, *offset, what)),
+            | Self::DamagedPage {
+                file, offset, what, ..
+            }
+            | Self::DamagedFrame {
+                file, offset, what, ..
+            } => Some((file, *offset, what)),
             Self::Io { .. } | Self::Poisoned(_) => None,
         }
     }
@@ -114,9 +151,20 @@ impl StorageError {
     /// readable.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
-        use ErrorKind::{InvalidInput, NotFound, OutOfMemory, PermissionDenied, ResourceBusy, WouldBlock};
-        let benign =
-            |kind| matches!(kind, NotFound | PermissionDenied | OutOfMemory | InvalidInput | ResourceBusy | WouldBlock);
+        use ErrorKind::{
+            InvalidInput, NotFound, OutOfMemory, PermissionDenied, ResourceBusy, WouldBlock,
+        };
+        let benign = |kind| {
+            matches!(
+                kind,
+                NotFound
+                    | PermissionDenied
+                    | OutOfMemory
+                    | InvalidInput
+                    | ResourceBusy
+                    | WouldBlock
+            )
+        };
         matches!(self, Self::Io { operation: "read", kind, .. } if !benign(*kind))
     }
 
@@ -125,7 +173,10 @@ impl StorageError {
     pub fn is_no_space(&self) -> bool {
         matches!(
             self,
-            Self::Io { kind: ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge, .. }
+            Self::Io {
+                kind: ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge,
+                ..
+            }
         )
     }
 
@@ -134,8 +185,22 @@ impl StorageError {
     #[doc(hidden)]
     pub fn wants_space(&self) -> bool {
         // Freeing space does not lift the file size limit.
-        let permanent = matches!(self, Self::Io { kind: ErrorKind::FileTooLarge, .. });
-        self.is_no_space() && !permanent && !matches!(self, Self::Io { operation: "sync" | "sync directory", .. })
+        let permanent = matches!(
+            self,
+            Self::Io {
+                kind: ErrorKind::FileTooLarge,
+                ..
+            }
+        );
+        self.is_no_space()
+            && !permanent
+            && !matches!(
+                self,
+                Self::Io {
+                    operation: "sync" | "sync directory",
+                    ..
+                }
+            )
     }
 }
 

@@ -20,14 +20,21 @@ impl FailPoints {
     /// Sets the fail points that the environment variable `CALAMUS_MUTANTS` lists.
     #[must_use]
     pub fn from_environment() -> Self {
-        static NAMES: LazyLock<String> = LazyLock::new(|| std::env::var("CALAMUS_MUTANTS").unwrap_or_default());
-        if cfg!(feature = "mutants") { Self(&NAMES) } else { Self::default() }
+        static NAMES: LazyLock<String> =
+            LazyLock::new(|| std::env::var("CALAMUS_MUTANTS").unwrap_or_default());
+        if cfg!(feature = "mutants") {
+            Self(&NAMES)
+        } else {
+            Self::default()
+        }
     }
 
     /// Whether the fail point `name` is set. Always `false` without the feature `mutants`.
     #[inline]
     #[must_use]
     pub fn is_set(self, name: &str) -> bool {
-        cfg!(feature = "mutants") && !self.0.is_empty() && self.0.split(',').any(|set| set.trim() == name)
+        cfg!(feature = "mutants")
+            && !self.0.is_empty()
+            && self.0.split(',').any(|set| set.trim() == name)
     }
 }

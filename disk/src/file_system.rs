@@ -34,7 +34,10 @@ const VOLUME_NAMES: [&str; 20] = [
 /// empty. Calamus never opens or removes them, since that often requires root.
 #[must_use]
 pub fn belongs_to_file_system(name: &str) -> bool {
-    VOLUME_NAMES.contains(&name) || name.strip_prefix(".Trash-").is_some_and(|user| user.parse::<u32>().is_ok())
+    VOLUME_NAMES.contains(&name)
+        || name
+            .strip_prefix(".Trash-")
+            .is_some_and(|user| user.parse::<u32>().is_ok())
 }
 
 /// How a file system differs from ext4 and XFS.
@@ -94,7 +97,9 @@ impl Limit {
                 "which another program implements: if that program does not pass syncs to a disk, a power cut may lose \
                  acknowledged writes"
             }
-            Self::ShortFiles => "whose files have 4 GiB at most: a larger database does not fit. Use ext4 or XFS",
+            Self::ShortFiles => {
+                "whose files have 4 GiB at most: a larger database does not fit. Use ext4 or XFS"
+            }
             Self::Memory => "which is memory: a reboot erases all data. Use it only for tests",
             Self::Container => {
                 "the writable layer of a container: removing the container erases all data. Mount a volume there"
@@ -107,18 +112,28 @@ impl Limit {
 #[must_use]
 pub fn file_system_limits(path: &Path) -> Option<String> {
     let (name, limit) = look_up(kind(path)?)?;
-    Some(format!("{} is on {name}, {}", path.display(), limit.words()))
+    Some(format!(
+        "{} is on {name}, {}",
+        path.display(),
+        limit.words()
+    ))
 }
 
 fn kind(path: &Path) -> Option<u32> {
     let found = retry_on_intr(|| rustix::fs::statfs(path)).ok()?;
     // The magic number is in the low 32 bits.
-    #[allow(clippy::unnecessary_cast, reason = "the type depends on the architecture")]
+    #[allow(
+        clippy::unnecessary_cast,
+        reason = "the type depends on the architecture"
+    )]
     u32::try_from(found.f_type as i64 & 0xFFFF_FFFF).ok()
 }
 
 fn look_up(kind: u32) -> Option<(&'static str, Limit)> {
-    FILE_SYSTEMS.iter().find(|(number, ..)| *number == kind).map(|(_, name, limit)| (*name, *limit))
+    FILE_SYSTEMS
+        .iter()
+        .find(|(number, ..)| *number == kind)
+        .map(|(_, name, limit)| (*name, *limit))
 }
 
 #[cfg(test)]
@@ -128,7 +143,11 @@ mod tests {
     #[test]
     fn each_file_system_is_listed_once_with_its_limit() {
         for (number, name, limit) in FILE_SYSTEMS {
-            assert_eq!(look_up(number), Some((name, limit)), "{number:x} is listed twice");
+            assert_eq!(
+                look_up(number),
+                Some((name, limit)),
+                "{number:x} is listed twice"
+            );
         }
         assert_eq!(look_up(0xEF53), None, "ext4 has no limit");
         assert_eq!(look_up(0x5846_5342), None, "XFS has no limit");
@@ -136,7 +155,10 @@ mod tests {
         let shared_memory = Path::new("/dev/shm");
         if kind(shared_memory) == Some(0x0102_1994) {
             let limits = file_system_limits(shared_memory).expect("it is memory");
-            assert!(limits.starts_with("/dev/shm is on tmpfs, which is memory"), "{limits}");
+            assert!(
+                limits.starts_with("/dev/shm is on tmpfs, which is memory"),
+                "{limits}"
+            );
         }
     }
 }

@@ -31,7 +31,10 @@ impl Histogram {
     #[must_use]
     pub fn read(&self) -> Distribution {
         let buckets = self.buckets.each_ref().map(|bucket| bucket.load(Relaxed));
-        Distribution { buckets, sum: self.sum.load(Relaxed) }
+        Distribution {
+            buckets,
+            sum: self.sum.load(Relaxed),
+        }
     }
 }
 
@@ -54,15 +57,22 @@ impl Distribution {
     /// The values that were recorded after `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Distribution) -> Distribution {
-        let buckets = std::array::from_fn(|at| self.buckets[at].saturating_sub(earlier.buckets[at]));
-        Distribution { buckets, sum: self.sum.saturating_sub(earlier.sum) }
+        let buckets =
+            std::array::from_fn(|at| self.buckets[at].saturating_sub(earlier.buckets[at]));
+        Distribution {
+            buckets,
+            sum: self.sum.saturating_sub(earlier.sum),
+        }
     }
 
     /// Estimates the value below which `share` (0 to 1) of all values lie, within a factor of two. `None` without values.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let mut rank = share * self.count() as f64;
-        for (bucket, count) in (0..).zip(self.buckets.map(|count| count as f64)).filter(|(_, count)| *count > 0.0) {
+        for (bucket, count) in (0..)
+            .zip(self.buckets.map(|count| count as f64))
+            .filter(|(_, count)| *count > 0.0)
+        {
             if rank <= count {
                 return Some(2f64.powi(bucket - 1) * (1.0 + rank / count));
             }
@@ -78,10 +88,21 @@ mod tests {
 
     #[test]
     fn a_bucket_includes_its_upper_bound() {
-        for (value, bucket) in [(0, 0), (1, 0), (2, 1), (3, 2), (1024, 10), (1025, 11), (u64::MAX, BUCKETS - 1)] {
+        for (value, bucket) in [
+            (0, 0),
+            (1, 0),
+            (2, 1),
+            (3, 2),
+            (1024, 10),
+            (1025, 11),
+            (u64::MAX, BUCKETS - 1),
+        ] {
             let histogram = Histogram::default();
             histogram.record(value);
-            assert_eq!((histogram.read().buckets[bucket], histogram.read().sum), (1, value));
+            assert_eq!(
+                (histogram.read().buckets[bucket], histogram.read().sum),
+                (1, value)
+            );
         }
     }
 
@@ -92,7 +113,10 @@ mod tests {
         let earlier = histogram.read();
         (1..=1024).for_each(|value| histogram.record(value));
         let recent = histogram.read().since(&earlier);
-        assert_eq!([0.5, 0.75, 1.0].map(|share| recent.quantile(share)), [512.0, 768.0, 1024.0].map(Some));
+        assert_eq!(
+            [0.5, 0.75, 1.0].map(|share| recent.quantile(share)),
+            [512.0, 768.0, 1024.0].map(Some)
+        );
         assert_eq!(earlier.since(&earlier).quantile(0.5), None);
     }
 }

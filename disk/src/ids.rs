@@ -115,7 +115,10 @@ impl LogId {
     #[inline]
     #[must_use]
     pub fn new(term: u64, index: u64) -> Self {
-        Self { term: Term(term), index: LogIndex(index) }
+        Self {
+            term: Term(term),
+            index: LogIndex(index),
+        }
     }
 }
 
@@ -150,6 +153,10 @@ impl Digest {
     #[inline]
     #[must_use]
     pub fn replace(self, number: PageNumber, old_checksum: u64, new_checksum: u64) -> Self {
-        Self(self.0.wrapping_sub(share(number, old_checksum)).wrapping_add(share(number, new_checksum)))
+        Self(
+            self.0
+                .wrapping_sub(share(number, old_checksum))
+                .wrapping_add(share(number, new_checksum)),
+        )
     }
 }

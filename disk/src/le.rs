@@ -6,7 +6,9 @@
 #[inline]
 #[must_use]
 pub fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
-    bytes[offset..offset + N].try_into().expect("the range has N bytes")
+    bytes[offset..offset + N]
+        .try_into()
+        .expect("the range has N bytes")
 }
 
 macro_rules! readers {

@@ -61,7 +61,9 @@ pub use mmap::FileMap;
 pub use rate::RateLimiter;
 pub use real::RealDisk;
 #[cfg(feature = "sim")]
-pub use sim::{Count, CountingDisk, CrashChoice, DiskCounts, Fault, FileClass, LosingDisk, SimDisk, Trouble};
+pub use sim::{
+    Count, CountingDisk, CrashChoice, DiskCounts, Fault, FileClass, LosingDisk, SimDisk, Trouble,
+};
 pub use wrapper::{DiskInFront, FileInFront};
 pub use write_behind::WriteBehind;
 
@@ -121,7 +123,11 @@ pub trait Disk: Send + Sync + 'static {
     /// way. It changes nothing, so it also works on a read-only file system.
     ///
     /// A disk without locks grants every request. That is the default.
-    fn lock_file(&self, path: &Path, mode: LockMode) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+    fn lock_file(
+        &self,
+        path: &Path,
+        mode: LockMode,
+    ) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let _ = (path, mode);
         Ok(Some(Box::new(())))
     }
@@ -191,14 +197,19 @@ pub trait DiskFile: Send + Sync + 'static {
             return Ok(());
         }
         let what = format!("the file ends {} bytes too early", buffer.len() - got);
-        Err(StorageError::corrupted(self.path(), offset + got as u64, what))
+        Err(StorageError::corrupted(
+            self.path(),
+            offset + got as u64,
+            what,
+        ))
     }
 }
 
 /// A slice of `length` zeros, or 1 MiB if that is less.
 fn zeros(length: u64) -> IoSlice<'static> {
     // A static array would be a megabyte of the executable.
-    static ZEROS: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| vec![0; ZERO_PIECE_BYTES]);
+    static ZEROS: std::sync::LazyLock<Vec<u8>> =
+        std::sync::LazyLock::new(|| vec![0; ZERO_PIECE_BYTES]);
     IoSlice::new(&ZEROS[..length.min(ZERO_PIECE_BYTES as u64) as usize])
 }
 
@@ -209,7 +220,9 @@ fn write_zeros_in_parts(
     length: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    (0..length).step_by(ZERO_PIECE_BYTES).try_for_each(|done| write_at(&[zeros(length - done)], offset + done))
+    (0..length)
+        .step_by(ZERO_PIECE_BYTES)
+        .try_for_each(|done| write_at(&[zeros(length - done)], offset + done))
 }
 
 fn write_in_folios(
@@ -217,21 +230,28 @@ fn write_in_folios(
     offset: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut folios = (offset..).step_by(FOLIO_BYTES).zip(bytes.chunks(FOLIO_BYTES));
+    let mut folios = (offset..)
+        .step_by(FOLIO_BYTES)
+        .zip(bytes.chunks(FOLIO_BYTES));
     folios.try_for_each(|(at, folio)| write_at(&[IoSlice::new(folio)], at))
 }
 
 /// Appends `parts` to `directory`.
 #[must_use]
 pub fn join(directory: &Path, parts: &[&str]) -> PathBuf {
-    parts.iter().fold(directory.to_path_buf(), |path, part| path.join(part))
+    parts
+        .iter()
+        .fold(directory.to_path_buf(), |path, part| path.join(part))
 }
 
 /// Durably creates a directory and its missing parents. Also makes the deepest existing directory durable, because a
 /// killed process may have just created it.
 pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
     let (mut unsynced, mut existing) = (Vec::new(), None);
-    for ancestor in path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
+    for ancestor in path
+        .ancestors()
+        .filter(|ancestor| !ancestor.as_os_str().is_empty())
+    {
         unsynced.push(ancestor);
         if disk.exists(ancestor)? {
             existing = Some(ancestor);
@@ -241,12 +261,21 @@ pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
     // Top-down, so that an existing directory implies durable ancestors.
     for directory in unsynced.iter().rev() {
         disk.create_dir_all(directory)?;
-        let Some(parent) = directory.parent() else { continue };
+        let Some(parent) = directory.parent() else {
+            continue;
+        };
         // The parent of a one-component relative path is the current directory.
-        match disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
+        match disk.sync_dir(if parent.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            parent
+        }) {
             // An existing mount point may have a parent that is inaccessible or read-only.
             Err(StorageError::Io {
-                kind: ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput,
+                kind:
+                    ErrorKind::PermissionDenied
+                    | ErrorKind::ReadOnlyFilesystem
+                    | ErrorKind::InvalidInput,
                 ..
             }) if existing == Some(*directory) => {}
             synced => synced?,

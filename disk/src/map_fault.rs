@@ -87,12 +87,18 @@ impl Drop for Listed {
 
 /// The line for a fault at `address`; `None` if no data file is mapped there.
 pub(crate) fn describe(address: usize, buffer: &mut [u8; LINE_BYTES]) -> Option<&[u8]> {
-    let mut entries = std::iter::successors(Some(&FIRST), |entry| entry.next.get().map(Box::as_ref));
+    let mut entries =
+        std::iter::successors(Some(&FIRST), |entry| entry.next.get().map(Box::as_ref));
     let (entry, offset) = entries.find_map(|entry| Some((entry, entry.offset_of(address)?)))?;
     let mut line = Cursor::new(&mut buffer[..]);
     // The buffer fits the longest message.
     let _ = write!(line, "calamus: ERROR page {} of ", offset / PAGE_BYTES);
-    for byte in entry.path.iter().map(|byte| byte.load(SeqCst)).take_while(|byte| *byte != 0) {
+    for byte in entry
+        .path
+        .iter()
+        .map(|byte| byte.load(SeqCst))
+        .take_while(|byte| *byte != 0)
+    {
         let _ = line.write(&[byte]);
     }
     let _ = writeln!(

@@ -14,7 +14,11 @@ fn a_fault_in_a_data_file_is_reported_and_any_other_is_passed_on() {
         let map = |name: &str| FileMap::new(&file, Path::new(name), 1 << 20).expect("a map");
         let _another = map("another");
         drop(map("an entry that is used again"));
-        let byte = if name == "data" { map(&name).contents()[7 * PAGE_BYTES + 9] } else { map(&name).unlisted()[9] };
+        let byte = if name == "data" {
+            map(&name).contents()[7 * PAGE_BYTES + 9]
+        } else {
+            map(&name).unlisted()[9]
+        };
         panic!("{byte} was read from an empty file");
     }
     let folder = tempfile::tempdir().expect("a folder");
@@ -28,12 +32,23 @@ fn a_fault_in_a_data_file_is_reported_and_any_other_is_passed_on() {
             .expect("runs")
     });
     assert_eq!(ours.status.code(), Some(1), "{ours:?}");
-    assert!(String::from_utf8_lossy(&ours.stderr).contains("page 7 of data cannot be read"), "{ours:?}");
-    assert_eq!((foreign.status.signal(), foreign.stderr.len()), (Some(libc::SIGBUS), 0), "{foreign:?}");
+    assert!(
+        String::from_utf8_lossy(&ours.stderr).contains("page 7 of data cannot be read"),
+        "{ours:?}"
+    );
+    assert_eq!(
+        (foreign.status.signal(), foreign.stderr.len()),
+        (Some(libc::SIGBUS), 0),
+        "{foreign:?}"
+    );
 }
 
 #[test]
 fn the_longest_line_fits() {
     let _listed = Listed::new(Path::new(&"x".repeat(4000)), usize::MAX / 2, usize::MAX / 2);
-    assert!(describe(usize::MAX - 2, &mut [0; LINE_BYTES]).expect("listed").ends_with(b"salvage`\n"));
+    assert!(
+        describe(usize::MAX - 2, &mut [0; LINE_BYTES])
+            .expect("listed")
+            .ends_with(b"salvage`\n")
+    );
 }

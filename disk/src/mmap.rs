@@ -33,7 +33,10 @@ impl FileMap {
         // file are reached only through `page`, whose contract forbids it.
         let map = unsafe { MmapOptions::new().len(length).map(file)? };
         handle_bus_errors();
-        Ok(Self { _listed: Listed::new(path, map.as_ptr().addr(), map.len()), map })
+        Ok(Self {
+            _listed: Listed::new(path, map.as_ptr().addr(), map.len()),
+            map,
+        })
     }
 
     /// The length of the map. It may be less than requested.
@@ -47,7 +50,10 @@ impl FileMap {
     #[doc(hidden)]
     #[must_use]
     pub fn is_resident(&self, number: PageNumber) -> bool {
-        let start = self.map.as_ptr().wrapping_add(number.0 as usize * PAGE_BYTES);
+        let start = self
+            .map
+            .as_ptr()
+            .wrapping_add(number.0 as usize * PAGE_BYTES);
         let mut states = [1; PAGE_BYTES / BLOCK_BYTES as usize];
         // SAFETY: the kernel checks the range and does not touch it. It writes one byte per memory page, and no memory
         // page is smaller than a block.
@@ -67,7 +73,9 @@ impl FileMap {
     #[must_use]
     pub unsafe fn page(&self, number: PageNumber) -> &[u8; PAGE_BYTES] {
         let start = number.0 as usize * PAGE_BYTES;
-        self.map[start..start + PAGE_BYTES].try_into().expect("a slice of the length of a page")
+        self.map[start..start + PAGE_BYTES]
+            .try_into()
+            .expect("a slice of the length of a page")
     }
 }
 
@@ -85,7 +93,8 @@ fn handle_bus_errors() {
             libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut former);
             FORMER.get_or_init(|| former);
             action.sa_sigaction = on_bus_error as *const () as usize;
-            action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | (former.sa_flags & libc::SA_RESTART);
+            action.sa_flags =
+                libc::SA_SIGINFO | libc::SA_ONSTACK | (former.sa_flags & libc::SA_RESTART);
             action.sa_mask = former.sa_mask;
             libc::sigaction(libc::SIGBUS, &raw const action, std::ptr::null_mut());
         }
@@ -101,7 +110,11 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
     let mut buffer = [0; LINE_BYTES];
     if let Some(line) = address.and_then(|address| map_fault::describe(address, &mut buffer)) {
-        let mut log = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
+        let mut log = libc::pollfd {
+            fd: libc::STDERR_FILENO,
+            events: libc::POLLOUT,
+            revents: 0,
+        };
         // SAFETY: the pointers are to locals of the given lengths.
         unsafe {
             if libc::poll(&raw mut log, 1, LOG_WAIT_MILLIS) > 0 {
@@ -112,7 +125,9 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     }
     type Plain = extern "C" fn(c_int);
     type WithInfo = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
-    let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| (former.sa_sigaction, former.sa_flags));
+    let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| {
+        (former.sa_sigaction, former.sa_flags)
+    });
     // SAFETY: a handler other than the two constants is a function, and its flags determine its signature.
     unsafe {
         if flags & libc::SA_RESETHAND != 0 {

@@ -20,13 +20,19 @@ fn direct_writes_reach_only_the_file_opened_for_writing() {
     let counted = disk.snapshot().other;
     assert_eq!((counted.writes, counted.bytes), (1, large.len() as u64));
     let reader = disk.open(&path, OpenMode::Read).expect("open");
-    assert!(reader.write_past_cache(&[9; BLOCK], 0).is_err(), "opened to be read");
+    assert!(
+        reader.write_past_cache(&[9; BLOCK], 0).is_err(),
+        "opened to be read"
+    );
     assert!(std::fs::read(&path).expect("readable") == large);
 
     let moved = disk.open(&path, OpenMode::Write).expect("open");
     let elsewhere = folder.path().join("elsewhere");
     disk.rename(&path, &elsewhere).expect("renamed");
-    disk.open(&path, OpenMode::CreateNew).expect("created").write_at(&[IoSlice::new(b"other")], 0).expect("written");
+    disk.open(&path, OpenMode::CreateNew)
+        .expect("created")
+        .write_at(&[IoSlice::new(b"other")], 0)
+        .expect("written");
     moved.write_past_cache(&[7; BLOCK], 0).expect("written");
     assert_eq!(std::fs::read(&path).expect("readable"), b"other");
     let found = std::fs::read(&elsewhere).expect("readable");

@@ -37,5 +37,8 @@ pub fn create_file(path: &Path) -> io::Result<File> {
 /// # Errors
 /// If one of them cannot be created. A directory that exists is not an error.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(DIRECTORY_MODE)
+        .create(path)
 }

@@ -16,13 +16,18 @@ impl RateLimiter {
     /// Creates a limiter. A rate of 0 means no limit.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second, busy_until: Duration::ZERO }
+        Self {
+            bytes_per_second,
+            busy_until: Duration::ZERO,
+        }
     }
 
     /// How long a transfer of `bytes` takes at this rate.
     #[must_use]
     pub fn time_for(&self, bytes: u64) -> Duration {
-        let nanos = (u128::from(bytes) * 1_000_000_000).checked_div(self.bytes_per_second.into()).unwrap_or(0);
+        let nanos = (u128::from(bytes) * 1_000_000_000)
+            .checked_div(self.bytes_per_second.into())
+            .unwrap_or(0);
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
@@ -36,7 +41,11 @@ impl RateLimiter {
     /// How long it takes until all reserved transfers have ended.
     #[must_use]
     pub fn backlog(&self, now: Duration) -> Duration {
-        if self.bytes_per_second == 0 { Duration::ZERO } else { self.busy_until.saturating_sub(now) }
+        if self.bytes_per_second == 0 {
+            Duration::ZERO
+        } else {
+            self.busy_until.saturating_sub(now)
+        }
     }
 }
 

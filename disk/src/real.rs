@@ -30,7 +30,9 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::error::StorageError;
-use crate::{BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, private, write_in_folios, zeros};
+use crate::{
+    BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, private, write_in_folios, zeros,
+};
 
 /// How many parts one `pwritev` takes (Linux' `IOV_MAX`).
 const PARTS_PER_WRITE: usize = 1024;
@@ -50,11 +52,26 @@ impl RealDisk {
     /// Like [`Disk::open`], but returns the concrete type.
     pub(super) fn open_file(path: &Path, mode: OpenMode) -> Result<RealFile, StorageError> {
         let (may_write, create) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
-        let file = private::options().read(true).write(may_write).create_new(create).open(path);
+        let file = private::options()
+            .read(true)
+            .write(may_write)
+            .create_new(create)
+            .open(path);
         let file = file.map_err(failed(path, if create { "create" } else { "open" }))?;
-        let direct = if mode == OpenMode::WriteBlocks { DirectFile::open(path) } else { None };
+        let direct = if mode == OpenMode::WriteBlocks {
+            DirectFile::open(path)
+        } else {
+            None
+        };
         let (past_cache, write_past_cache) = Default::default();
-        Ok(RealFile { file, path: path.to_path_buf(), may_write, direct, past_cache, write_past_cache })
+        Ok(RealFile {
+            file,
+            path: path.to_path_buf(),
+            may_write,
+            direct,
+            past_cache,
+            write_past_cache,
+        })
     }
 }
 
@@ -63,10 +80,18 @@ fn failed(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> Storage
 }
 
 fn lock_file(path: &Path) -> PathBuf {
-    if path.is_dir() { path.join("lock") } else { path.to_path_buf() }
+    if path.is_dir() {
+        path.join("lock")
+    } else {
+        path.to_path_buf()
+    }
 }
 
-fn flock(file: File, path: &Path, how: FlockOperation) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+fn flock(
+    file: File,
+    path: &Path,
+    how: FlockOperation,
+) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
     match rustix::fs::flock(&file, how) {
         // The kernel releases the lock when the file is closed, even if the process is killed.
         Ok(()) => Ok(Some(Box::new(file))),
@@ -92,7 +117,13 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(path).map_err(failed(path, "list"))? {
             // Calamus only creates UTF-8 names.
-            names.extend(entry.map_err(failed(path, "list"))?.file_name().into_string().ok());
+            names.extend(
+                entry
+                    .map_err(failed(path, "list"))?
+                    .file_name()
+                    .into_string()
+                    .ok(),
+            );
         }
         names.sort();
         Ok(names)
@@ -119,17 +150,29 @@ impl Disk for RealDisk {
     /// Locks the file `lock` in a directory, or else `path` itself. Creates the file if necessary.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let path = lock_file(path);
-        let file = private::options().create(true).truncate(false).read(true).write(true).open(&path);
-        flock(file.map_err(failed(&path, "lock"))?, &path, FlockOperation::NonBlockingLockExclusive)
+        let file = private::options()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .open(&path);
+        flock(
+            file.map_err(failed(&path, "lock"))?,
+            &path,
+            FlockOperation::NonBlockingLockExclusive,
+        )
     }
 
     /// If the lock file is not writable, a shared lock keeps nodes out just as well. If it is missing, no node is
     /// running.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
-        use io::ErrorKind::{NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+        use io::ErrorKind::{
+            NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull,
+        };
         match self.lock(path) {
             Err(StorageError::Io {
-                kind: ReadOnlyFilesystem | PermissionDenied | StorageFull | QuotaExceeded, ..
+                kind: ReadOnlyFilesystem | PermissionDenied | StorageFull | QuotaExceeded,
+                ..
             }) => {}
             locked => return locked,
         }
@@ -141,19 +184,28 @@ impl Disk for RealDisk {
         }
     }
 
-    fn lock_file(&self, path: &Path, mode: LockMode) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+    fn lock_file(
+        &self,
+        path: &Path,
+        mode: LockMode,
+    ) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let (opened, how) = match mode {
             LockMode::Shared => (File::open(path), FlockOperation::NonBlockingLockShared),
             LockMode::Exclusive => {
                 // NFS grants an exclusive lock only on a file that is open for writing.
                 let writable = OpenOptions::new().write(true).open(path);
-                (writable.or_else(|_| File::open(path)), FlockOperation::NonBlockingLockExclusive)
+                (
+                    writable.or_else(|_| File::open(path)),
+                    FlockOperation::NonBlockingLockExclusive,
+                )
             }
         };
         let file = opened.map_err(failed(path, "lock"))?;
         match rustix::fs::flock(&file, how) {
             // The errors come from file systems that have no locks.
-            Ok(()) | Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(Some(Box::new(file))),
+            Ok(()) | Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => {
+                Ok(Some(Box::new(file)))
+            }
             Err(Errno::WOULDBLOCK) => Ok(None),
             Err(error) => Err(StorageError::io(path, 0, "lock", &error.into())),
         }
@@ -164,7 +216,12 @@ impl Disk for RealDisk {
             .map_err(|error| StorageError::io(path, 0, "statvfs", &error.into()))?;
         if stat.f_blocks == 0 {
             // ramfs, an unlimited tmpfs and some FUSE file systems report no size. That does not mean full.
-            return Err(StorageError::io(path, 0, "statvfs", &std::io::ErrorKind::Unsupported.into()));
+            return Err(StorageError::io(
+                path,
+                0,
+                "statvfs",
+                &std::io::ErrorKind::Unsupported.into(),
+            ));
         }
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
@@ -190,12 +247,21 @@ impl RealFile {
 
     /// A handle for direct writes, unless this one is read-only or the path now names another file.
     fn reopen_direct(&self) -> Option<DirectFile> {
-        let direct = if self.may_write { DirectFile::open(&self.path) } else { None };
+        let direct = if self.may_write {
+            DirectFile::open(&self.path)
+        } else {
+            None
+        };
         direct.filter(|direct| same_file(&direct.file, &self.file))
     }
 
     /// Handles the result of a punch. Writes zeros if the file system does not support holes.
-    fn write_unless_punched(&self, offset: u64, length: u64, punched: Result<(), Errno>) -> Result<(), StorageError> {
+    fn write_unless_punched(
+        &self,
+        offset: u64,
+        length: u64,
+        punched: Result<(), Errno>,
+    ) -> Result<(), StorageError> {
         match punched {
             Ok(()) => Ok(()),
             // A punch never makes a file longer.
@@ -222,7 +288,14 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
 /// Whether the file system or a sandbox does not support `fallocate`. If the file itself is at fault, the fallback
 /// write reports that.
 fn is_unsupported(error: Errno) -> bool {
-    [Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM, Errno::NODEV].contains(&error)
+    [
+        Errno::OPNOTSUPP,
+        Errno::NOSYS,
+        Errno::INVAL,
+        Errno::PERM,
+        Errno::NODEV,
+    ]
+    .contains(&error)
 }
 
 fn same_file(one: &File, other: &File) -> bool {
@@ -235,15 +308,18 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        read_fully(buffer, offset, |buffer, offset| self.file.read_at(buffer, offset))
-            .map_err(|(at, error)| self.failed(at, "read", &error))
+        read_fully(buffer, offset, |buffer, offset| {
+            self.file.read_at(buffer, offset)
+        })
+        .map_err(|(at, error)| self.failed(at, "read", &error))
     }
 
     /// Falls back to a cached read if the path now names another file, such as a recycled segment.
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         let open = || open_direct_reader(&self.path).filter(|file| same_file(file, &self.file));
         if let Some(file) = self.past_cache.get_or_init(open)
-            && let Some(got) = read_direct(file, buffer, offset).map_err(|error| self.failed(offset, "read", &error))?
+            && let Some(got) = read_direct(file, buffer, offset)
+                .map_err(|error| self.failed(offset, "read", &error))?
         {
             return Ok(got);
         }
@@ -252,7 +328,9 @@ impl DiskFile for RealFile {
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
         if let Some(direct) = &self.direct
-            && direct.write_at(parts, offset).map_err(|error| self.failed(offset, "write", &error))?
+            && direct
+                .write_at(parts, offset)
+                .map_err(|error| self.failed(offset, "write", &error))?
         {
             return Ok(());
         }
@@ -267,7 +345,9 @@ impl DiskFile for RealFile {
     /// fails.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         if let Some(direct) = self.write_past_cache.get_or_init(|| self.reopen_direct())
-            && direct.write_at(&[IoSlice::new(bytes)], offset).map_err(|error| self.failed(offset, "write", &error))?
+            && direct
+                .write_at(&[IoSlice::new(bytes)], offset)
+                .map_err(|error| self.failed(offset, "write", &error))?
         {
             return Ok(());
         }
@@ -280,18 +360,29 @@ impl DiskFile for RealFile {
     }
 
     fn len(&self) -> Result<u64, StorageError> {
-        Ok(self.file.metadata().map_err(|error| self.failed(0, "stat", &error))?.len())
+        Ok(self
+            .file
+            .metadata()
+            .map_err(|error| self.failed(0, "stat", &error))?
+            .len())
     }
 
     fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
         /// The unit of `st_blocks`, on every file system.
         const STAT_BLOCK_BYTES: u64 = 512;
-        let metadata = self.file.metadata().map_err(|error| self.failed(0, "stat", &error))?;
-        Ok(Some(std::os::unix::fs::MetadataExt::blocks(&metadata) * STAT_BLOCK_BYTES))
+        let metadata = self
+            .file
+            .metadata()
+            .map_err(|error| self.failed(0, "stat", &error))?;
+        Ok(Some(
+            std::os::unix::fs::MetadataExt::blocks(&metadata) * STAT_BLOCK_BYTES,
+        ))
     }
 
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
-        self.file.set_len(length).map_err(|error| self.failed(length, "set length", &error))
+        self.file
+            .set_len(length)
+            .map_err(|error| self.failed(length, "set length", &error))
     }
 
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError> {
@@ -304,7 +395,9 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        match retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, length)) {
+        match retry_on_intr(|| {
+            rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, length)
+        }) {
             Ok(()) => Ok(()),
             Err(error) if is_unsupported(error) => self.write_zeros(offset, length),
             Err(error) => Err(self.failed(offset, "allocate", &error.into())),
@@ -317,8 +410,15 @@ impl DiskFile for RealFile {
         let mut done = 0;
         if let (Some(direct), Some(aligned)) = (self.reopen_direct(), aligned_zeros()) {
             while done < length {
-                let (piece, at) = (&aligned[..(length - done).min(CALL_BYTES as u64) as usize], offset + done);
-                let write = || direct.write(piece, at).map_err(|error| self.failed(at, "write", &error));
+                let (piece, at) = (
+                    &aligned[..(length - done).min(CALL_BYTES as u64) as usize],
+                    offset + done,
+                );
+                let write = || {
+                    direct
+                        .write(piece, at)
+                        .map_err(|error| self.failed(at, "write", &error))
+                };
                 if !direct.accepts(at, piece.len()) || !write()? {
                     break;
                 }
@@ -334,8 +434,10 @@ impl DiskFile for RealFile {
     /// Maps less if address space is limited (39-bit kernels, `ulimit -v`). Returns `None` if the file system cannot
     /// map.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError> {
-        map_within_limits(length, |length| FileMap::new(&self.file, &self.path, length))
-            .map_err(|error| self.failed(0, "map", &error))
+        map_within_limits(length, |length| {
+            FileMap::new(&self.file, &self.path, length)
+        })
+        .map_err(|error| self.failed(0, "map", &error))
     }
 }
 
@@ -346,7 +448,8 @@ const SMALLEST_MAP_BYTES: u64 = 1 << 30;
 /// maps.
 fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::Result<Option<T>> {
     let is_too_long = |error: &io::Error| {
-        error.kind() == io::ErrorKind::OutOfMemory || error.raw_os_error() == Some(Errno::AGAIN.raw_os_error())
+        error.kind() == io::ErrorKind::OutOfMemory
+            || error.raw_os_error() == Some(Errno::AGAIN.raw_os_error())
     };
     let mut tried = length;
     loop {
@@ -360,7 +463,9 @@ fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::
                 }
                 return map(half).map(Some);
             }
-            Err(error) if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => return Ok(None),
+            Err(error) if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => {
+                return Ok(None);
+            }
             Err(error) if !is_too_long(&error) => return Err(error),
             Err(_) if tried / 2 < SMALLEST_MAP_BYTES => return Ok(None),
             Err(_) => tried /= 2,
@@ -419,7 +524,9 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option
             Ok(more) => got += more,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // The device needs a larger alignment, or a short read at the end of the file left the offset unaligned.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput && got == 0 => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && got == 0 => {
+                return Ok(None);
+            }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => break,
             Err(error) => return Err(error),
         }
@@ -436,11 +543,16 @@ fn open_direct_reader(path: &Path) -> Option<File> {
 impl DirectFile {
     fn open(path: &Path) -> Option<Self> {
         let file = open_direct(OpenOptions::new().write(true), path)?;
-        Some(Self { file, refused: AtomicBool::new(false) })
+        Some(Self {
+            file,
+            refused: AtomicBool::new(false),
+        })
     }
 
     fn accepts(&self, offset: u64, length: usize) -> bool {
-        offset.is_multiple_of(BLOCK_BYTES) && length.is_multiple_of(BLOCK) && !self.refused.load(Ordering::Relaxed)
+        offset.is_multiple_of(BLOCK_BYTES)
+            && length.is_multiple_of(BLOCK)
+            && !self.refused.load(Ordering::Relaxed)
     }
 
     /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
@@ -451,7 +563,9 @@ impl DirectFile {
             return Ok(false);
         }
         let idle = BUFFERS.lock().pop();
-        let Some(mut buffer) = idle.or_else(map_buffer) else { return Ok(false) };
+        let Some(mut buffer) = idle.or_else(map_buffer) else {
+            return Ok(false);
+        };
         let start = buffer.as_ptr().align_offset(CALL_BYTES);
         let written = self.write_through(&mut buffer[start..start + CALL_BYTES], parts, offset);
         BUFFERS.lock().push(buffer);
@@ -459,7 +573,12 @@ impl DirectFile {
     }
 
     /// Gathers `parts` in the aligned `bytes`, and writes those whenever they are full.
-    fn write_through(&self, bytes: &mut [u8], parts: &[IoSlice<'_>], mut offset: u64) -> io::Result<bool> {
+    fn write_through(
+        &self,
+        bytes: &mut [u8],
+        parts: &[IoSlice<'_>],
+        mut offset: u64,
+    ) -> io::Result<bool> {
         let (mut filled, capacity) = (0, bytes.len());
         for part in parts {
             let mut rest = &part[..];
@@ -483,7 +602,12 @@ impl DirectFile {
         match self.file.write_all_at(bytes, offset) {
             Ok(()) => Ok(true),
             // The device needs a larger alignment, or the file system accepts `O_DIRECT` only on open.
-            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+                ) =>
+            {
                 self.refused.store(true, Ordering::Relaxed);
                 Ok(false)
             }

@@ -38,7 +38,11 @@ struct Thread {
 impl WriteBehind {
     /// Wraps `file`. The thread starts with the first write.
     pub fn new(file: Arc<dyn DiskFile>) -> Self {
-        Self { file, thread: None, failed: None }
+        Self {
+            file,
+            thread: None,
+            failed: None,
+        }
     }
 
     /// Queues whole blocks for [`DiskFile::write_past_cache`]. Blocks while the queue is full. The error may come from
@@ -64,7 +68,9 @@ impl WriteBehind {
     pub fn wait(&mut self) -> Result<(), StorageError> {
         if let Some(Thread { pieces, handle }) = self.thread.take() {
             drop(pieces);
-            let written = handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let written = handle
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             self.failed = written.err();
         }
         self.failed.clone().map_or(Ok(()), Err)
@@ -75,9 +81,16 @@ impl Thread {
     fn start(file: Arc<dyn DiskFile>) -> Result<Self, StorageError> {
         let path = file.path().to_path_buf();
         let (pieces, queue) = sync_channel::<Piece>(WAITING);
-        let write = move || queue.iter().try_for_each(|(bytes, offset)| file.write_past_cache(&bytes, offset));
-        let started = std::thread::Builder::new().name("write-behind".into()).spawn(write);
-        let handle = started.map_err(|error| StorageError::io(path, 0, "start a thread to write", &error))?;
+        let write = move || {
+            queue
+                .iter()
+                .try_for_each(|(bytes, offset)| file.write_past_cache(&bytes, offset))
+        };
+        let started = std::thread::Builder::new()
+            .name("write-behind".into())
+            .spawn(write);
+        let handle = started
+            .map_err(|error| StorageError::io(path, 0, "start a thread to write", &error))?;
         Ok(Self { pieces, handle })
     }
 }
@@ -116,7 +129,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let real: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let simulated: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        for (disk, path) in [(real, folder.path().join("file")), (simulated, Path::new("/file").to_path_buf())] {
+        for (disk, path) in [
+            (real, folder.path().join("file")),
+            (simulated, Path::new("/file").to_path_buf()),
+        ] {
             let file = disk.open(&path, OpenMode::CreateNew).expect("created");
             let mut writer = WriteBehind::new(file.clone());
             writer.wait().expect("nothing is queued");
@@ -127,7 +143,9 @@ mod tests {
             writer.wait().expect("written");
             assert!(contents(&*file) == expected);
             // The writer is reusable after `wait`.
-            writer.write(Bytes::from(vec![77; BLOCK_BYTES as usize]), 0).expect("taken");
+            writer
+                .write(Bytes::from(vec![77; BLOCK_BYTES as usize]), 0)
+                .expect("taken");
             writer.wait().expect("written");
             assert_eq!(contents(&*file)[0], 77);
         }
@@ -137,27 +155,42 @@ mod tests {
     fn the_first_failure_stops_all_writing() {
         for failing in 0..6 {
             let disk = SimDisk::new(1);
-            let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("created");
+            let file = disk
+                .open(Path::new("/file"), OpenMode::CreateNew)
+                .expect("created");
             file.set_len(6 * BLOCK_BYTES).expect("works");
             disk.plan(Trouble::new(Fault::FailWrite).after(failing));
             let mut writer = WriteBehind::new(file.clone());
             let refused = pieces(6).any(|(bytes, offset)| writer.write(bytes, offset).is_err());
             writer.wait().expect_err("a piece failed");
             writer.wait().expect_err("the error persists");
-            writer.write(Bytes::from(vec![9; BLOCK_BYTES as usize]), 0).expect_err("nothing more is written");
-            assert!(!refused || failing < 5, "write reports only earlier failures");
+            writer
+                .write(Bytes::from(vec![9; BLOCK_BYTES as usize]), 0)
+                .expect_err("nothing more is written");
+            assert!(
+                !refused || failing < 5,
+                "write reports only earlier failures"
+            );
             let found = contents(&*file);
             let after_it = &found[(failing as usize + 1) * BLOCK_BYTES as usize..];
-            assert!(after_it.iter().all(|byte| *byte == 0), "written after piece {failing}");
+            assert!(
+                after_it.iter().all(|byte| *byte == 0),
+                "written after piece {failing}"
+            );
             let before_it = &found[..failing as usize * BLOCK_BYTES as usize];
-            assert!(before_it.iter().all(|byte| *byte != 0), "not written before piece {failing}");
+            assert!(
+                before_it.iter().all(|byte| *byte != 0),
+                "not written before piece {failing}"
+            );
         }
     }
 
     #[test]
     fn dropping_ends_the_thread() {
         let disk = SimDisk::new(1);
-        let file = disk.open(Path::new("/file"), OpenMode::CreateNew).expect("created");
+        let file = disk
+            .open(Path::new("/file"), OpenMode::CreateNew)
+            .expect("created");
         let mut writer = WriteBehind::new(file.clone());
         for (bytes, offset) in pieces(3) {
             writer.write(bytes, offset).expect("taken");

@@ -73,19 +73,31 @@ pub fn document(seed: u64, number: u64) -> Document {
     let id = id(number);
     let mut text = String::with_capacity(size);
     let (kind, priority) = (KINDS[random.below(KINDS.len())], random.below(5));
-    text.push_str(&format!(r#"{{"id":"{id}","kind":"{kind}","priority":{priority},"seed":{seed},"#));
-    text.push_str(&format!(r#""author":"{}","tags":["#, AUTHORS[random.below(AUTHORS.len())]));
+    text.push_str(&format!(
+        r#"{{"id":"{id}","kind":"{kind}","priority":{priority},"seed":{seed},"#
+    ));
+    text.push_str(&format!(
+        r#""author":"{}","tags":["#,
+        AUTHORS[random.below(AUTHORS.len())]
+    ));
     for tag in 0..1 + random.below(6) {
         let comma = if tag == 0 { "" } else { "," };
         text.push_str(&format!(r#"{comma}"{}""#, WORDS[random.below(WORDS.len())]));
     }
     text.push_str(r#"],"body":""#);
     const END: &str = "\"}";
-    assert!(text.len() + END.len() <= LEAST_BYTES, "the fixed part must fit into the smallest document");
+    assert!(
+        text.len() + END.len() <= LEAST_BYTES,
+        "the fixed part must fit into the smallest document"
+    );
     fill(&mut text, size - END.len(), &mut random);
     text.push_str(END);
     assert_eq!(text.len(), size, "sizes are exact");
-    Document { number, id, bytes: text.into_bytes() }
+    Document {
+        number,
+        id,
+        bytes: text.into_bytes(),
+    }
 }
 
 /// Appends words until `text` has `length` bytes. The words are ASCII, so the last one can be truncated anywhere.
@@ -117,20 +129,33 @@ fn draw_size(random: &mut Random) -> usize {
         let whole = log2 as u32;
         let size = (1_u64 << whole) as f64 * (1.0 + (log2 - f64::from(whole)));
         let size = size as usize;
-        assert!((LEAST_BYTES..=MOST_BYTES).contains(&size), "{size} is out of bounds");
+        assert!(
+            (LEAST_BYTES..=MOST_BYTES).contains(&size),
+            "{size} is out of bounds"
+        );
         return size;
     }
 }
 
 const KINDS: [&str; 6] = ["order", "invoice", "message", "profile", "report", "page"];
-const AUTHORS: [&str; 8] = ["Ana", "Björn", "Chloé", "Дарья", "Ελένη", "Fatima", "健太", "Zoë"];
+const AUTHORS: [&str; 8] = [
+    "Ana",
+    "Björn",
+    "Chloé",
+    "Дарья",
+    "Ελένη",
+    "Fatima",
+    "健太",
+    "Zoë",
+];
 /// With 64 words, one 64-bit number selects ten of them.
 const WORDS: [&str; 64] = [
-    "about", "after", "again", "along", "amber", "angle", "apple", "badge", "basin", "beach", "birch", "board",
-    "bread", "brick", "brook", "cabin", "candle", "carbon", "cedar", "chalk", "cloud", "coast", "copper", "cotton",
-    "crane", "delta", "drift", "ember", "engine", "fable", "feather", "fern", "field", "flint", "forest", "garden",
-    "glass", "grain", "harbour", "hazel", "island", "jacket", "kettle", "ladder", "lantern", "maple", "meadow",
-    "mirror", "needle", "ocean", "orchard", "paper", "pebble", "quarry", "quill", "ribbon", "river", "saddle",
+    "about", "after", "again", "along", "amber", "angle", "apple", "badge", "basin", "beach",
+    "birch", "board", "bread", "brick", "brook", "cabin", "candle", "carbon", "cedar", "chalk",
+    "cloud", "coast", "copper", "cotton", "crane", "delta", "drift", "ember", "engine", "fable",
+    "feather", "fern", "field", "flint", "forest", "garden", "glass", "grain", "harbour", "hazel",
+    "island", "jacket", "kettle", "ladder", "lantern", "maple", "meadow", "mirror", "needle",
+    "ocean", "orchard", "paper", "pebble", "quarry", "quill", "ribbon", "river", "saddle",
     "silver", "stone", "timber", "valley", "willow", "window",
 ];
 
@@ -171,7 +196,14 @@ mod tests {
     fn splitmix64_is_the_published_one() {
         let mut random = Random(1_234_567);
         let first: Vec<u64> = (0..3).map(|_| random.next()).collect();
-        assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
+        assert_eq!(
+            first,
+            [
+                6_457_827_717_110_365_317,
+                3_203_168_211_198_807_973,
+                9_817_491_932_198_370_423
+            ]
+        );
     }
 
     #[test]
@@ -190,7 +222,10 @@ mod tests {
     fn the_bytes_of_a_seed_never_change() {
         // FNV-1a over the first documents. A different hash means that saved seeds no longer reproduce their data.
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-        for byte in Documents::new(42).take(50).flat_map(|document| document.bytes) {
+        for byte in Documents::new(42)
+            .take(50)
+            .flat_map(|document| document.bytes)
+        {
             hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
         assert_eq!(format!("{hash:016x}"), "f80cc8930614058c");
@@ -205,9 +240,15 @@ mod tests {
         assert!((7_000..12_000).contains(&median), "{median}");
         let large = sizes.iter().filter(|size| **size > 1 << 20).count();
         assert!((20..200).contains(&large), "{large} of 20,000 above 1 MiB");
-        assert!(*sizes.last().unwrap() > 3 << 20, "the largest of 20,000 is near the bound");
+        assert!(
+            *sizes.last().unwrap() > 3 << 20,
+            "the largest of 20,000 is near the bound"
+        );
         let mean = sizes.iter().sum::<usize>() / sizes.len();
-        assert!(mean > 2 * median, "the distribution must have a heavy tail: mean {mean}, median {median}");
+        assert!(
+            mean > 2 * median,
+            "the distribution must have a heavy tail: mean {mean}, median {median}"
+        );
     }
 
     #[test]

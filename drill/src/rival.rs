@@ -28,11 +28,20 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// If etcd is not installed or does not recover.
-pub async fn kill_leaders(rounds: u32, writers: usize, rate: u32, within: Option<&Path>) -> Result<Gap> {
+pub async fn kill_leaders(
+    rounds: u32,
+    writers: usize,
+    rate: u32,
+    within: Option<&Path>,
+) -> Result<Gap> {
     let mut etcd = Etcd::start(within, 3, Vec::new()).await?;
     let timeline = Arc::new(Timeline::default());
-    let (stop, next) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let pace = Duration::from_secs(1) * u32::try_from(writers).expect("there are few writers") / rate.max(1);
+    let (stop, next) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicU64::new(0)),
+    );
+    let pace = Duration::from_secs(1) * u32::try_from(writers).expect("there are few writers")
+        / rate.max(1);
     let mut running = JoinSet::new();
     for writer in 0..writers {
         let writer = Writer {
@@ -47,7 +56,10 @@ pub async fn kill_leaders(rounds: u32, writers: usize, rate: u32, within: Option
     tokio::time::sleep(QUIET).await;
     for _ in 0..rounds {
         let leader = etcd.leader().await?;
-        let since = timeline.mark(MarkKind::Fault, format!("kill -9 {}, the leader", etcd.members[leader].name()));
+        let since = timeline.mark(
+            MarkKind::Fault,
+            format!("kill -9 {}, the leader", etcd.members[leader].name()),
+        );
         etcd.members[leader].kill();
         timeline.wait_for_write(since, LIMIT).await?;
         etcd.restart(leader)?;
@@ -85,14 +97,19 @@ impl Writer {
         let mut pause = FIRST_BACKOFF;
         loop {
             let channel = self.channels[self.at % self.channels.len()].clone();
-            if let Ok(Ok(())) =
-                tokio::time::timeout(ATTEMPT_TIMEOUT, wire::put(channel, key.clone(), key.clone())).await
+            if let Ok(Ok(())) = tokio::time::timeout(
+                ATTEMPT_TIMEOUT,
+                wire::put(channel, key.clone(), key.clone()),
+            )
+            .await
             {
-                self.timeline.answered(CallKind::Write, Ending::Done, began_us);
+                self.timeline
+                    .answered(CallKind::Write, Ending::Done, began_us);
                 return;
             }
             if self.stop.load(Ordering::Relaxed) {
-                self.timeline.answered(CallKind::Write, Ending::Unknown, began_us);
+                self.timeline
+                    .answered(CallKind::Write, Ending::Unknown, began_us);
                 return;
             }
             self.at += 1;

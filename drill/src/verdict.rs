@@ -88,15 +88,21 @@ impl Verdict {
 
     /// The combined result of the two history checks.
     pub fn linearizable(&self) -> &Judgement {
-        if self.registers.is_good() { &self.transactions } else { &self.registers }
+        if self.registers.is_good() {
+            &self.transactions
+        } else {
+            &self.registers
+        }
     }
 
     /// Describes each failed check.
     pub fn complaints(&self) -> Vec<String> {
         let mut all = self.findings.clone();
-        for (what, count) in
-            [("lost", self.lost), ("doubled", self.doubled), ("applied but reported as not committed", self.risen)]
-        {
+        for (what, count) in [
+            ("lost", self.lost),
+            ("doubled", self.doubled),
+            ("applied but reported as not committed", self.risen),
+        ] {
             if count > 0 {
                 all.push(format!("{count} writes are {what}"));
             }
@@ -125,8 +131,17 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = if self.is_good() { "good" } else { "BAD" };
-        write!(f, "{}: {word}; {} acknowledged, {} lost", self.scenario, self.acknowledged, self.lost)?;
-        write!(f, ", {} doubled, linearizable: {}", self.doubled, self.linearizable().word())
+        write!(
+            f,
+            "{}: {word}; {} acknowledged, {} lost",
+            self.scenario, self.acknowledged, self.lost
+        )?;
+        write!(
+            f,
+            ", {} doubled, linearizable: {}",
+            self.doubled,
+            self.linearizable().word()
+        )
     }
 }
 

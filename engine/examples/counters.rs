@@ -43,7 +43,9 @@ impl Counters {
                 Some(entry) => decode(&entry.value.to_vec()?),
                 None => 0,
             };
-            let sum = before.checked_add_signed(change).ok_or(AddError::OutOfRange)?;
+            let sum = before
+                .checked_add_signed(change)
+                .ok_or(AddError::OutOfRange)?;
             txn.put(TREE, name, sum.to_be_bytes())?;
             Ok(sum)
         });
@@ -56,21 +58,31 @@ impl Counters {
         let mut found = Vec::new();
         for entry in snapshot.tree(TREE)?.prefix(prefix)? {
             let entry = entry?;
-            found.push((String::from_utf8_lossy(entry.key()).into_owned(), decode(&entry.value().to_vec()?)));
+            found.push((
+                String::from_utf8_lossy(entry.key()).into_owned(),
+                decode(&entry.value().to_vec()?),
+            ));
         }
         Ok(found)
     }
 }
 
 fn decode(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(bytes.try_into().expect("a counter has 8 bytes: only `add` writes them"))
+    u64::from_be_bytes(
+        bytes
+            .try_into()
+            .expect("a counter has 8 bytes: only `add` writes them"),
+    )
 }
 
 fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
     const THREADS: u64 = 4;
     const VISITS: u64 = 50;
     let counters = Counters::open(directory)?;
-    let before = counters.list("visits/all")?.first().map_or(0, |(_, count)| *count);
+    let before = counters
+        .list("visits/all")?
+        .first()
+        .map_or(0, |(_, count)| *count);
     std::thread::scope(|scope| {
         let counters = &counters;
         let threads: Vec<_> = (0..THREADS)
@@ -84,9 +96,17 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
                 })
             })
             .collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("no panic"))
     })?;
-    assert!(matches!(counters.add("visits/all", i64::MIN), Err(AddError::OutOfRange)), "a counter is never below 0");
+    assert!(
+        matches!(
+            counters.add("visits/all", i64::MIN),
+            Err(AddError::OutOfRange)
+        ),
+        "a counter is never below 0"
+    );
 
     drop(counters);
     let counters = Counters::open(directory)?;
@@ -94,7 +114,11 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
         println!("{name}: {count}");
     }
     let all = counters.list("visits/all")?[0].1;
-    assert_eq!(all, before + THREADS * VISITS, "every visit counts, after reopening too");
+    assert_eq!(
+        all,
+        before + THREADS * VISITS,
+        "every visit counts, after reopening too"
+    );
     Ok(())
 }
 

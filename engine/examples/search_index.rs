@@ -41,7 +41,10 @@ struct Hit {
 /// The lower-case words of a text, with their frequencies.
 fn words(text: &str) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
-    for word in text.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty()) {
+    for word in text
+        .split(|letter: char| !letter.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+    {
         *found.entry(word.to_lowercase()).or_default() += 1;
     }
     found
@@ -69,7 +72,11 @@ impl Posting {
 
     fn decode(bytes: &[u8]) -> Self {
         let document = u64::from_be_bytes(bytes[..8].try_into().expect("a number has 8 bytes"));
-        Self { document, count: number(&bytes[8..16]), length: number(&bytes[16..]) }
+        Self {
+            document,
+            count: number(&bytes[8..16]),
+            length: number(&bytes[16..]),
+        }
     }
 }
 
@@ -77,7 +84,19 @@ impl Posting {
 fn postings(document: u64, text: &str) -> BTreeMap<String, Posting> {
     let words = words(text);
     let length = words.values().sum();
-    words.into_iter().map(|(word, count)| (word, Posting { document, count, length })).collect()
+    words
+        .into_iter()
+        .map(|(word, count)| {
+            (
+                word,
+                Posting {
+                    document,
+                    count,
+                    length,
+                },
+            )
+        })
+        .collect()
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -87,7 +106,10 @@ fn number(bytes: &[u8]) -> u64 {
 /// Adds to one of the totals. A total of 0 is deleted.
 fn add_to_total(txn: &mut Txn<'_>, name: &str, change: i64) -> Result<(), WriteError> {
     let before = number_or_zero(txn.tree(TOTALS)?.get(name)?)?;
-    match before.checked_add_signed(change).expect("a total is never negative") {
+    match before
+        .checked_add_signed(change)
+        .expect("a total is never negative")
+    {
         0 => txn.delete(TOTALS, name).map(drop),
         after => txn.put(TOTALS, name, after.to_le_bytes()).map(drop),
     }
@@ -122,11 +144,15 @@ impl Index {
 
     /// Removes a document, if it exists.
     fn remove(&self, document: u64) -> Result<(), WriteError> {
-        self.database.transact(|txn| Self::unindex(txn, document)).map(drop)
+        self.database
+            .transact(|txn| Self::unindex(txn, document))
+            .map(drop)
     }
 
     fn unindex(txn: &mut Txn<'_>, document: u64) -> Result<(), WriteError> {
-        let Some(text) = txn.tree(TEXTS)?.get(document.to_be_bytes())? else { return Ok(()) };
+        let Some(text) = txn.tree(TEXTS)?.get(document.to_be_bytes())? else {
+            return Ok(());
+        };
         let text = text.value.to_vec()?;
         let mut length = 0;
         for (word, posting) in postings(document, &String::from_utf8_lossy(&text)) {
@@ -140,8 +166,12 @@ impl Index {
 
     fn text(&self, document: u64) -> Result<Option<String>> {
         let snapshot = self.database.snapshot();
-        let Some(entry) = snapshot.tree(TEXTS)?.get(document.to_be_bytes())? else { return Ok(None) };
-        Ok(Some(String::from_utf8_lossy(&entry.value.to_vec()?).into_owned()))
+        let Some(entry) = snapshot.tree(TEXTS)?.get(document.to_be_bytes())? else {
+            return Ok(None);
+        };
+        Ok(Some(
+            String::from_utf8_lossy(&entry.value.to_vec()?).into_owned(),
+        ))
     }
 
     /// The best matches for a query, in descending order of score. Reads from a single snapshot.
@@ -156,7 +186,11 @@ impl Index {
             let holders = postings.count() as f64;
             let rarity = (1.0_f64 + (texts - holders + 0.5) / (holders + 0.5)).ln();
             while postings.next()? {
-                let Posting { document, count, length } = Posting::decode(postings.value());
+                let Posting {
+                    document,
+                    count,
+                    length,
+                } = Posting::decode(postings.value());
                 let (count, length) = (count as f64, length as f64);
                 // The BM25 parameters k1 and b.
                 const SATURATION: f64 = 1.2;
@@ -166,15 +200,26 @@ impl Index {
                     rarity * count * (SATURATION + 1.0) / (count + SATURATION * norm);
             }
         }
-        let mut hits: Vec<Hit> = scores.into_iter().map(|(document, score)| Hit { document, score }).collect();
-        hits.sort_by(|a, b| b.score.total_cmp(&a.score).then(a.document.cmp(&b.document)));
+        let mut hits: Vec<Hit> = scores
+            .into_iter()
+            .map(|(document, score)| Hit { document, score })
+            .collect();
+        hits.sort_by(|a, b| {
+            b.score
+                .total_cmp(&a.score)
+                .then(a.document.cmp(&b.document))
+        });
         hits.truncate(limit);
         Ok(hits)
     }
 
     /// The number of keys and pages of a tree. Needs no scan.
     fn size(&self, tree: &str) -> Result<(u64, u64), ReadError> {
-        Ok(self.database.snapshot().tree_info(tree)?.map_or((0, 0), |tree| (tree.entries, tree.pages)))
+        Ok(self
+            .database
+            .snapshot()
+            .tree_info(tree)?
+            .map_or((0, 0), |tree| (tree.entries, tree.pages)))
     }
 }
 
@@ -183,10 +228,16 @@ fn number_or_zero(entry: Option<Entry<'_>>) -> Result<u64, ReadError> {
 }
 
 const BIRDS: [(u64, &str); 5] = [
-    (1, "The heron is a grey bird. A heron wades in the water and waits."),
+    (
+        1,
+        "The heron is a grey bird. A heron wades in the water and waits.",
+    ),
     (2, "The swift sleeps on the wing."),
     (3, "A kingfisher dives into the water for fish."),
-    (4, "The bittern is a heron of the reeds, shy and rarely seen."),
+    (
+        4,
+        "The bittern is a heron of the reeds, shy and rarely seen.",
+    ),
     (5, "Gulls follow the plough."),
 ];
 
@@ -201,7 +252,11 @@ fn run(directory: &Path) -> Result<()> {
     }
     let hits = index.search("heron water", 10)?;
     for hit in &hits {
-        println!("{:.2}  {}", hit.score, index.text(hit.document)?.expect("it was found"));
+        println!(
+            "{:.2}  {}",
+            hit.score,
+            index.text(hit.document)?.expect("it was found")
+        );
     }
     assert_eq!(hits[0].document, 1, "both words, one of them twice");
     assert_eq!(hits.len(), 3);
@@ -209,7 +264,10 @@ fn run(directory: &Path) -> Result<()> {
     assert_eq!(index.search("ostrich", 10)?, []);
 
     index.put(5, "Gulls steal from the heron, too.")?;
-    assert!(documents(&index.search("plough", 10)?).is_empty(), "the old text is not found any more");
+    assert!(
+        documents(&index.search("plough", 10)?).is_empty(),
+        "the old text is not found any more"
+    );
     assert!(documents(&index.search("heron", 10)?).contains(&5));
 
     // A common word gets its own pages, and releases them when it becomes rare.
@@ -220,7 +278,11 @@ fn run(directory: &Path) -> Result<()> {
     let (_, pages) = index.size(POSTINGS)?;
     assert!(pages > 4, "{pages} pages of postings");
     assert_eq!(index.search("feather", 1000)?.len(), common.clone().count());
-    assert_eq!(documents(&index.search("feather 321", 1)?), [321], "the rare word decides");
+    assert_eq!(
+        documents(&index.search("feather 321", 1)?),
+        [321],
+        "the rare word decides"
+    );
     for document in common {
         index.remove(document)?;
     }
@@ -228,7 +290,11 @@ fn run(directory: &Path) -> Result<()> {
 
     drop(index);
     let index = Index::open(directory)?;
-    assert_eq!(documents(&index.search("heron water", 1)?), [1], "it is the same after reopening");
+    assert_eq!(
+        documents(&index.search("heron water", 1)?),
+        [1],
+        "it is the same after reopening"
+    );
     for (document, _) in BIRDS {
         index.remove(document)?;
     }

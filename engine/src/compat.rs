@@ -7,21 +7,22 @@
 pub use crate::care::verify::{CheckReport, Problem, ProblemKind, Progress};
 #[deprecated(note = "use `care`")]
 pub use crate::care::{
-    self as offline, DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport, Salvaged,
-    check_directory, salvage, verify,
+    self as offline, DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport,
+    Salvaged, check_directory, salvage, verify,
 };
 #[deprecated(note = "use `engine`")]
 pub use crate::engine::{recovery, scrub};
 #[deprecated(note = "use `replica`")]
 pub use crate::replica::{
-    Applied, AppliedState, ApplyError, BLOCK_BYTES, BatchId, CHAIN_START, CheckpointReport, ClusterId, Damage,
-    DamageCounts, DamagedPart, DatabaseId, Digest, DirectoryDamage, DiskFile, DiskFull, Done, Engine, EngineStatus,
-    FileMap, Footprint, FoundBy, Frame, FrameError, FrameHeader, FrameKind, Generation, JournalMode, JournalOptions,
-    JournalPosition, JournalTail, LogId, LogIndex, LogState, MAX_PAYLOAD_BYTES, NodeIdentity, OpenMode, OperationKind,
-    OperationView, PageDiff, PageNumber, Payload, Pin, PinError, PinInfo, Published, RaftId, ReaderInfo, Record,
-    RecordError, RecordHeader, RecoveryReport, RepairError, ScrubReport, ScrubStatus, Shortage, SlotDamage, Space,
-    SpaceLevel, SpaceOptions, Staged, StagedState, TailCloser, TailError, TailNext, Term, Timeline, ValueAt, Vote,
-    feed, seed,
+    Applied, AppliedState, ApplyError, BLOCK_BYTES, BatchId, CHAIN_START, CheckpointReport,
+    ClusterId, Damage, DamageCounts, DamagedPart, DatabaseId, Digest, DirectoryDamage, DiskFile,
+    DiskFull, Done, Engine, EngineStatus, FileMap, Footprint, FoundBy, Frame, FrameError,
+    FrameHeader, FrameKind, Generation, JournalMode, JournalOptions, JournalPosition, JournalTail,
+    LogId, LogIndex, LogState, MAX_PAYLOAD_BYTES, NodeIdentity, OpenMode, OperationKind,
+    OperationView, PageDiff, PageNumber, Payload, Pin, PinError, PinInfo, Published, RaftId,
+    ReaderInfo, Record, RecordError, RecordHeader, RecoveryReport, RepairError, ScrubReport,
+    ScrubStatus, Shortage, SlotDamage, Space, SpaceLevel, SpaceOptions, Staged, StagedState,
+    TailCloser, TailError, TailNext, Term, Timeline, ValueAt, Vote, feed, seed,
 };
 #[deprecated(note = "use `store`")]
 pub use crate::store::{damage, slots, versions};

@@ -132,6 +132,12 @@ pub use {
     calamus_disk::{Disk, RealDisk, error::StorageError, ids::TxnId},
     database::{Committed, Database, Durability, Txn, WriteError, WriteTxn},
     engine::{EngineOptions, OpenError},
-    tree::btree::{Cursor, Entries, Entry, KeyValue, MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind, Value},
-    txn::{Batch, BatchError, DropProgress, MAX_NAME_BYTES, ReadTxn, Savepoint, Snapshot, Tree, TreeInfo},
+    tree::btree::{
+        Cursor, Entries, Entry, KeyValue, MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind,
+        Value,
+    },
+    txn::{
+        Batch, BatchError, DropProgress, MAX_NAME_BYTES, ReadTxn, Savepoint, Snapshot, Tree,
+        TreeInfo,
+    },
 };

@@ -51,18 +51,30 @@ const KEYS: u32 = 5_000;
 fn fill(database: &Database) {
     let put = |txn: &mut calamus_engine::Batch, key: u32| {
         let length = if key.is_multiple_of(500) { 50_000 } else { 100 };
-        txn.put("t", &key.to_be_bytes(), &vec![key as u8; length]).map(drop)
+        txn.put("t", &key.to_be_bytes(), &vec![key as u8; length])
+            .map(drop)
     };
-    database.write(|txn| txn.create_tree("t")).expect("committed");
+    database
+        .write(|txn| txn.create_tree("t"))
+        .expect("committed");
     for first in (0..KEYS).step_by(1_000) {
-        database.write(|txn| (first..first + 1_000).try_for_each(|key| put(txn, key))).expect("committed");
+        database
+            .write(|txn| (first..first + 1_000).try_for_each(|key| put(txn, key)))
+            .expect("committed");
     }
 }
 
 fn get_all(snapshot: &ReadTxn) -> usize {
     let read = |key: u32| {
-        let entry = snapshot.get("t", &key.to_be_bytes()).expect("readable").expect("there");
-        entry.value.chunks().map(|chunk| chunk.expect("readable").len()).sum::<usize>()
+        let entry = snapshot
+            .get("t", &key.to_be_bytes())
+            .expect("readable")
+            .expect("there");
+        entry
+            .value
+            .chunks()
+            .map(|chunk| chunk.expect("readable").len())
+            .sum::<usize>()
     };
     (0..KEYS).map(read).sum()
 }
@@ -84,21 +96,37 @@ fn nothing_is_allocated(database: &Database, what: &str) {
     // Warm up: touch every page, and register this thread as a reader.
     let expected = (get_all(&snapshot), scan(&snapshot));
     let mut found = (0, 0);
-    assert_eq!(allocations(|| found.0 = get_all(&snapshot)), 0, "{what}: gets");
+    assert_eq!(
+        allocations(|| found.0 = get_all(&snapshot)),
+        0,
+        "{what}: gets"
+    );
     assert_eq!(allocations(|| found.1 = scan(&snapshot)), 0, "{what}: scan");
     assert_eq!(found, expected);
     let view = database.snapshot();
-    let iterate = || assert_eq!(view.tree("t").unwrap().iter().unwrap().count(), KEYS as usize);
+    let iterate = || {
+        assert_eq!(
+            view.tree("t").unwrap().iter().unwrap().count(),
+            KEYS as usize
+        )
+    };
     assert_eq!(allocations(iterate), 0, "{what}: iterator");
     drop(database.read());
     let open = || (0..1_000).for_each(|_| drop(database.read()));
-    assert_eq!(allocations(open), 0, "{what}: opening and dropping a reader");
+    assert_eq!(
+        allocations(open),
+        0,
+        "{what}: opening and dropping a reader"
+    );
     assert_eq!(allocations(|| drop(snapshot.clone())), 0, "{what}: a clone");
 }
 
 #[test]
 fn reads_allocate_nothing() {
-    assert!(allocations(|| drop(std::hint::black_box(vec![1_u8; 100]))) > 0, "the allocator counts");
+    assert!(
+        allocations(|| drop(std::hint::black_box(vec![1_u8; 100]))) > 0,
+        "the allocator counts"
+    );
     let directory = tempfile::tempdir().expect("a temporary directory");
     let database = Database::open(directory.path()).expect("a new database");
     fill(&database);

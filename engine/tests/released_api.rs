@@ -33,7 +33,12 @@ struct Rollup {
 }
 
 impl Rollup {
-    const EMPTY: Self = Self { count: 0, sum: 0.0, least: f64::INFINITY, most: f64::NEG_INFINITY };
+    const EMPTY: Self = Self {
+        count: 0,
+        sum: 0.0,
+        least: f64::INFINITY,
+        most: f64::NEG_INFINITY,
+    };
 
     fn add(&mut self, value: f64) {
         self.count += 1;
@@ -56,9 +61,16 @@ impl Rollup {
     }
 
     fn decode(bytes: &[u8]) -> Self {
-        let number = |place: usize| f64::from_le_bytes(bytes[8 * place..8 * place + 8].try_into().expect("8 bytes"));
+        let number = |place: usize| {
+            f64::from_le_bytes(bytes[8 * place..8 * place + 8].try_into().expect("8 bytes"))
+        };
         let count = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
-        Self { count, sum: number(1), least: number(2), most: number(3) }
+        Self {
+            count,
+            sum: number(1),
+            least: number(2),
+            most: number(3),
+        }
     }
 }
 
@@ -75,7 +87,9 @@ fn time_of(key: &[u8]) -> u64 {
 
 impl Series {
     fn open(directory: &Path) -> Result<Self, OpenError> {
-        Ok(Self { database: Database::open(directory)? })
+        Ok(Self {
+            database: Database::open(directory)?,
+        })
     }
 
     /// Stores measurements and updates their rollups, atomically.
@@ -85,7 +99,9 @@ impl Series {
             for (tree, _) in ROLLUPS {
                 txn.create_tree(tree)?;
             }
-            samples.iter().try_for_each(|sample| Self::record_one(txn, sensor, *sample))
+            samples
+                .iter()
+                .try_for_each(|sample| Self::record_one(txn, sensor, *sample))
         });
         written.map(drop)
     }
@@ -114,7 +130,9 @@ impl Series {
     ) -> Result<Vec<T>, ReadError> {
         let snapshot = self.database.read();
         let mut found = Vec::new();
-        let Some(mut cursor) = snapshot.cursor(tree)? else { return Ok(found) };
+        let Some(mut cursor) = snapshot.cursor(tree)? else {
+            return Ok(found);
+        };
         let end = key(sensor, times.end);
         let mut there = cursor.seek(&key(sensor, times.start))?;
         while there && cursor.key() < end.as_slice() {
@@ -134,27 +152,44 @@ impl Series {
         })
     }
 
-    fn rollups(&self, tree: &str, sensor: &str, times: Range<u64>) -> Result<Vec<(u64, Rollup)>, ReadError> {
-        self.range(tree, sensor, times, |time, bytes| (time, Rollup::decode(bytes)))
+    fn rollups(
+        &self,
+        tree: &str,
+        sensor: &str,
+        times: Range<u64>,
+    ) -> Result<Vec<(u64, Rollup)>, ReadError> {
+        self.range(tree, sensor, times, |time, bytes| {
+            (time, Rollup::decode(bytes))
+        })
     }
 
     /// The newest measurement of a sensor.
     fn last(&self, sensor: &str) -> Result<Option<Sample>, ReadError> {
         let snapshot = self.database.read();
-        let Some(mut cursor) = snapshot.cursor(RAW)? else { return Ok(None) };
-        if !cursor.seek_back(&key(sensor, u64::MAX))? || !cursor.key().starts_with(&key(sensor, 0)[..=sensor.len()]) {
+        let Some(mut cursor) = snapshot.cursor(RAW)? else {
+            return Ok(None);
+        };
+        if !cursor.seek_back(&key(sensor, u64::MAX))?
+            || !cursor.key().starts_with(&key(sensor, 0)[..=sensor.len()])
+        {
             return Ok(None);
         }
         let value = cursor.value().to_vec()?;
         let value = f64::from_le_bytes(value.try_into().expect("a measurement has 8 bytes"));
-        Ok(Some(Sample { time: time_of(cursor.key()), value }))
+        Ok(Some(Sample {
+            time: time_of(cursor.key()),
+            value,
+        }))
     }
 
     /// Deletes the measurements of a sensor before `time`. The rollups stay.
     fn forget_before(&self, sensor: &str, time: u64) -> Result<(), WriteError> {
         use std::ops::Bound::{Excluded, Included};
         let (start, end) = (key(sensor, 0), key(sensor, time));
-        let written = self.database.write(|txn| txn.delete_range(RAW, Included(&start), Excluded(&end)).map(drop));
+        let written = self.database.write(|txn| {
+            txn.delete_range(RAW, Included(&start), Excluded(&end))
+                .map(drop)
+        });
         written.map(drop)
     }
 }
@@ -168,33 +203,77 @@ fn temperature(time: u64) -> f64 {
 fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
     const MINUTES: u64 = 2 * 24 * 60;
     let series = Series::open(directory)?;
-    let samples: Vec<Sample> =
-        (0..MINUTES).map(|minute| minute * 60).map(|time| Sample { time, value: temperature(time) }).collect();
+    let samples: Vec<Sample> = (0..MINUTES)
+        .map(|minute| minute * 60)
+        .map(|time| Sample {
+            time,
+            value: temperature(time),
+        })
+        .collect();
     for hour in samples.chunks(60) {
         series.record("roof", hour)?;
-        series.record("cellar", &hour.iter().map(|sample| Sample { value: 11.0, ..*sample }).collect::<Vec<_>>())?;
+        series.record(
+            "cellar",
+            &hour
+                .iter()
+                .map(|sample| Sample {
+                    value: 11.0,
+                    ..*sample
+                })
+                .collect::<Vec<_>>(),
+        )?;
     }
 
     for (time, day) in series.rollups("by day", "roof", 0..u64::MAX)? {
-        println!("day {}: {:.1} to {:.1}, {:.1} on average", time / 86_400, day.least, day.most, day.mean());
+        println!(
+            "day {}: {:.1} to {:.1}, {:.1} on average",
+            time / 86_400,
+            day.least,
+            day.most,
+            day.mean()
+        );
         assert_eq!(day.count, 24 * 60);
     }
     let morning = 6 * 3_600..12 * 3_600;
     for (time, hour) in series.rollups("by hour", "roof", morning.clone())? {
         println!("{:02}:00: {:.1}", time / 3_600, hour.mean());
         let raw = series.samples("roof", time..time + 3_600)?;
-        assert_eq!(hour.sum, raw.iter().map(|sample| sample.value).sum::<f64>(), "a rollup is the sum of its hour");
+        assert_eq!(
+            hour.sum,
+            raw.iter().map(|sample| sample.value).sum::<f64>(),
+            "a rollup is the sum of its hour"
+        );
     }
     assert_eq!(series.samples("roof", morning)?.len(), 6 * 60);
-    assert_eq!(series.last("cellar")?, Some(Sample { time: (MINUTES - 1) * 60, value: 11.0 }));
+    assert_eq!(
+        series.last("cellar")?,
+        Some(Sample {
+            time: (MINUTES - 1) * 60,
+            value: 11.0
+        })
+    );
     assert_eq!(series.last("attic")?, None);
 
     series.forget_before("roof", 86_400)?;
     drop(series);
     let series = Series::open(directory)?;
-    assert_eq!(series.samples("roof", 0..u64::MAX)?.first().map(|sample| sample.time), Some(86_400));
-    assert_eq!(series.rollups("by day", "roof", 0..u64::MAX)?.len(), 2, "rollups outlive their measurements");
-    assert_eq!(series.samples("cellar", 0..u64::MAX)?.len() as u64, MINUTES, "other sensors are unaffected");
+    assert_eq!(
+        series
+            .samples("roof", 0..u64::MAX)?
+            .first()
+            .map(|sample| sample.time),
+        Some(86_400)
+    );
+    assert_eq!(
+        series.rollups("by day", "roof", 0..u64::MAX)?.len(),
+        2,
+        "rollups outlive their measurements"
+    );
+    assert_eq!(
+        series.samples("cellar", 0..u64::MAX)?.len() as u64,
+        MINUTES,
+        "other sensors are unaffected"
+    );
     Ok(())
 }
 

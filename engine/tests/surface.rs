@@ -10,18 +10,20 @@ use std::time::Duration;
 
 #[allow(unused_imports, reason = "the import is the test")]
 use calamus_engine::{
-    Applied, AppliedState, ApplyError, BLOCK_BYTES, Batch, BatchError, BatchId, BatchPages, CHAIN_START, CheckReport,
-    CheckpointReport, Chunks, ClusterId, Committed, Cursor, Damage, DamageCounts, DamagedPart, Database, DatabaseId,
-    Digest, DirectoryDamage, DirectoryReport, Disk, DiskFile, DiskFull, Done, DropProgress, Durability, Engine,
-    EngineOptions, EngineStatus, Entry, FileMap, Finding, FindingKind, Footprint, FoundBy, Frame, FrameError,
-    FrameHeader, FrameKind, Generation, JournalMode, JournalOptions, JournalPosition, JournalTail, Keys, LogId,
-    LogIndex, LogState, Lost, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_PAYLOAD_BYTES, MAX_VALUE_BYTES, NodeIdentity,
-    OpenError, OpenMode, OperationKind, OperationView, PageDiff, PageNumber, Payload, Pin, PinError, PinInfo, Problem,
-    ProblemKind, Progress, Published, RaftId, Range, ReadError, ReadTxn, ReaderInfo, RealDisk, Record, RecordError,
-    RecordHeader, RecoveryReport, RepairError, Reserved, SalvageError, SalvageReport, Salvaged, Savepoint, ScrubReport,
-    ScrubStatus, Shortage, SlotDamage, Space, SpaceLevel, SpaceOptions, Staged, StagedState, StorageError, TailCloser,
-    TailError, TailNext, Term, Timeline, TreeInfo, TreeKind, TreeView, TxnId, Value, ValueAt, ValueChunk, ValuesCursor,
-    Vote, WriteCursor, WriteError, WriteTxn, check_directory, salvage,
+    Applied, AppliedState, ApplyError, BLOCK_BYTES, Batch, BatchError, BatchId, BatchPages,
+    CHAIN_START, CheckReport, CheckpointReport, Chunks, ClusterId, Committed, Cursor, Damage,
+    DamageCounts, DamagedPart, Database, DatabaseId, Digest, DirectoryDamage, DirectoryReport,
+    Disk, DiskFile, DiskFull, Done, DropProgress, Durability, Engine, EngineOptions, EngineStatus,
+    Entry, FileMap, Finding, FindingKind, Footprint, FoundBy, Frame, FrameError, FrameHeader,
+    FrameKind, Generation, JournalMode, JournalOptions, JournalPosition, JournalTail, Keys, LogId,
+    LogIndex, LogState, Lost, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_PAYLOAD_BYTES, MAX_VALUE_BYTES,
+    NodeIdentity, OpenError, OpenMode, OperationKind, OperationView, PageDiff, PageNumber, Payload,
+    Pin, PinError, PinInfo, Problem, ProblemKind, Progress, Published, RaftId, Range, ReadError,
+    ReadTxn, ReaderInfo, RealDisk, Record, RecordError, RecordHeader, RecoveryReport, RepairError,
+    Reserved, SalvageError, SalvageReport, Salvaged, Savepoint, ScrubReport, ScrubStatus, Shortage,
+    SlotDamage, Space, SpaceLevel, SpaceOptions, Staged, StagedState, StorageError, TailCloser,
+    TailError, TailNext, Term, Timeline, TreeInfo, TreeKind, TreeView, TxnId, Value, ValueAt,
+    ValueChunk, ValuesCursor, Vote, WriteCursor, WriteError, WriteTxn, check_directory, salvage,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -42,18 +44,31 @@ root_names! {
 
 #[allow(unused_imports, reason = "the import is the test")]
 use calamus_engine::{
-    alloc, backup, btree, checkpoint, damage, database, engine, env, error, feed, ids, journal, offline, page,
-    recovery, scrub, seed, slots, space, store, txn, verify, versions,
+    alloc, backup, btree, checkpoint, damage, database, engine, env, error, feed, ids, journal,
+    offline, page, recovery, scrub, seed, slots, space, store, txn, verify, versions,
 };
 
 #[test]
 fn the_root_documents_at_most_thirty_names() {
-    let (_, exports) = include_str!("../src/lib.rs").split_once("#[doc(inline)]").expect("the root has exports");
-    let paths = exports.split([',', '}', ';']).filter_map(|path| path.rsplit([':', '{']).next());
-    let mut names: Vec<&str> = paths.map(str::trim).filter(|name| !name.is_empty()).collect();
+    let (_, exports) = include_str!("../src/lib.rs")
+        .split_once("#[doc(inline)]")
+        .expect("the root has exports");
+    let paths = exports
+        .split([',', '}', ';'])
+        .filter_map(|path| path.rsplit([':', '{']).next());
+    let mut names: Vec<&str> = paths
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+        .collect();
     names.sort_unstable();
-    assert_eq!(names, ROOT_NAMES, "list new names here, and remove a name only in a breaking release");
-    assert!(names.len() <= 30, "names that embedding programs rarely need belong in a module");
+    assert_eq!(
+        names, ROOT_NAMES,
+        "list new names here, and remove a name only in a breaking release"
+    );
+    assert!(
+        names.len() <= 30,
+        "names that embedding programs rarely need belong in a module"
+    );
 }
 
 #[test]
@@ -71,9 +86,25 @@ fn handles_and_errors_are_send_and_sync() {
         TailCloser,
         RealDisk,
     )>();
-    let _ = (errors::<OpenError>, errors::<WriteError>, errors::<BatchError>, errors::<ReadError>);
-    let _ = (errors::<StorageError>, errors::<ApplyError>, errors::<SalvageError>, errors::<RepairError>);
-    let _ = (errors::<TailError>, errors::<PinError>, errors::<FrameError>, errors::<RecordError>, errors::<DiskFull>);
+    let _ = (
+        errors::<OpenError>,
+        errors::<WriteError>,
+        errors::<BatchError>,
+        errors::<ReadError>,
+    );
+    let _ = (
+        errors::<StorageError>,
+        errors::<ApplyError>,
+        errors::<SalvageError>,
+        errors::<RepairError>,
+    );
+    let _ = (
+        errors::<TailError>,
+        errors::<PinError>,
+        errors::<FrameError>,
+        errors::<RecordError>,
+        errors::<DiskFull>,
+    );
 }
 
 fn open(disk: &Arc<dyn Disk>, directory: &Path) -> std::result::Result<Database, OpenError> {
@@ -99,7 +130,9 @@ fn fill(batch: &mut Batch) -> std::result::Result<(), BatchError> {
 }
 
 fn read(snapshot: &ReadTxn) -> Result<()> {
-    let Some(Entry { value, version, .. }) = snapshot.get("birds", b"heron")? else { panic!("it was put") };
+    let Some(Entry { value, version, .. }) = snapshot.get("birds", b"heron")? else {
+        panic!("it was put")
+    };
     assert_eq!(value.to_vec()?, b"grey");
     assert!(version <= snapshot.txn_id());
     let tree: TreeView<'_> = snapshot.open_tree("birds")?.expect("the tree exists");
@@ -111,13 +144,20 @@ fn read(snapshot: &ReadTxn) -> Result<()> {
     assert!(keys.first()?);
     let mut values: ValuesCursor<'_, ReadTxn> = keys.values()?;
     assert!(values.first()? && values.value() == b"grey");
-    let kinds: Vec<TreeKind> = snapshot.list_trees()?.iter().map(|TreeInfo { kind, .. }| *kind).collect();
+    let kinds: Vec<TreeKind> = snapshot
+        .list_trees()?
+        .iter()
+        .map(|TreeInfo { kind, .. }| *kind)
+        .collect();
     assert_eq!(kinds, [TreeKind::Plain, TreeKind::Multi]);
     Ok(())
 }
 
 /// The error of a transaction that runs `work`.
-fn refused(database: &Database, work: impl Fn(&mut Batch) -> std::result::Result<(), BatchError>) -> BatchError {
+fn refused(
+    database: &Database,
+    work: impl Fn(&mut Batch) -> std::result::Result<(), BatchError>,
+) -> BatchError {
     match database.write(|batch| work(batch)) {
         Err(WriteError::Batch(error)) => error,
         other => panic!("{other:?}"),
@@ -137,30 +177,63 @@ fn the_released_names_drive_a_database() -> Result<()> {
 
     assert!(matches!(open(&disk, &directory), Err(OpenError::Locked(_))));
     let put = |key: usize, value: usize| {
-        refused(&database, |batch| batch.put("birds", &vec![7; key], &vec![7; value]).map(drop))
+        refused(&database, |batch| {
+            batch.put("birds", &vec![7; key], &vec![7; value]).map(drop)
+        })
     };
-    assert!(matches!(put(MAX_KEY_BYTES + 1, 1), BatchError::KeyLength(_)));
-    assert!(matches!(put(1, MAX_VALUE_BYTES + 1), BatchError::ValueLength(_)));
+    assert!(matches!(
+        put(MAX_KEY_BYTES + 1, 1),
+        BatchError::KeyLength(_)
+    ));
+    assert!(matches!(
+        put(1, MAX_VALUE_BYTES + 1),
+        BatchError::ValueLength(_)
+    ));
     let name = "n".repeat(MAX_NAME_BYTES + 1);
-    assert!(matches!(refused(&database, |batch| batch.create_tree(&name).map(drop)), BatchError::NameLength(_)));
-    let kind = database.read().values("birds", b"heron").err().expect("it is a plain tree");
+    assert!(matches!(
+        refused(&database, |batch| batch.create_tree(&name).map(drop)),
+        BatchError::NameLength(_)
+    ));
+    let kind = database
+        .read()
+        .values("birds", b"heron")
+        .err()
+        .expect("it is a plain tree");
     assert!(matches!(kind, ReadError::OtherKind(TreeKind::Plain)));
 
     let mut tail: JournalTail = database.engine().tail(pin.from());
-    let TailNext::Frame(frame) = tail.next_within(Duration::from_secs(60))? else { panic!("it was committed") };
+    let TailNext::Frame(frame) = tail.next_within(Duration::from_secs(60))? else {
+        panic!("it was committed")
+    };
     assert_eq!(
-        (frame.kind(), frame.log_id().index, frame.follows(CHAIN_START)),
+        (
+            frame.kind(),
+            frame.log_id().index,
+            frame.follows(CHAIN_START)
+        ),
         (FrameKind::Record, LogIndex(0), true)
     );
     let record = Record::decode(frame.payload().bytes())?;
-    let OperationView { kind, ref key, ref value, .. } = record.operations[2];
+    let OperationView {
+        kind,
+        ref key,
+        ref value,
+        ..
+    } = record.operations[2];
     assert_eq!((kind, key.as_slice()), (OperationKind::Put, &b"heron"[..]));
     assert!(matches!(value, ValueAt::Span(..) | ValueAt::Run(..)));
 
     let CheckpointReport { at, .. } = database.engine().checkpoint()?;
     assert_eq!(at, Some(frame.log_id()));
-    let EngineStatus { space: Space { level, .. }, damage, .. } = database.engine().status();
-    assert_eq!((level, damage), (SpaceLevel::Normal, DamageCounts::default()));
+    let EngineStatus {
+        space: Space { level, .. },
+        damage,
+        ..
+    } = database.engine().status();
+    assert_eq!(
+        (level, damage),
+        (SpaceLevel::Normal, DamageCounts::default())
+    );
 
     drop((pin, tail, database));
     let report: DirectoryReport = check_directory(&disk, &directory, &mut |_: Progress| ())?;

@@ -101,7 +101,10 @@ impl Refusal {
 
     /// The refusal that the layer has returned. It travels between nodes as its text.
     pub(crate) fn within(error: &TxnError) -> Option<Refusal> {
-        Self::ALL.iter().copied().find(|known| error.reason == reason::LAYER_REFUSED && known.1 == error.message)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|known| error.reason == reason::LAYER_REFUSED && known.1 == error.message)
     }
 }
 
@@ -128,9 +131,11 @@ pub fn status_of(error: impl Into<TxnError>) -> Status {
         },
         reason::TIMEOUT => Refusal::TIMEOUT,
         _ if error.outcome == Outcome::Unknown => Refusal::LEADER_FAILED,
-        reason::NO_LEADER | reason::NOT_LEADER | reason::UNREACHABLE | reason::REFUSED | reason::VOID => {
-            Refusal::TIMEOUT
-        }
+        reason::NO_LEADER
+        | reason::NOT_LEADER
+        | reason::UNREACHABLE
+        | reason::REFUSED
+        | reason::VOID => Refusal::TIMEOUT,
         reason::STOPPING => Refusal::STOPPED,
         reason::DISK_FULL => Refusal::NO_SPACE,
         reason::OVERLOADED | reason::CLIENT_LIMIT => Refusal::TOO_MANY_REQUESTS,

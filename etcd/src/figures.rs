@@ -38,7 +38,12 @@ impl Etcd {
     /// Fails if the trees cannot be read.
     pub fn figures(&self) -> Result<Figures, Status> {
         let state = self.applied()?.state;
-        let keys = self.node().engine().read().tree_info(KEYS).map_err(|error| Status::internal(error.to_string()))?;
+        let keys = self
+            .node()
+            .engine()
+            .read()
+            .tree_info(KEYS)
+            .map_err(|error| Status::internal(error.to_string()))?;
         Ok(Figures {
             revision: state.revision,
             compacted_revision: state.compacted.unwrap_or(0),
@@ -50,7 +55,10 @@ impl Etcd {
     #[must_use]
     pub fn proposal_counts(&self) -> ProposalCounts {
         let Proposals { pending, failed } = self.proposals();
-        ProposalCounts { pending: pending.load(Relaxed), failed: failed.load(Relaxed) }
+        ProposalCounts {
+            pending: pending.load(Relaxed),
+            failed: failed.load(Relaxed),
+        }
     }
 }
 
@@ -63,11 +71,17 @@ pub(crate) struct Proposals {
 impl Proposals {
     /// Counts `request` as pending if it is a write. Renewals and questions about leases are none.
     pub fn begin(&self, request: &Request) -> Proposal<'_> {
-        let is_write = request.command.as_ref().is_some_and(|command| command.changes_keys());
+        let is_write = request
+            .command
+            .as_ref()
+            .is_some_and(|command| command.changes_keys());
         if is_write {
             self.pending.fetch_add(1, Relaxed);
         }
-        Proposal { counts: is_write.then_some(self), is_decided: false }
+        Proposal {
+            counts: is_write.then_some(self),
+            is_decided: false,
+        }
     }
 }
 

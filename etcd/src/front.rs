@@ -104,11 +104,19 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub fn new(txn: ReadTxn) -> Result<Snapshot, LayerError> {
-        Ok(Snapshot { state: State::read(&txn)?, txn })
+        Ok(Snapshot {
+            state: State::read(&txn)?,
+            txn,
+        })
     }
 
     pub fn view<'a>(&'a self, budget: &'a Budget) -> View<'a, ReadTxn> {
-        View::new(&self.txn, self.state.revision + i64::from(!self.state.deferred.is_empty()), &[], budget)
+        View::new(
+            &self.txn,
+            self.state.revision + i64::from(!self.state.deferred.is_empty()),
+            &[],
+            budget,
+        )
     }
 
     pub fn must_jump(&self) -> bool {
@@ -142,7 +150,12 @@ impl Etcd {
 
     /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this node's URL.
     pub async fn run(&self) -> Infallible {
-        tokio::join!(self.hub().run(self), self.0.quorum.run(), self.publish_url()).0
+        tokio::join!(
+            self.hub().run(self),
+            self.0.quorum.run(),
+            self.publish_url()
+        )
+        .0
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -176,7 +189,11 @@ impl Etcd {
             Leadership::Leading { term } | Leadership::Following { term, .. } => term.0,
             Leadership::Stopped { .. } => 0,
         };
-        Some(ResponseHeader { revision, raft_term, ..self.0.ids })
+        Some(ResponseHeader {
+            revision,
+            raft_term,
+            ..self.0.ids
+        })
     }
 
     /// A header with the revision that this node has applied.
@@ -194,14 +211,28 @@ impl Etcd {
 
     /// Opens a snapshot for a client. A serializable one needs no quorum.
     pub(crate) async fn snapshot(&self, is_serializable: bool) -> Result<Snapshot, Status> {
-        let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
+        let consistency = if is_serializable {
+            Consistency::Local
+        } else {
+            Consistency::Linearizable
+        };
         // As soon as etcd gives up, so that a client with a deadline still has time for another node.
         let limit = Instant::now() + READ_PATIENCE + 2 * self.options().election_timeout;
         let mut deadline = Some(limit);
         loop {
-            let seen = SeenTxn { txn_id: self.0.acknowledged.load(Ordering::Acquire), timeline: 0 };
-            let seen = if is_serializable { seen } else { SeenTxn::default() };
-            match timeout_at(limit, self.node().read_at_least(consistency, seen)).await.map_err(|_| Refusal::TIMEOUT)? {
+            let seen = SeenTxn {
+                txn_id: self.0.acknowledged.load(Ordering::Acquire),
+                timeline: 0,
+            };
+            let seen = if is_serializable {
+                seen
+            } else {
+                SeenTxn::default()
+            };
+            match timeout_at(limit, self.node().read_at_least(consistency, seen))
+                .await
+                .map_err(|_| Refusal::TIMEOUT)?
+            {
                 Ok((txn, _)) => {
                     if !is_serializable {
                         self.note_caught_up();
@@ -213,7 +244,11 @@ impl Etcd {
                     }
                     drop(snapshot);
                     // A leader of an older version stays at revision 1 if the backup had no state.
-                    if Box::pin(self.send(&Command::Continue(()).into())).await?.revision == 1 {
+                    if Box::pin(self.send(&Command::Continue(()).into()))
+                        .await?
+                        .revision
+                        == 1
+                    {
                         return self.applied();
                     }
                 }
@@ -231,8 +266,10 @@ impl Etcd {
         let short = read(&snapshot.view(&Budget::new(true, 0)), &snapshot.state);
         match short {
             Err(LayerError::TakesLong) => {
-                self.on_thread(move || read(&snapshot.view(&Budget::unlimited()), &snapshot.state).map_err(status_of))
-                    .await
+                self.on_thread(move || {
+                    read(&snapshot.view(&Budget::unlimited()), &snapshot.state).map_err(status_of)
+                })
+                .await
             }
             done => done.map_err(status_of),
         }
@@ -264,14 +301,21 @@ impl Etcd {
             request.policy = checked?;
             let proposal = self.proposals().begin(&request);
             match proposal.end(self.send(&request).await) {
-                Err(status) if Refusal::OLD_POLICY.is(&status) => drop(Box::pin(self.snapshot(false)).await?),
+                Err(status) if Refusal::OLD_POLICY.is(&status) => {
+                    drop(Box::pin(self.snapshot(false)).await?)
+                }
                 reply => break reply?,
             }
         };
         if reply.is_deferred {
             // The revision is decided, so no error may say that nothing was changed.
             let go_on = Request::from(Command::Continue(()));
-            while Box::pin(self.send(&go_on)).await.map_err(|_| Refusal::TIMEOUT)?.revision < reply.revision {}
+            while Box::pin(self.send(&go_on))
+                .await
+                .map_err(|_| Refusal::TIMEOUT)?
+                .revision
+                < reply.revision
+            {}
         }
         Ok(reply)
     }
@@ -282,7 +326,9 @@ impl Etcd {
         loop {
             let error = match self.node().call::<EtcdLayer>(request).await {
                 Ok(called) => {
-                    self.0.acknowledged.fetch_max(called.txn_id, Ordering::Release);
+                    self.0
+                        .acknowledged
+                        .fetch_max(called.txn_id, Ordering::Release);
                     return Ok(called.response);
                 }
                 Err(error) => error,
@@ -293,13 +339,20 @@ impl Etcd {
                 if std::mem::replace(&mut progress, applied) != applied {
                     deadline = None;
                 }
-                pause_or_fail(self.node(), TxnError::not_committed(reason::TIMEOUT, error.message), &mut deadline)
-                    .await?;
+                pause_or_fail(
+                    self.node(),
+                    TxnError::not_committed(reason::TIMEOUT, error.message),
+                    &mut deadline,
+                )
+                .await?;
                 continue;
             }
-            let may_repeat =
-                error.outcome == Outcome::Unknown && request.command.as_ref().is_some_and(Command::is_idempotent);
-            let error = TxnError { retryable: error.retryable || may_repeat, ..error };
+            let may_repeat = error.outcome == Outcome::Unknown
+                && request.command.as_ref().is_some_and(Command::is_idempotent);
+            let error = TxnError {
+                retryable: error.retryable || may_repeat,
+                ..error
+            };
             pause_or_fail(self.node(), error, &mut deadline).await?;
         }
     }
@@ -323,7 +376,11 @@ impl Etcd {
     }
 
     /// Checks a right that does not concern keys, by the newest policy.
-    pub(crate) async fn require(&self, permit: &Permit, privilege: Privilege) -> Result<(), Status> {
+    pub(crate) async fn require(
+        &self,
+        permit: &Permit,
+        privilege: Privilege,
+    ) -> Result<(), Status> {
         self.catch_up().await?;
         permit.check(|rights| rights.has(privilege)).map(drop)
     }
@@ -336,13 +393,23 @@ impl Etcd {
         if refusal.code() == Code::Unavailable {
             return Err(refusal);
         }
-        let needed = if Refusal::INVALID_TOKEN.is(&refusal) { TOKEN_CHECK_AGE } else { Duration::ZERO };
-        let has_caught_up = self.0.caught_up_at.get().is_some_and(|at| at.elapsed() >= needed);
+        let needed = if Refusal::INVALID_TOKEN.is(&refusal) {
+            TOKEN_CHECK_AGE
+        } else {
+            Duration::ZERO
+        };
+        let has_caught_up = self
+            .0
+            .caught_up_at
+            .get()
+            .is_some_and(|at| at.elapsed() >= needed);
         if has_caught_up && self.0.quorum.contact() < Contact::Adrift {
             return Ok(refusal);
         }
         let why = refusal.message();
-        Err(Status::unavailable(format!("this member may not know the newest users and rights ({why}); try again")))
+        Err(Status::unavailable(format!(
+            "this member may not know the newest users and rights ({why}); try again"
+        )))
     }
 
     /// Returns whether the call has the metadata `hasleader`. Such a call waits for the end of an election.
@@ -350,7 +417,10 @@ impl Etcd {
     /// # Errors
     /// Fails for such a call if this node finds no leader, or its consensus has stopped.
     pub async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
-        if metadata.get("hasleader").is_none_or(|value| value != "true") {
+        if metadata
+            .get("hasleader")
+            .is_none_or(|value| value != "true")
+        {
             return Ok(false);
         }
         tokio::select! {
@@ -378,20 +448,29 @@ impl Etcd {
 
     async fn stopped(&self) {
         let mut leadership = self.0.leadership.clone();
-        let _ = leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })).await;
+        let _ = leadership
+            .wait_for(|now| matches!(now, Leadership::Stopped { .. }))
+            .await;
     }
 
     async fn publish_url(&self) {
         let (id, url) = (self.0.ids.member_id, &self.options().url);
         let publish = async || {
             if self.snapshot(false).await?.state.urls.get(&id) != url.as_ref() {
-                let member = Member { id, client_ur_ls: url.iter().cloned().collect(), ..Member::default() };
+                let member = Member {
+                    id,
+                    client_ur_ls: url.iter().cloned().collect(),
+                    ..Member::default()
+                };
                 self.send(&Command::Publish(member).into()).await?;
             }
             Ok::<(), Status>(())
         };
         while let Err(status) = publish().await {
-            tracing::debug!(error = status.message(), "the URL for etcd's clients is not published yet");
+            tracing::debug!(
+                error = status.message(),
+                "the URL for etcd's clients is not published yet"
+            );
             sleep(10 * PAUSE).await;
         }
     }
@@ -415,7 +494,11 @@ where
 }
 
 /// Waits a moment if the request may be tried again. The first failure sets the deadline.
-async fn pause_or_fail(node: &Node, error: TxnError, deadline: &mut Option<Instant>) -> Result<(), Status> {
+async fn pause_or_fail(
+    node: &Node,
+    error: TxnError,
+    deadline: &mut Option<Instant>,
+) -> Result<(), Status> {
     let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
     // If it is the leader that stops, another one follows.
     let has_stopped = matches!(*node.leadership().borrow(), Leadership::Stopped { .. });

@@ -39,7 +39,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Stores the member's new address, through the leader.
     async fn move_member(&self, _member: Member) -> Result<(), Status> {
-        Err(Status::unimplemented("this server does not change the addresses of members"))
+        Err(Status::unimplemented(
+            "this server does not change the addresses of members",
+        ))
     }
 }
 
@@ -91,8 +93,14 @@ impl Permit {
         Permit(Some(visitor))
     }
 
-    pub(crate) fn check(&self, allows: impl Fn(&dyn Rights) -> bool) -> Result<Option<u64>, Status> {
-        self.0.as_ref().map(|visitor| visitor.check(&allows)).transpose()
+    pub(crate) fn check(
+        &self,
+        allows: impl Fn(&dyn Rights) -> bool,
+    ) -> Result<Option<u64>, Status> {
+        self.0
+            .as_ref()
+            .map(|visitor| visitor.check(&allows))
+            .transpose()
     }
 
     pub(crate) fn writes_everything(&self) -> bool {
@@ -111,7 +119,12 @@ impl Permit {
 
     /// `what` is asked only if the audit log records writes.
     pub(crate) fn begin_record(&self, what: impl FnOnce() -> String) -> WriteRecord<'_> {
-        WriteRecord(self.0.as_deref().filter(|visitor| visitor.audits_writes()).map(|visitor| (visitor, what())))
+        WriteRecord(
+            self.0
+                .as_deref()
+                .filter(|visitor| visitor.audits_writes())
+                .map(|visitor| (visitor, what())),
+        )
     }
 }
 

@@ -51,7 +51,12 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     pub fn new(node: Node, election_timeout: Duration) -> Quorum {
-        Quorum { node, election_timeout, contact: watch::Sender::new(Contact::Doubtful), dismissals: Mutex::default() }
+        Quorum {
+            node,
+            election_timeout,
+            contact: watch::Sender::new(Contact::Doubtful),
+            dismissals: Mutex::default(),
+        }
     }
 
     fn is_up_to_date(&self) -> bool {
@@ -61,7 +66,11 @@ impl Quorum {
     /// The stage at this moment. The background task may still wait for a leader that has been replaced.
     pub fn contact(&self) -> Contact {
         let published = *self.contact.borrow();
-        if published == Contact::Led || self.is_up_to_date() { Contact::Led } else { published }
+        if published == Contact::Led || self.is_up_to_date() {
+            Contact::Led
+        } else {
+            published
+        }
     }
 
     /// Whether there is a leader. Waits while that is open.
@@ -133,12 +142,16 @@ impl Quorum {
     }
 
     fn publish(&self, contact: Contact) {
-        self.contact.send_if_modified(|published| std::mem::replace(published, contact) != contact);
+        self.contact
+            .send_if_modified(|published| std::mem::replace(published, contact) != contact);
     }
 }
 
 async fn changed(changes: &mut watch::Receiver<Contact>) {
-    changes.changed().await.expect("the caller borrows the sender");
+    changes
+        .changed()
+        .await
+        .expect("the caller borrows the sender");
 }
 
 /// The first and the last of a series of clients that were sent to another member.
@@ -165,7 +178,11 @@ mod tests {
     fn a_series_of_dismissals_ends_when_no_client_comes_back() {
         let start = Instant::now();
         let mut dismissals = Dismissals::default();
-        let lasted = [0, 900, 1800, 2700, 4000, 4100].map(|ms| dismissals.note(start + Duration::from_millis(ms)));
-        assert_eq!(lasted.map(|time| time.as_millis()), [0, 900, 1800, 2700, 0, 100]);
+        let lasted = [0, 900, 1800, 2700, 4000, 4100]
+            .map(|ms| dismissals.note(start + Duration::from_millis(ms)));
+        assert_eq!(
+            lasted.map(|time| time.as_millis()),
+            [0, 900, 1800, 2700, 0, 100]
+        );
     }
 }

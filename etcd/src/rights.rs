@@ -14,33 +14,52 @@ impl Etcd {
     /// Whether a user with limited rights may run a command.
     pub(crate) fn allows(&self, rights: &dyn Rights, command: &Command) -> bool {
         match command {
-            Command::Write(operation) => {
-                operation.request.as_ref().is_some_and(|one| self.allows_operation(rights, one))
-            }
+            Command::Write(operation) => operation
+                .request
+                .as_ref()
+                .is_some_and(|one| self.allows_operation(rights, one)),
             // It takes history from every user.
             Command::Compact(_) => rights.writes(&Span::ALL),
             Command::Revoke(revoke) => revoke.keys.is_some() || rights.writes(&Span::ALL),
             // The services check the keys of the leases.
-            Command::Grant(_) | Command::Renew(_) | Command::Describe(_) | Command::ListLeases(()) => true,
+            Command::Grant(_)
+            | Command::Renew(_)
+            | Command::Describe(_)
+            | Command::ListLeases(()) => true,
             Command::Alarm(_) => rights.has(Privilege::Membership),
             Command::Import(_) => rights.has(Privilege::Users) && rights.writes(&Span::ALL),
-            Command::Expire(_) | Command::Continue(()) | Command::Sweep(()) | Command::Publish(_) => false,
+            Command::Expire(_)
+            | Command::Continue(())
+            | Command::Sweep(())
+            | Command::Publish(_) => false,
         }
     }
 
     /// Both branches count, so that the compares do not decide whether a transaction is allowed.
     pub(crate) fn allows_operation(&self, rights: &dyn Rights, operation: &Operation) -> bool {
-        let changes =
-            |span: Span, returns_previous: bool| rights.writes(&span) && (!returns_previous || rights.reads(&span));
+        let changes = |span: Span, returns_previous: bool| {
+            rights.writes(&span) && (!returns_previous || rights.reads(&span))
+        };
         match operation {
-            Operation::RequestRange(range) => rights.reads(&Span::new(&range.key, &range.range_end)),
-            Operation::RequestPut(put) => {
-                changes(Span::key(&put.key), put.prev_kv) && (put.lease == 0 || self.may_join_lease(rights, put.lease))
+            Operation::RequestRange(range) => {
+                rights.reads(&Span::new(&range.key, &range.range_end))
             }
-            Operation::RequestDeleteRange(delete) => changes(Span::new(&delete.key, &delete.range_end), delete.prev_kv),
+            Operation::RequestPut(put) => {
+                changes(Span::key(&put.key), put.prev_kv)
+                    && (put.lease == 0 || self.may_join_lease(rights, put.lease))
+            }
+            Operation::RequestDeleteRange(delete) => {
+                changes(Span::new(&delete.key, &delete.range_end), delete.prev_kv)
+            }
             Operation::RequestTxn(txn) => {
-                let mut operations = txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref());
-                txn.compare.iter().all(|compare| rights.reads(&Span::new(&compare.key, &compare.range_end)))
+                let mut operations = txn
+                    .success
+                    .iter()
+                    .chain(&txn.failure)
+                    .filter_map(|one| one.request.as_ref());
+                txn.compare
+                    .iter()
+                    .all(|compare| rights.reads(&Span::new(&compare.key, &compare.range_end)))
                     && operations.all(|operation| self.allows_operation(rights, operation))
             }
         }
@@ -51,7 +70,8 @@ impl Etcd {
         if permit.writes_everything() {
             return Ok(());
         }
-        self.check_leased_keys(permit, vec![id], |rights, key| rights.writes(key)).await
+        self.check_leased_keys(permit, vec![id], |rights, key| rights.writes(key))
+            .await
     }
 
     /// As in etcd, a user may list the leases only if it may read the keys of all.
@@ -59,7 +79,8 @@ impl Etcd {
         if permit.is_allowed(|rights| rights.reads(&Span::ALL)) {
             return Ok(());
         }
-        self.check_leased_keys(permit, ids, |rights, key| rights.reads(key)).await
+        self.check_leased_keys(permit, ids, |rights, key| rights.reads(key))
+            .await
     }
 
     /// Holds the keys of one lease at a time.
@@ -73,7 +94,9 @@ impl Etcd {
         let checked = self.read(self.snapshot(false).await?, move |view, _| {
             for id in &ids {
                 let keys = view.leased_keys(*id, usize::MAX)?;
-                if let Err(refusal) = permit.check(|rights| keys.iter().all(|key| allows(rights, &Span::key(key)))) {
+                if let Err(refusal) =
+                    permit.check(|rights| keys.iter().all(|key| allows(rights, &Span::key(key))))
+                {
                     return Ok(Err(refusal));
                 }
             }
@@ -85,7 +108,14 @@ impl Etcd {
     /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the lease's owner could no longer
     /// revoke it. No data depends on this, so the first keys are enough.
     fn may_join_lease(&self, rights: &dyn Rights, id: i64) -> bool {
-        let keys = || self.applied().ok()?.view(&Budget::unlimited()).leased_keys(id, 256).ok();
-        rights.writes(&Span::ALL) || keys().is_some_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
+        let keys = || {
+            self.applied()
+                .ok()?
+                .view(&Budget::unlimited())
+                .leased_keys(id, 256)
+                .ok()
+        };
+        rights.writes(&Span::ALL)
+            || keys().is_some_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
     }
 }

@@ -15,7 +15,10 @@ pub struct Span {
 
 impl Span {
     /// Every key.
-    pub const ALL: Span = Span { start: Bytes::new(), end: None };
+    pub const ALL: Span = Span {
+        start: Bytes::new(),
+        end: None,
+    };
 
     /// An empty `range_end` means one key, and a zero byte means all keys from `key` on.
     #[must_use]
@@ -25,7 +28,10 @@ impl Span {
             [0] => None,
             _ => Some(range_end.clone()),
         };
-        Span { start: key.clone(), end }
+        Span {
+            start: key.clone(),
+            end,
+        }
     }
 
     /// One key.
@@ -36,17 +42,26 @@ impl Span {
 
     /// The keys that begin with `name` and a slash.
     pub(crate) fn below(name: &[u8]) -> Span {
-        Span { start: [name, b"/"].concat().into(), end: Some([name, b"0"].concat().into()) }
+        Span {
+            start: [name, b"/"].concat().into(),
+            end: Some([name, b"0"].concat().into()),
+        }
     }
 
     /// The second argument of [`Self::new`] for this span.
     #[must_use]
     pub fn range_end(&self) -> Bytes {
-        if self.is_one_key() { Bytes::new() } else { self.end.clone().unwrap_or(Bytes::from_static(&[0])) }
+        if self.is_one_key() {
+            Bytes::new()
+        } else {
+            self.end.clone().unwrap_or(Bytes::from_static(&[0]))
+        }
     }
 
     pub(crate) fn is_one_key(&self) -> bool {
-        self.end.as_ref().is_some_and(|end| end.split_last() == Some((&0, &self.start[..])))
+        self.end
+            .as_ref()
+            .is_some_and(|end| end.split_last() == Some((&0, &self.start[..])))
     }
 
     /// Whether no key can be in it.
@@ -60,7 +75,12 @@ impl Span {
     }
 
     pub(crate) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-        (Bound::Included(&self.start), self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
+        (
+            Bound::Included(&self.start),
+            self.end
+                .as_deref()
+                .map_or(Bound::Unbounded, Bound::Excluded),
+        )
     }
 }
 

@@ -16,8 +16,11 @@ const NO_CONNECTION: &str = "there is no connection available";
 /// Only the Go client sends this metadata.
 const GO_CLIENT_METADATA: &str = "client-api-version";
 /// The calls that a client repeats by itself, to keep a watch or a lease.
-const RESUMED_CALLS: [&str; 3] =
-    ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Auth/Authenticate"];
+const RESUMED_CALLS: [&str; 3] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Auth/Authenticate",
+];
 
 /// How the errors of one call of etcd's API are worded. The host applies it to every error, also to its own refusals.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +37,9 @@ impl Wording {
         Wording {
             is_resumed: RESUMED_CALLS.contains(&path),
             is_go_client: headers.contains_key(GO_CLIENT_METADATA),
-            requires_leader: headers.get("hasleader").is_some_and(|value| value == "true"),
+            requires_leader: headers
+                .get("hasleader")
+                .is_some_and(|value| value == "true"),
         }
     }
 
@@ -65,7 +70,11 @@ impl Wording {
         if status.message().starts_with("etcdserver: ") {
             return Status::unavailable(format!("{}; try again", status.message()));
         }
-        Status::with_metadata(Code::Unavailable, status.message(), status.metadata().clone())
+        Status::with_metadata(
+            Code::Unavailable,
+            status.message(),
+            status.metadata().clone(),
+        )
     }
 }
 

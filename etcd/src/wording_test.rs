@@ -114,7 +114,9 @@ impl GoClient {
 
     /// The client converts an error with one of etcd's texts into a type that has no gRPC code.
     fn knows_the_text(&self) -> bool {
-        Refusal::ALL.iter().any(|refusal| refusal.is(&self.0) && !OWN_TEXTS.contains(refusal))
+        Refusal::ALL
+            .iter()
+            .any(|refusal| refusal.is(&self.0) && !OWN_TEXTS.contains(refusal))
     }
 
     fn reopens_a_stream(&self) -> bool {
@@ -122,13 +124,21 @@ impl GoClient {
     }
 
     fn single_call(&self, is_repeatable: bool) -> Reaction {
-        let token_errors = [Refusal::INVALID_TOKEN, Refusal::USER_EMPTY, Refusal::OLD_POLICY];
+        let token_errors = [
+            Refusal::INVALID_TOKEN,
+            Refusal::USER_EMPTY,
+            Refusal::OLD_POLICY,
+        ];
         if token_errors.iter().any(|refusal| refusal.is(&self.0)) {
             return SignsIn;
         }
         match self.0.code() {
             Code::DeadlineExceeded | Code::Cancelled => Retries,
-            Code::Unavailable if is_repeatable || self.0.message() == "there is no connection available" => Retries,
+            Code::Unavailable
+                if is_repeatable || self.0.message() == "there is no connection available" =>
+            {
+                Retries
+            }
             _ => GivesUp,
         }
     }
@@ -147,7 +157,9 @@ impl GoClient {
 
     fn sign_in(&self) -> Reaction {
         let reopens = self.reopens_a_stream() && !self.knows_the_text();
-        retries_if(reopens || self.single_call(false) == Retries || Refusal::AUTH_NOT_ENABLED.is(&self.0))
+        retries_if(
+            reopens || self.single_call(false) == Retries || Refusal::AUTH_NOT_ENABLED.is(&self.0),
+        )
     }
 }
 
@@ -169,18 +181,32 @@ fn reactions_to(status: &Status) -> Reactions {
 #[test]
 fn every_error_of_etcd_has_one_row_and_the_client_does_what_it_says() {
     for refusal in Refusal::ALL {
-        let rows: Vec<_> = TABLE.iter().filter(|(_, errors)| errors.contains(refusal)).collect();
+        let rows: Vec<_> = TABLE
+            .iter()
+            .filter(|(_, errors)| errors.contains(refusal))
+            .collect();
         assert_eq!(rows.len(), 1, "{refusal:?} needs one row in the table");
-        assert_eq!(reactions_to(&Status::from(*refusal)), rows[0].0, "{refusal:?}");
+        assert_eq!(
+            reactions_to(&Status::from(*refusal)),
+            rows[0].0,
+            "{refusal:?}"
+        );
     }
 }
 
 #[test]
 fn every_code_has_one_row_and_the_client_does_what_it_says() {
     for code in (1..=16).map(Code::from_i32) {
-        let rows: Vec<_> = OWN_WORDS.iter().filter(|(_, codes)| codes.contains(&code)).collect();
+        let rows: Vec<_> = OWN_WORDS
+            .iter()
+            .filter(|(_, codes)| codes.contains(&code))
+            .collect();
         assert_eq!(rows.len(), 1, "{code:?} needs one row in the table");
-        assert_eq!(reactions_to(&Status::new(code, "own words")), rows[0].0, "{code:?}");
+        assert_eq!(
+            reactions_to(&Status::new(code, "own words")),
+            rows[0].0,
+            "{code:?}"
+        );
     }
 }
 
@@ -194,10 +220,22 @@ fn no_write_with_an_unknown_outcome_is_repeated() {
 
 #[test]
 fn no_passing_condition_ends_a_watch() {
-    let never_pass = [reason::LAYER_REFUSED, reason::TXN_TOO_LARGE, reason::VALUE_TOO_LARGE, reason::BAD_CREDENTIALS];
-    for reason in reason::ALL.iter().filter(|reason| !never_pass.contains(reason)) {
+    let never_pass = [
+        reason::LAYER_REFUSED,
+        reason::TXN_TOO_LARGE,
+        reason::VALUE_TOO_LARGE,
+        reason::BAD_CREDENTIALS,
+    ];
+    for reason in reason::ALL
+        .iter()
+        .filter(|reason| !never_pass.contains(reason))
+    {
         let reactions = reactions_to(&status_of(TxnError::not_committed(reason, "own words")));
-        assert_eq!([reactions[WATCH], reactions[SIGN_IN]], [Retries; 2], "{reason}");
+        assert_eq!(
+            [reactions[WATCH], reactions[SIGN_IN]],
+            [Retries; 2],
+            "{reason}"
+        );
     }
 }
 
@@ -205,6 +243,9 @@ fn no_passing_condition_ends_a_watch() {
 fn single_calls_of_other_clients_keep_the_words_of_etcd() {
     let wording = Wording::of("/etcdserverpb.KV/Put", &HeaderMap::new());
     for refusal in Refusal::ALL {
-        assert!(refusal.is(&wording.apply(Status::from(*refusal))), "{refusal:?}");
+        assert!(
+            refusal.is(&wording.apply(Status::from(*refusal))),
+            "{refusal:?}"
+        );
     }
 }

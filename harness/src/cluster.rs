@@ -84,8 +84,14 @@ impl Cluster {
     /// If the directory cannot be created or there is no free port.
     pub fn new(plan: Plan) -> Result<Cluster> {
         let home = temporary_home(plan.within.as_deref())?;
-        let mut cluster =
-            Cluster { plan, nodes: Vec::new(), links: None, controlled_disks: false, dialer: Dialer::default(), home };
+        let mut cluster = Cluster {
+            plan,
+            nodes: Vec::new(),
+            links: None,
+            controlled_disks: false,
+            dialer: Dialer::default(),
+            home,
+        };
         for _ in 0..cluster.plan.nodes {
             cluster.add_node()?;
         }
@@ -108,7 +114,11 @@ impl Cluster {
     /// If a node does not start or the wait fails.
     pub async fn form(&mut self) -> Result<()> {
         if self.plan.proxied {
-            let nodes: Vec<_> = self.nodes.iter().map(|node| (node.name(), node.address())).collect();
+            let nodes: Vec<_> = self
+                .nodes
+                .iter()
+                .map(|node| (node.name(), node.address()))
+                .collect();
             // Bytes in flight at a cut arrive when it heals, however late. That is the harder case for the nodes.
             self.links = Some(ProxyMesh::start(&nodes, AtHeal::Deliver).await?);
         }
@@ -116,7 +126,11 @@ impl Cluster {
         self.ready(0).await?;
         (1..self.nodes.len()).try_for_each(|node| self.rejoin(node, 0))?;
         self.redundant().await?;
-        if self.dialer.is_secure() { self.enable_access_control().await } else { Ok(()) }
+        if self.dialer.is_secure() {
+            self.enable_access_control().await
+        } else {
+            Ok(())
+        }
     }
 
     /// All nodes, running or not.
@@ -141,17 +155,25 @@ impl Cluster {
 
     /// The HOST:PORT of every node.
     pub fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.address().to_owned()).collect()
+        self.nodes
+            .iter()
+            .map(|node| node.address().to_owned())
+            .collect()
     }
 
     /// The directory of every member.
     pub fn directories(&self) -> Vec<PathBuf> {
-        self.members().iter().map(|node| node.directory().to_owned()).collect()
+        self.members()
+            .iter()
+            .map(|node| node.directory().to_owned())
+            .collect()
     }
 
     /// All nodes except `node`.
     pub fn others(&self, node: usize) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|other| *other != node).collect()
+        (0..self.nodes.len())
+            .filter(|other| *other != node)
+            .collect()
     }
 
     /// The directory that holds the nodes' directories and logs.
@@ -172,7 +194,9 @@ impl Cluster {
     /// # Errors
     /// If a proxy cannot listen again.
     pub async fn heal(&self) -> Result<()> {
-        let Some(links) = &self.links else { return Ok(()) };
+        let Some(links) = &self.links else {
+            return Ok(());
+        };
         Ok(links.heal().await?)
     }
 
@@ -181,7 +205,9 @@ impl Cluster {
     /// # Errors
     /// If no node responds.
     pub async fn client(&self, options: Options) -> Result<Client> {
-        Client::connect_as(self.addresses(), options, self.credentials()).await.context("cannot connect to the cluster")
+        Client::connect_as(self.addresses(), options, self.credentials())
+            .await
+            .context("cannot connect to the cluster")
     }
 }
 
@@ -192,12 +218,25 @@ impl Cluster {
 /// changing a file.
 impl Cluster {
     fn command(&self, node: usize) -> std::process::Command {
-        let Plan { program, command, flags, environment, .. } = &self.plan;
-        let mut command = serve::command(clean_command(program), command, self.nodes[node].directory());
+        let Plan {
+            program,
+            command,
+            flags,
+            environment,
+            ..
+        } = &self.plan;
+        let mut command = serve::command(
+            clean_command(program),
+            command,
+            self.nodes[node].directory(),
+        );
         command.args(flags).envs(environment.clone());
         if let Some(links) = &self.links {
             for other in self.others(node).into_iter().map(|other| self.name(other)) {
-                command.args(["--reach", &format!("{other}={}", links.address(self.name(node), other))]);
+                command.args([
+                    "--reach",
+                    &format!("{other}={}", links.address(self.name(node), other)),
+                ]);
             }
         }
         command
@@ -205,7 +244,10 @@ impl Cluster {
 
     /// Adds a stopped node and returns its number.
     pub fn add_node(&mut self) -> Result<usize> {
-        self.adopt(Node::new(self.home(), &format!("n{}", self.nodes.len() + 1))?)
+        self.adopt(Node::new(
+            self.home(),
+            &format!("n{}", self.nodes.len() + 1),
+        )?)
     }
 
     /// Adds a stopped node that the caller has created, and returns its number.
@@ -225,7 +267,13 @@ impl Cluster {
     pub fn first_start(&mut self, node: usize, host: Option<usize>, flags: &[&str]) -> Result<()> {
         let address = |node: usize| self.nodes[node].address();
         let mut command = self.command(node);
-        command.args(serve::first_start(self.name(node), address(node), host.map(address))).args(flags);
+        command
+            .args(serve::first_start(
+                self.name(node),
+                address(node),
+                host.map(address),
+            ))
+            .args(flags);
         self.nodes[node].start(command)
     }
 
@@ -238,7 +286,8 @@ impl Cluster {
     /// Like [`Cluster::grow`], but the node remains a learner until it is promoted.
     pub fn grow_learner(&mut self, host: usize) -> Result<usize> {
         let node = self.add_node()?;
-        self.first_start(node, Some(host), &["--as", "learner"]).map(|()| node)
+        self.first_start(node, Some(host), &["--as", "learner"])
+            .map(|()| node)
     }
 
     /// Starts a stopped node on its existing directory.
@@ -260,7 +309,9 @@ impl Cluster {
     /// Kills all nodes at once, by first freezing them within microseconds of each other. Killing them in turn would give
     /// the last ones time to sync the writes that they have acknowledged.
     pub async fn kill_all(&mut self) -> Result<()> {
-        self.nodes.iter().try_for_each(|node| node.signal(Signal::STOP))?;
+        self.nodes
+            .iter()
+            .try_for_each(|node| node.signal(Signal::STOP))?;
         for process in self.nodes.iter().filter_map(Node::process) {
             process.is_frozen().await?;
         }
@@ -291,7 +342,11 @@ impl Cluster {
 /// # Errors
 /// These methods fail if a node has exited by itself, or after waiting for [`LIMIT`].
 impl Cluster {
-    async fn until<T>(&mut self, what: &str, mut poll: impl AsyncFnMut(&mut Cluster) -> Option<T>) -> Result<T> {
+    async fn until<T>(
+        &mut self,
+        what: &str,
+        mut poll: impl AsyncFnMut(&mut Cluster) -> Option<T>,
+    ) -> Result<T> {
         let wait = Wait::until(what);
         loop {
             self.check_running()?;
@@ -314,51 +369,81 @@ impl Cluster {
 
     /// The leader with the highest term. A partitioned node may still consider itself the leader of an older term.
     pub async fn leader_now(&self) -> Option<usize> {
-        let term = |status: Option<NodeStatus>| Some(status.filter(|status| status.role() == Role::Leader)?.term);
+        let term = |status: Option<NodeStatus>| {
+            Some(status.filter(|status| status.role() == Role::Leader)?.term)
+        };
         let statuses = self.statuses().await.into_iter().enumerate();
-        statuses.filter_map(|(node, status)| Some((term(status)?, node))).max().map(|(_, node)| node)
+        statuses
+            .filter_map(|(node, status)| Some((term(status)?, node)))
+            .max()
+            .map(|(_, node)| node)
     }
 
     /// Waits for a leader and returns it.
     pub async fn leader(&mut self) -> Result<usize> {
-        self.until("a node leads", async |cluster| cluster.leader_now().await).await
+        self.until("a node leads", async |cluster| cluster.leader_now().await)
+            .await
     }
 
     /// Waits until a node serves.
     pub async fn ready(&mut self, node: usize) -> Result<()> {
         let what = format!("{} is ready", self.name(node));
-        self.until(&what, async move |cluster| cluster.nodes[node].is_serving().await.then_some(())).await
+        self.until(&what, async move |cluster| {
+            cluster.nodes[node].is_serving().await.then_some(())
+        })
+        .await
     }
 
     /// Waits until a node knows that it is a member, voting or not. Returns its status.
     pub async fn admitted(&mut self, node: usize) -> Result<NodeStatus> {
         let what = format!("{} is a member", self.name(node));
-        let inside = |status: &NodeStatus| !matches!(status.role(), Role::Outside | Role::Unspecified);
-        self.until(&what, async move |cluster| cluster.nodes[node].status().await.filter(inside)).await
+        let inside =
+            |status: &NodeStatus| !matches!(status.role(), Role::Outside | Role::Unspecified);
+        self.until(&what, async move |cluster| {
+            cluster.nodes[node].status().await.filter(inside)
+        })
+        .await
     }
 
     /// Waits until a node votes and serves.
     pub async fn joined(&mut self, node: usize) -> Result<()> {
         let what = format!("{} votes", self.name(node));
-        self.until(&what, async move |cluster| cluster.nodes[node].status().await?.voter.then_some(())).await?;
+        self.until(&what, async move |cluster| {
+            cluster.nodes[node].status().await?.voter.then_some(())
+        })
+        .await?;
         self.ready(node).await
     }
 
     /// Waits until every member votes, serves, has no damage and has caught up. Returns the time waited.
     pub async fn redundant(&mut self) -> Result<Duration> {
         let began = Instant::now();
-        self.until("every node votes, serves and has caught up", async move |cluster| {
-            let statuses = cluster.member_statuses().await?;
-            let healthy = statuses.iter().all(|node| node.voter && !node.leader.is_empty() && node.damaged == 0)
-                && caught_up(statuses.iter().map(|node| node.applied.map_or(0, |applied| applied.index)))
-                && !join_all(cluster.members().into_iter().map(Node::is_serving)).await.contains(&false);
-            healthy.then(|| began.elapsed())
-        })
+        self.until(
+            "every node votes, serves and has caught up",
+            async move |cluster| {
+                let statuses = cluster.member_statuses().await?;
+                let healthy = statuses
+                    .iter()
+                    .all(|node| node.voter && !node.leader.is_empty() && node.damaged == 0)
+                    && caught_up(
+                        statuses
+                            .iter()
+                            .map(|node| node.applied.map_or(0, |applied| applied.index)),
+                    )
+                    && !join_all(cluster.members().into_iter().map(Node::is_serving))
+                        .await
+                        .contains(&false);
+                healthy.then(|| began.elapsed())
+            },
+        )
         .await
     }
 
     async fn member_statuses(&self) -> Option<Vec<NodeStatus>> {
-        join_all(self.members().into_iter().map(Node::status)).await.into_iter().collect()
+        join_all(self.members().into_iter().map(Node::status))
+            .await
+            .into_iter()
+            .collect()
     }
 }
 
@@ -372,13 +457,22 @@ impl Cluster {
         let converged = self.until("all nodes have applied the same entries", async |cluster| {
             let statuses = cluster.member_statuses().await?;
             let index = statuses.first()?.applied?.index;
-            let mut positions = statuses.iter().flat_map(|node| [node.applied, node.last_log]);
-            positions.all(|position| position.is_some_and(|at| at.index == index)).then_some((index, statuses))
+            let mut positions = statuses
+                .iter()
+                .flat_map(|node| [node.applied, node.last_log]);
+            positions
+                .all(|position| position.is_some_and(|at| at.index == index))
+                .then_some((index, statuses))
         });
         let (index, statuses) = converged.await?;
-        let digests: Vec<_> = statuses.iter().map(|node| (&node.name, &node.digest)).collect();
+        let digests: Vec<_> = statuses
+            .iter()
+            .map(|node| (&node.name, &node.digest))
+            .collect();
         if digests.iter().any(|(_, digest)| *digest != digests[0].1) {
-            return Err(Error::new(format!("the digests at index {index} differ: {digests:?}")));
+            return Err(Error::new(format!(
+                "the digests at index {index} differ: {digests:?}"
+            )));
         }
         Ok((index, digests[0].1.clone()))
     }
@@ -389,7 +483,9 @@ impl Cluster {
     /// If a member does not respond, or the members do not reach the same state.
     pub async fn settle(&mut self) -> Result<(u64, String)> {
         for node in self.members() {
-            let frozen = in_time(ClusterClient::new(node.channel()).freeze(FreezeRequest { frozen: true })).await;
+            let frozen =
+                in_time(ClusterClient::new(node.channel()).freeze(FreezeRequest { frozen: true }))
+                    .await;
             frozen.context(format!("cannot stop writes on {}", node.name()))?;
         }
         self.equal_states().await
@@ -400,7 +496,10 @@ impl Cluster {
     /// # Errors
     /// If the node rejects the scan or does not respond.
     pub async fn scan(&self, node: usize, tree: &str) -> Result<Vec<Entry>> {
-        self.nodes[node].scan(tree, Consistency::Local).await.context(format!("cannot scan {}", self.name(node)))
+        self.nodes[node]
+            .scan(tree, Consistency::Local)
+            .await
+            .context(format!("cannot scan {}", self.name(node)))
     }
 
     /// Shuts all running nodes down. The leader stops last, so that there is no election.
@@ -424,13 +523,19 @@ impl Cluster {
     pub async fn end(&mut self) -> Result<usize> {
         self.shut_down().await?;
         let (program, directories) = (self.plan.program.clone(), self.directories());
-        let compare = move || compare::clean_and_equal(&program, &directories).map(|()| directories.len());
-        tokio::task::spawn_blocking(compare).await.context("cannot compare the nodes' files")?
+        let compare =
+            move || compare::clean_and_equal(&program, &directories).map(|()| directories.len());
+        tokio::task::spawn_blocking(compare)
+            .await
+            .context("cannot compare the nodes' files")?
     }
 
     /// The name of each node and the end of its log.
     pub fn log_tails(&self) -> Vec<(String, String)> {
-        self.nodes.iter().map(|node| (node.name().to_owned(), tail(node.log()))).collect()
+        self.nodes
+            .iter()
+            .map(|node| (node.name().to_owned(), tail(node.log())))
+            .collect()
     }
 
     /// Keeps the files when the cluster is dropped. Returns their directory.
@@ -453,5 +558,6 @@ pub fn caught_up(mut applied: impl Iterator<Item = u64> + Clone) -> bool {
 
 pub(crate) fn temporary_home(within: Option<&Path>) -> Result<TempDir> {
     let within = within.map_or_else(std::env::temp_dir, Path::to_owned);
-    TempDir::with_prefix_in("calamus-cluster-", within).context("cannot create a directory for the cluster")
+    TempDir::with_prefix_in("calamus-cluster-", within)
+        .context("cannot create a directory for the cluster")
 }

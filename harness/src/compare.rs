@@ -19,8 +19,13 @@ pub fn clean_and_equal(program: &Path, directories: &[PathBuf]) -> Result<()> {
         let output = clean_command(program).arg("check").arg(directory).output();
         let output = output.context(format!("cannot run {} check", program.display()))?;
         if !output.status.success() {
-            let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-            return Err(Error::new(format!("{} fails the check ({}):\n{report}", directory.display(), output.status)));
+            let report =
+                String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+            return Err(Error::new(format!(
+                "{} fails the check ({}):\n{report}",
+                directory.display(),
+                output.status
+            )));
         }
     }
     for pair in directories.windows(2) {
@@ -38,7 +43,10 @@ pub fn clean_and_equal(program: &Path, directories: &[PathBuf]) -> Result<()> {
 pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
     let (first, second) = (File::open(one)?, File::open(other)?);
     let (length, other_length) = (first.metadata()?.len(), second.metadata()?.len());
-    let (mut left, mut right) = (BufReader::with_capacity(1 << 20, first), BufReader::with_capacity(1 << 20, second));
+    let (mut left, mut right) = (
+        BufReader::with_capacity(1 << 20, first),
+        BufReader::with_capacity(1 << 20, second),
+    );
     let (one, other, common) = (one.display(), other.display(), length.min(other_length));
     let (mut a, mut b) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
     for (number, start) in (0..common).step_by(PAGE_BYTES).enumerate() {
@@ -47,10 +55,13 @@ pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
         right.read_exact(&mut b[..bytes])?;
         if a != b {
             let offset = a.iter().zip(&b).take_while(|(a, b)| a == b).count();
-            return Ok(Some(format!("{one} and {other} differ in page {number} from byte {offset} on")));
+            return Ok(Some(format!(
+                "{one} and {other} differ in page {number} from byte {offset} on"
+            )));
         }
     }
-    Ok((length != other_length).then(|| format!("{one} has {length} bytes, {other} has {other_length}")))
+    Ok((length != other_length)
+        .then(|| format!("{one} has {length} bytes, {other} has {other_length}")))
 }
 
 /// Returns the data file of the newest generation in a node's directory.
@@ -61,11 +72,16 @@ pub fn data_file(directory: &Path) -> std::io::Result<PathBuf> {
     let mut newest = None;
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix('g')?.parse::<u64>().ok());
+        let number = name
+            .to_str()
+            .and_then(|name| name.strip_prefix('g')?.parse::<u64>().ok());
         newest = newest.max(number);
     }
     let newest = newest.ok_or_else(|| {
-        std::io::Error::new(std::io::ErrorKind::NotFound, format!("{} holds no generation", directory.display()))
+        std::io::Error::new(
+            std::io::ErrorKind::NotFound,
+            format!("{} holds no generation", directory.display()),
+        )
     })?;
     Ok(directory.join(format!("g{newest}")).join("data"))
 }
@@ -90,6 +106,11 @@ mod tests {
         let found = difference(&one, &file("byte", &bytes)).unwrap().unwrap();
         assert!(found.contains("in page 1 from byte 5"), "{found}");
         let longer = file("longer", &vec![7; 4 * PAGE_BYTES]);
-        assert!(difference(&one, &longer).unwrap().unwrap().contains("bytes"));
+        assert!(
+            difference(&one, &longer)
+                .unwrap()
+                .unwrap()
+                .contains("bytes")
+        );
     }
 }

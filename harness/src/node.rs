@@ -113,7 +113,8 @@ impl Node {
     /// # Errors
     /// If the node is not running.
     pub fn running(&self) -> Result<&Process> {
-        self.process().ok_or_else(|| Error::new(format!("{} is not running", self.name)))
+        self.process()
+            .ok_or_else(|| Error::new(format!("{} is not running", self.name)))
     }
 
     /// Whether the node was removed from its cluster.
@@ -141,7 +142,11 @@ impl Node {
     /// If the control file cannot be written.
     pub fn set_disk(&self, fault: DiskFault) -> Result<()> {
         let mut text = format!("sync_delay_ms {}\n", fault.sync_delay_ms);
-        text.extend(fault.space_limit.map(|bytes| format!("space_limit {bytes}\n")));
+        text.extend(
+            fault
+                .space_limit
+                .map(|bytes| format!("space_limit {bytes}\n")),
+        );
         text.extend(fault.hang_syncs.then_some("hang_syncs\n"));
         // Rename into place, so that the node never reads a partial file.
         let [new, control] = ["new", "disk"].map(|extension| self.log.with_extension(extension));
@@ -160,9 +165,15 @@ impl Node {
         assert!(self.process.is_none(), "{} is already running", self.name);
         command.args(&self.flags).envs(self.environment.clone());
         if self.controlled_disk {
-            command.env("CALAMUS_DISK", "losing").env("CALAMUS_DISK_CONTROL", self.log.with_extension("disk"));
+            command
+                .env("CALAMUS_DISK", "losing")
+                .env("CALAMUS_DISK_CONTROL", self.log.with_extension("disk"));
         }
-        let what = format!("cannot start {} as {}", command.get_program().display(), self.name);
+        let what = format!(
+            "cannot start {} as {}",
+            command.get_program().display(),
+            self.name
+        );
         self.process = Some(Process::spawn(command, &self.log).context(what)?);
         Ok(())
     }
@@ -178,7 +189,8 @@ impl Node {
     /// If the directory cannot be removed.
     pub fn wipe(&mut self) -> Result<()> {
         self.kill();
-        std::fs::remove_dir_all(&self.directory).context(format!("cannot remove the directory of {}", self.name))
+        std::fs::remove_dir_all(&self.directory)
+            .context(format!("cannot remove the directory of {}", self.name))
     }
 
     /// Sends a signal if the node is running.
@@ -186,7 +198,9 @@ impl Node {
     /// # Errors
     /// If its process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        self.process().map_or(Ok(()), |process| process.signal(signal)).context(format!("cannot signal {}", self.name))
+        self.process()
+            .map_or(Ok(()), |process| process.signal(signal))
+            .context(format!("cannot signal {}", self.name))
     }
 
     /// Freezes the node with SIGSTOP.
@@ -194,7 +208,10 @@ impl Node {
     /// # Errors
     /// If the node is not running or does not freeze.
     pub async fn freeze(&self) -> Result<()> {
-        self.running()?.freeze().await.context(format!("cannot freeze {}", self.name))
+        self.running()?
+            .freeze()
+            .await
+            .context(format!("cannot freeze {}", self.name))
     }
 
     /// Resumes a frozen node.
@@ -224,12 +241,18 @@ impl Node {
     /// If it has.
     pub fn check_running(&mut self) -> Result<()> {
         let exited = self.process.as_mut().and_then(Process::try_wait);
-        exited.map_or(Ok(()), |status| Err(self.error(format!("exited unexpectedly with {status}"))))
+        exited.map_or(Ok(()), |status| {
+            Err(self.error(format!("exited unexpectedly with {status}")))
+        })
     }
 
     /// Creates an error that names the node and quotes the end of its log.
     pub fn error(&self, what: impl std::fmt::Display) -> Error {
-        Error::new(format!("{}: {what}; its log ends:\n{}", self.name, tail(&self.log)))
+        Error::new(format!(
+            "{}: {what}; its log ends:\n{}",
+            self.name,
+            tail(&self.log)
+        ))
     }
 
     /// The node's own status, or `None` if it does not respond.
@@ -241,7 +264,8 @@ impl Node {
     /// Whether the node's health service reports SERVING.
     pub async fn is_serving(&self) -> bool {
         let mut client = HealthClient::new(self.channel());
-        let response = tokio::time::timeout(STATUS_TIMEOUT, client.check(HealthCheckRequest::default())).await;
+        let response =
+            tokio::time::timeout(STATUS_TIMEOUT, client.check(HealthCheckRequest::default())).await;
         matches!(response, Ok(Ok(health)) if health.get_ref().status() == ServingStatus::Serving)
     }
 
@@ -251,7 +275,11 @@ impl Node {
     /// If the node rejects the scan or does not respond.
     pub async fn scan(&self, tree: &str, consistency: Consistency) -> Result<Vec<Entry>, Status> {
         let mut client = KvClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let request = ScanRequest { tree: tree.to_owned(), consistency: consistency.into(), ..ScanRequest::default() };
+        let request = ScanRequest {
+            tree: tree.to_owned(),
+            consistency: consistency.into(),
+            ..ScanRequest::default()
+        };
         let mut chunks = in_time(client.scan(request)).await?.into_inner();
         let mut entries = Vec::new();
         while let Some(chunk) = in_time(chunks.message()).await? {
@@ -273,7 +301,11 @@ pub fn lazy_channel(address: &str, connect_timeout: Duration) -> Result<Channel>
 ///
 /// # Errors
 /// If `address` is not HOST:PORT.
-pub fn lazy_channel_with(dialer: &Dialer, address: &str, connect_timeout: Duration) -> Result<Channel> {
+pub fn lazy_channel_with(
+    dialer: &Dialer,
+    address: &str,
+    connect_timeout: Duration,
+) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).context(address)?;
     Ok(dialer.connect_lazy(endpoint.connect_timeout(connect_timeout).tcp_nodelay(true)))
 }
@@ -281,7 +313,8 @@ pub fn lazy_channel_with(dialer: &Dialer, address: &str, connect_timeout: Durati
 /// Requests a node's own status. Returns `None` on an error or a timeout.
 pub async fn node_status(channel: Channel, timeout: Duration) -> Option<NodeStatus> {
     let mut client = ClusterClient::new(channel);
-    let response = tokio::time::timeout(timeout, client.status(StatusRequest { all_nodes: false })).await;
+    let response =
+        tokio::time::timeout(timeout, client.status(StatusRequest { all_nodes: false })).await;
     response.ok()?.ok()?.into_inner().node
 }
 
@@ -290,6 +323,12 @@ pub async fn node_status(channel: Channel, timeout: Duration) -> Option<NodeStat
 /// # Errors
 /// The call's error, or `DEADLINE_EXCEEDED` after 30 s.
 pub async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Err(Status::deadline_exceeded(format!("no response within {RESPONSE_TIMEOUT:?}")));
-    tokio::time::timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(late)
+    let late = |_| {
+        Err(Status::deadline_exceeded(format!(
+            "no response within {RESPONSE_TIMEOUT:?}"
+        )))
+    };
+    tokio::time::timeout(RESPONSE_TIMEOUT, call)
+        .await
+        .unwrap_or_else(late)
 }

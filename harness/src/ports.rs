@@ -21,10 +21,19 @@ const MAX_RESERVATIONS: usize = 128;
 static TAKEN: LazyLock<Mutex<(HashSet<u16>, VecDeque<UdpSocket>)>> = LazyLock::new(Mutex::default);
 
 fn range() -> std::ops::Range<u16> {
-    let ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let lowest = ephemeral.split_whitespace().next().and_then(|text| text.parse().ok()).unwrap_or(32_768_u16);
+    let ephemeral =
+        std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let lowest = ephemeral
+        .split_whitespace()
+        .next()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(32_768_u16);
     // If the ephemeral range starts low, fall back to high ports, although they may be ephemeral too.
-    if lowest > 12_000 { 10_000..lowest } else { 40_000..65_000 }
+    if lowest > 12_000 {
+        10_000..lowest
+    } else {
+        40_000..65_000
+    }
 }
 
 fn reserve(port: u16) -> io::Result<UdpSocket> {
@@ -46,14 +55,19 @@ pub fn free_address() -> io::Result<String> {
     let (taken, reservations) = &mut *TAKEN.lock();
     for _ in 0..1_000 {
         let port = rand::random_range(range.clone());
-        let Ok(reservation) = reserve(port) else { continue };
+        let Ok(reservation) = reserve(port) else {
+            continue;
+        };
         if taken.insert(port) {
             reservations.push_front(reservation);
             reservations.truncate(MAX_RESERVATIONS);
             return Ok(format!("127.0.0.1:{port}"));
         }
     }
-    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, format!("no free port in {range:?}")))
+    Err(io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        format!("no free port in {range:?}"),
+    ))
 }
 
 #[cfg(test)]

@@ -33,14 +33,19 @@ static FORKER: LazyLock<mpsc::Sender<ForkRequest>> = LazyLock::new(|| {
             let _ = reply.send(command.spawn().map(|child| Process { child, log }));
         }
     };
-    std::thread::Builder::new().name("forker".into()).spawn(run).expect("a thread can be started");
+    std::thread::Builder::new()
+        .name("forker".into())
+        .spawn(run)
+        .expect("a thread can be started");
     sender
 });
 
 /// Creates a command that inherits no `CALAMUS_*` variable from this process.
 pub fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CALAMUS_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CALAMUS_"))
+    {
         command.env_remove(name);
     }
     command
@@ -75,7 +80,10 @@ impl Process {
     pub fn spawn(mut command: Command, log: &Path) -> io::Result<Self> {
         let output = File::options().create(true).append(true).open(log)?;
         // In its own process group the child misses Ctrl-C, so the parent can stop its children in order.
-        command.stdout(output.try_clone()?).stderr(output).process_group(0);
+        command
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .process_group(0);
         Self::spawn_redirected(command, log)
     }
 
@@ -84,12 +92,17 @@ impl Process {
     /// # Errors
     /// If the program cannot be started.
     pub fn spawn_redirected(mut command: Command, log: &Path) -> io::Result<Self> {
-        if command.get_envs().all(|(name, value)| name != PARENT_VARIABLE || value.is_none()) {
+        if command
+            .get_envs()
+            .all(|(name, value)| name != PARENT_VARIABLE || value.is_none())
+        {
             command.env(PARENT_VARIABLE, std::process::id().to_string());
         }
         command.stdin(Stdio::null());
         let (reply, process) = mpsc::channel();
-        FORKER.send((command, log.to_owned(), reply)).expect("the forking thread never exits");
+        FORKER
+            .send((command, log.to_owned(), reply))
+            .expect("the forking thread never exits");
         process.recv().expect("the forking thread replies")
     }
 
@@ -133,7 +146,9 @@ impl Process {
     /// # Errors
     /// If the process does not freeze.
     pub async fn is_frozen(&self) -> io::Result<()> {
-        let wait = Wait::until(format!("process {} is frozen", self.id())).at_most(FREEZE_TIMEOUT).every_ms(5);
+        let wait = Wait::until(format!("process {} is frozen", self.id()))
+            .at_most(FREEZE_TIMEOUT)
+            .every_ms(5);
         while state(self.id()) != Some('T') {
             wait.pause().await?;
         }
@@ -153,7 +168,9 @@ impl Process {
     /// # Errors
     /// If it still runs after `limit`.
     pub async fn end(&mut self, limit: Duration) -> io::Result<ExitStatus> {
-        let wait = Wait::until(format!("process {} exits", self.id())).at_most(limit).every_ms(2);
+        let wait = Wait::until(format!("process {} exits", self.id()))
+            .at_most(limit)
+            .every_ms(2);
         while self.try_wait().is_none() {
             wait.pause().await?;
         }
@@ -178,7 +195,9 @@ pub fn state(process: u32) -> Option<char> {
 #[must_use]
 pub fn anonymous_bytes(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     kib.map_or(0, |kib| kib << 10)
 }
@@ -188,7 +207,9 @@ pub fn anonymous_bytes(process: u32) -> u64 {
 pub fn tail(log: &Path) -> String {
     let mut bytes = Vec::new();
     let _ = File::open(log).and_then(|mut file| {
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+        file.seek(SeekFrom::Start(
+            file.metadata()?.len().saturating_sub(TAIL_BYTES),
+        ))?;
         file.take(TAIL_BYTES).read_to_end(&mut bytes)
     });
     String::from_utf8_lossy(&bytes).into_owned()

@@ -25,21 +25,32 @@ impl Cluster {
     /// Opens the authority, or creates it.
     pub fn authority(&self) -> Result<Authority> {
         let dir = self.certs();
-        let authority = if dir.exists() { Authority::open(&dir) } else { Authority::create(&dir, in_days(10 * DAYS)) };
+        let authority = if dir.exists() {
+            Authority::open(&dir)
+        } else {
+            Authority::create(&dir, in_days(10 * DAYS))
+        };
         authority.context("there is no authority")
     }
 
     /// Issues a certificate for a user, and returns credentials that present it.
     pub fn certify_user(&self, name: &str) -> Result<Credentials> {
-        let dir = self.authority()?.issue_user(name, in_days(DAYS)).context("cannot issue a certificate")?;
+        let dir = self
+            .authority()?
+            .issue_user(name, in_days(DAYS))
+            .context("cannot issue a certificate")?;
         Credentials::from_dir(dir).context("cannot read a certificate")
     }
 
     /// Issues a certificate for a node, and passes it to the node's later starts.
     pub fn certify_node(&mut self, node: usize) -> Result<()> {
-        let issued = self.authority()?.issue_node(self.name(node), &["127.0.0.1".to_owned()], in_days(DAYS));
+        let issued =
+            self.authority()?
+                .issue_node(self.name(node), &["127.0.0.1".to_owned()], in_days(DAYS));
         let dir = issued.context("cannot issue a certificate")?;
-        self.node_mut(node).flags.push(format!("--certs={}", dir.display()));
+        self.node_mut(node)
+            .flags
+            .push(format!("--certs={}", dir.display()));
         Ok(())
     }
 

@@ -8,7 +8,11 @@ use std::process::Command;
 pub const SERVE: &[&str] = &["serve"];
 
 /// Extends `program` to run the node in `directory`. A node that already has a database needs no other flag.
-pub fn command(mut program: Command, subcommand: &[impl AsRef<OsStr>], directory: &Path) -> Command {
+pub fn command(
+    mut program: Command,
+    subcommand: &[impl AsRef<OsStr>],
+    directory: &Path,
+) -> Command {
     program.args(subcommand).arg("--dir").arg(directory);
     program
 }

@@ -17,7 +17,12 @@ pub struct Wait {
 impl Wait {
     /// Starts a wait that polls every 10 ms for at most [`LIMIT`]. `condition` appears in the timeout error.
     pub fn until(condition: impl Into<String>) -> Wait {
-        Wait { condition: condition.into(), began: Instant::now(), limit: LIMIT, interval: Duration::from_millis(10) }
+        Wait {
+            condition: condition.into(),
+            began: Instant::now(),
+            limit: LIMIT,
+            interval: Duration::from_millis(10),
+        }
     }
 
     /// Sets the timeout.
@@ -27,7 +32,10 @@ impl Wait {
 
     /// Sets the polling interval.
     pub fn every_ms(self, millis: u64) -> Wait {
-        Wait { interval: Duration::from_millis(millis), ..self }
+        Wait {
+            interval: Duration::from_millis(millis),
+            ..self
+        }
     }
 
     /// Sleeps for one interval.
@@ -36,7 +44,11 @@ impl Wait {
     /// [`io::ErrorKind::TimedOut`] once the timeout has expired.
     pub async fn pause(&self) -> io::Result<()> {
         if self.began.elapsed() >= self.limit {
-            let message = format!("timed out after {} s waiting until {}", self.limit.as_secs(), self.condition);
+            let message = format!(
+                "timed out after {} s waiting until {}",
+                self.limit.as_secs(),
+                self.condition
+            );
             return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
         tokio::time::sleep(self.interval).await;

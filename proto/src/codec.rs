@@ -22,7 +22,9 @@ impl<Sent, Received> Default for FittedCodec<Sent, Received> {
     }
 }
 
-impl<Sent: Message + 'static, Received: Message + Default + 'static> Codec for FittedCodec<Sent, Received> {
+impl<Sent: Message + 'static, Received: Message + Default + 'static> Codec
+    for FittedCodec<Sent, Received>
+{
     type Encode = Sent;
     type Decode = Received;
     type Encoder = FittedEncoder<Sent>;
@@ -45,7 +47,9 @@ impl<Sent: Message> Encoder for FittedEncoder<Sent> {
 
     fn encode(&mut self, message: Sent, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());
-        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+        message
+            .encode(buffer)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

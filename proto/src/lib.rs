@@ -31,7 +31,10 @@ debug_without_secret!(SignInRequest, SignInResponse, NewPassword);
 impl From<&v1::ReadPoint> for v1::SeenTxn {
     /// The newest transaction that was visible to a read.
     fn from(point: &v1::ReadPoint) -> Self {
-        Self { txn_id: point.txn_id, timeline: point.timeline }
+        Self {
+            txn_id: point.txn_id,
+            timeline: point.timeline,
+        }
     }
 }
 
@@ -44,21 +47,31 @@ impl v1::stream_call::Request {
     pub fn slots(&self) -> usize {
         use v1::operation::Kind;
         let reads = |operation: &v1::Operation| {
-            matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)))
+            matches!(
+                operation.kind,
+                Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
+            )
         };
         // The answer to a transaction that reads can be far larger than its request.
         let reads = matches!(self, Self::Txn(txn) if txn.operations.iter().chain(&txn.otherwise).any(reads));
-        self.encoded_len().div_ceil(16 << 10).max(if reads { 16 } else { 1 })
+        self.encoded_len()
+            .div_ceil(16 << 10)
+            .max(if reads { 16 } else { 1 })
     }
 }
 
 impl From<v1::StreamError> for tonic::Status {
     /// The status that the call would have returned outside a stream.
     fn from(error: v1::StreamError) -> Self {
-        let Some(detail) = error.detail else { return Self::unknown("an error without a detail") };
-        let encoded = tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&detail));
+        let Some(detail) = error.detail else {
+            return Self::unknown("an error without a detail");
+        };
+        let encoded =
+            tonic::metadata::MetadataValue::from_bytes(&prost::Message::encode_to_vec(&detail));
         let mut status = Self::new(error.code.into(), detail.message);
-        status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, encoded);
+        status
+            .metadata_mut()
+            .insert_bin(ERROR_DETAIL_METADATA, encoded);
         status
     }
 }
@@ -96,7 +109,8 @@ pub mod etcd {
     }
 
     /// The encoded descriptors of these packages.
-    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd-descriptors.bin"));
+    pub const FILE_DESCRIPTOR_SET: &[u8] =
+        include_bytes!(concat!(env!("OUT_DIR"), "/etcd-descriptors.bin"));
 }
 
 /// The encoded descriptors of all files, for the reflection service.

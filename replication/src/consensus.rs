@@ -137,10 +137,14 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// Runs a new quorum round and returns the log id that must be applied before a read is served. With a term, this
     /// node must lead that term. With `None`, a follower asks the leader.
-    fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>>;
+    fn read_index(
+        &self,
+        term: Option<Term>,
+    ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>>;
 
     /// Waits until this node has applied the entry. Returns at once for `None`.
-    fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>>;
+    fn wait_applied(&self, log_id: Option<LogId>)
+    -> BoxFuture<'static, Result<(), ReadIndexError>>;
 
     /// Subscribes to this node's leadership state.
     fn leadership(&self) -> watch::Receiver<Leadership>;

@@ -141,7 +141,10 @@ pub mod reason {
     /// Returns the constant that equals `word`, or [`OTHER`].
     #[must_use]
     pub fn known(word: &str) -> &'static str {
-        ALL.iter().find(|known| **known == word).copied().unwrap_or(OTHER)
+        ALL.iter()
+            .find(|known| **known == word)
+            .copied()
+            .unwrap_or(OTHER)
     }
 }
 
@@ -173,17 +176,29 @@ pub struct TxnError {
 impl TxnError {
     /// An invalid request. Nothing was changed, and a retry would fail again.
     pub fn invalid(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { outcome: Outcome::NotCommitted, reason, message: message.into(), leader: None, retryable: false }
+        Self {
+            outcome: Outcome::NotCommitted,
+            reason,
+            message: message.into(),
+            leader: None,
+            retryable: false,
+        }
     }
 
     /// A transient failure. Nothing was changed, and the request may be retried.
     pub fn not_committed(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { retryable: true, ..Self::invalid(reason, message) }
+        Self {
+            retryable: true,
+            ..Self::invalid(reason, message)
+        }
     }
 
     /// The transaction may have been committed. Not retryable, because a retry could execute it twice.
     pub fn unknown(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { outcome: Outcome::Unknown, ..Self::invalid(reason, message) }
+        Self {
+            outcome: Outcome::Unknown,
+            ..Self::invalid(reason, message)
+        }
     }
 
     /// Adds the leader's address.
@@ -197,8 +212,15 @@ impl TxnError {
     #[must_use]
     pub fn not_leader(leader: Option<&LeaderInfo>) -> Self {
         match leader {
-            Some(LeaderInfo { name, address, term, .. }) => {
-                let text = format!("this node does not lead; {name} at {address} leads term {term}: send it there");
+            Some(LeaderInfo {
+                name,
+                address,
+                term,
+                ..
+            }) => {
+                let text = format!(
+                    "this node does not lead; {name} at {address} leads term {term}: send it there"
+                );
                 Self::not_committed(reason::NOT_LEADER, text).with_leader(leader)
             }
             None => Self::not_committed(
@@ -221,11 +243,14 @@ impl TxnError {
             .with_leader(Some(leader)),
             ReadIndexError::Timeout { .. } => Self::not_committed(
                 reason::TIMEOUT,
-                format!("there is no read point: {error}; nothing was changed, send it again when a quorum is up"),
+                format!(
+                    "there is no read point: {error}; nothing was changed, send it again when a quorum is up"
+                ),
             ),
-            ReadIndexError::Stopped { .. } => {
-                Self::not_committed(reason::STOPPING, format!("{error}; nothing was changed, ask another node"))
-            }
+            ReadIndexError::Stopped { .. } => Self::not_committed(
+                reason::STOPPING,
+                format!("{error}; nothing was changed, ask another node"),
+            ),
         }
     }
 
@@ -322,9 +347,16 @@ mod tests {
 
     #[test]
     fn an_unrecognised_detail_is_unknown_and_never_retryable() {
-        let detail =
-            ErrorDetail { outcome: 77, reason: "of a later version".to_owned(), retryable: true, ..Default::default() };
+        let detail = ErrorDetail {
+            outcome: 77,
+            reason: "of a later version".to_owned(),
+            retryable: true,
+            ..Default::default()
+        };
         let error = TxnError::from_detail(detail);
-        assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::Unknown, reason::OTHER, false));
+        assert_eq!(
+            (error.outcome, error.reason, error.retryable),
+            (Outcome::Unknown, reason::OTHER, false)
+        );
     }
 }

@@ -170,7 +170,10 @@ impl Reach {
     /// Takes a map from node names to the addresses (`host:port`) to use instead of the advertised ones.
     #[must_use]
     pub fn new(overrides: BTreeMap<String, String>) -> Self {
-        Self { overrides: Arc::new(overrides), ..Self::default() }
+        Self {
+            overrides: Arc::new(overrides),
+            ..Self::default()
+        }
     }
 
     /// Opens every connection to another node with this dialer.
@@ -215,7 +218,10 @@ mod tests {
 
     #[test]
     fn heartbeats_longer_than_elections_are_refused() {
-        let config = NodeConfig { heartbeat_interval: Duration::from_secs(2), ..NodeConfig::default() };
+        let config = NodeConfig {
+            heartbeat_interval: Duration::from_secs(2),
+            ..NodeConfig::default()
+        };
         assert!(openraft_config(&config, "test").is_err());
     }
 

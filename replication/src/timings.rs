@@ -57,7 +57,10 @@ struct Recent {
 impl Recent {
     /// The frames up to `last`, newest first.
     fn up_to(&mut self, last: LogId) -> impl Iterator<Item = &mut FrameTrace> {
-        self.frames.iter_mut().rev().skip_while(move |frame| frame.log_id > last)
+        self.frames
+            .iter_mut()
+            .rev()
+            .skip_while(move |frame| frame.log_id > last)
     }
 }
 
@@ -70,25 +73,53 @@ impl Timings {
 
     pub fn appended(&self, frames: &[Frame]) {
         self.update(|recent, appended| {
-            let Some(first) = frames.first().map(|frame| frame.log_id().index) else { return };
+            let Some(first) = frames.first().map(|frame| frame.log_id().index) else {
+                return;
+            };
             // A new leader may have replaced the end of the log.
-            while recent.frames.pop_back_if(|old| old.log_id.index >= first).is_some() {}
-            while recent.milestones.pop_back_if(|(index, _)| *index >= first).is_some() {}
-            if recent.milestones.back().is_none_or(|(_, at)| appended - *at >= SECOND) {
+            while recent
+                .frames
+                .pop_back_if(|old| old.log_id.index >= first)
+                .is_some()
+            {}
+            while recent
+                .milestones
+                .pop_back_if(|(index, _)| *index >= first)
+                .is_some()
+            {}
+            if recent
+                .milestones
+                .back()
+                .is_none_or(|(_, at)| appended - *at >= SECOND)
+            {
                 recent.milestones.push_back((first, appended));
             }
             recent.frames.extend(frames.iter().map(|frame| {
                 let (log_id, kind, bytes) = (frame.log_id(), frame.kind(), frame.frame_bytes());
-                FrameTrace { log_id, kind, bytes, appended, synced: None, acknowledged: Vec::new(), applied: None }
+                FrameTrace {
+                    log_id,
+                    kind,
+                    bytes,
+                    appended,
+                    synced: None,
+                    acknowledged: Vec::new(),
+                    applied: None,
+                }
             }));
-            recent.frames.drain(..recent.frames.len().saturating_sub(TRACED_FRAMES));
-            recent.milestones.drain(..recent.milestones.len().saturating_sub(MILESTONES));
+            recent
+                .frames
+                .drain(..recent.frames.len().saturating_sub(TRACED_FRAMES));
+            recent
+                .milestones
+                .drain(..recent.milestones.len().saturating_sub(MILESTONES));
         });
     }
 
     pub fn synced(&self, last: LogId) {
         self.update(|recent, now| {
-            let new = recent.up_to(last).take_while(|frame| frame.synced.is_none());
+            let new = recent
+                .up_to(last)
+                .take_while(|frame| frame.synced.is_none());
             for frame in new {
                 let took = now - frame.appended;
                 frame.synced = Some(took);
@@ -100,8 +131,14 @@ impl Timings {
     /// `peer` has answered frames up to `last`, which this node sent at `sent`.
     pub fn acknowledged(&self, peer: RaftId, last: LogId, sent: Instant) {
         self.update(|recent, now| {
-            recent.round_trips.entry(peer).or_default().record_time(now - sent);
-            let new = recent.up_to(last).take_while(|frame| frame.acknowledged.iter().all(|(id, _)| *id != peer));
+            recent
+                .round_trips
+                .entry(peer)
+                .or_default()
+                .record_time(now - sent);
+            let new = recent
+                .up_to(last)
+                .take_while(|frame| frame.acknowledged.iter().all(|(id, _)| *id != peer));
             new.for_each(|frame| frame.acknowledged.push((peer, now - frame.appended)));
         });
     }
@@ -109,7 +146,11 @@ impl Timings {
     pub fn applied(&self, log_id: LogId, began: Instant) {
         self.update(|recent, now| {
             self.apply_times.record_time(now - began);
-            if let Some(frame) = recent.up_to(log_id).next().filter(|frame| frame.log_id == log_id) {
+            if let Some(frame) = recent
+                .up_to(log_id)
+                .next()
+                .filter(|frame| frame.log_id == log_id)
+            {
                 frame.applied = Some(now - frame.appended);
             }
         });
@@ -121,23 +162,46 @@ impl Timings {
     }
 
     pub fn last_frame_bytes(&self) -> u64 {
-        self.recent.lock().frames.back().map_or(0, |frame| frame.bytes as u64)
+        self.recent
+            .lock()
+            .frames
+            .back()
+            .map_or(0, |frame| frame.bytes as u64)
     }
 
     pub fn sync_time(&self, log_id: LogId) -> Option<Duration> {
-        self.recent.lock().up_to(log_id).next().filter(|frame| frame.log_id == log_id)?.synced
+        self.recent
+            .lock()
+            .up_to(log_id)
+            .next()
+            .filter(|frame| frame.log_id == log_id)?
+            .synced
     }
 
     pub fn round_trips(&self, peer: RaftId) -> Distribution {
-        self.recent.lock().round_trips.get(&peer).map(Histogram::read).unwrap_or_default()
+        self.recent
+            .lock()
+            .round_trips
+            .get(&peer)
+            .map(Histogram::read)
+            .unwrap_or_default()
     }
 
     /// How long ago the frame at `index` was appended, to a second. For a frame older than all records, their age.
     pub fn age(&self, index: LogIndex) -> Duration {
         let recent = self.recent.lock();
-        let exact = recent.frames.iter().find(|frame| frame.log_id.index == index).map(|frame| frame.appended);
-        let before = recent.milestones.partition_point(|(first, _)| *first <= index).saturating_sub(1);
-        exact.or(recent.milestones.get(before).map(|(_, at)| *at)).map_or(Duration::ZERO, |at| at.elapsed())
+        let exact = recent
+            .frames
+            .iter()
+            .find(|frame| frame.log_id.index == index)
+            .map(|frame| frame.appended);
+        let before = recent
+            .milestones
+            .partition_point(|(first, _)| *first <= index)
+            .saturating_sub(1);
+        exact
+            .or(recent.milestones.get(before).map(|(_, at)| *at))
+            .map_or(Duration::ZERO, |at| at.elapsed())
     }
 }
 
@@ -152,7 +216,10 @@ pub struct SlowLog {
 impl SlowLog {
     /// Sets the time from which work is slow; zero for never.
     pub fn set_limit(&self, limit: Duration) {
-        self.limit_micros.store(u64::try_from(limit.as_micros()).unwrap_or(u64::MAX), Relaxed);
+        self.limit_micros.store(
+            u64::try_from(limit.as_micros()).unwrap_or(u64::MAX),
+            Relaxed,
+        );
     }
 
     /// If work that `took` so long is due a line, returns how many lines were left out before it.
@@ -185,7 +252,13 @@ mod tests {
 
     fn frames(term: u64, indexes: std::ops::Range<u64>) -> Vec<Frame> {
         let blank = |index| {
-            Frame::encode(FrameKind::Blank, LogId::new(term, index), None, 0, Payload::new([].as_slice().into()))
+            Frame::encode(
+                FrameKind::Blank,
+                LogId::new(term, index),
+                None,
+                0,
+                Payload::new([].as_slice().into()),
+            )
         };
         indexes.map(blank).collect()
     }
@@ -198,19 +271,32 @@ mod tests {
         timings.appended(&frames(2, 98..99));
         timings.synced(LogId::new(1, 99));
         timings.applied(LogId::new(1, 97), Instant::now());
-        let steps = |frame: &FrameTrace| (frame.synced.is_some(), frame.acknowledged.len(), frame.applied.is_some());
+        let steps = |frame: &FrameTrace| {
+            (
+                frame.synced.is_some(),
+                frame.acknowledged.len(),
+                frame.applied.is_some(),
+            )
+        };
         let traced = timings.frames();
         let last: Vec<_> = traced.iter().rev().take(3).map(steps).collect();
         assert_eq!(last, [(false, 0, false), (true, 1, true), (true, 1, false)]);
-        assert_eq!((traced.len(), timings.round_trips(RaftId(7)).count()), (TRACED_FRAMES - 1, 1));
+        assert_eq!(
+            (traced.len(), timings.round_trips(RaftId(7)).count()),
+            (TRACED_FRAMES - 1, 1)
+        );
     }
 
     #[test]
     fn an_old_frame_has_the_age_of_the_milestone_before_it() {
         let timings = Timings::default();
         let ago = |seconds| Instant::now() - Duration::from_secs(seconds);
-        timings.recent.lock().milestones = [(LogIndex(10), ago(30)), (LogIndex(20), ago(10))].into();
-        assert_eq!([3, 10, 19, 20, 99].map(|index| timings.age(LogIndex(index)).as_secs() / 10), [3, 3, 3, 1, 1]);
+        timings.recent.lock().milestones =
+            [(LogIndex(10), ago(30)), (LogIndex(20), ago(10))].into();
+        assert_eq!(
+            [3, 10, 19, 20, 99].map(|index| timings.age(LogIndex(index)).as_secs() / 10),
+            [3, 3, 3, 1, 1]
+        );
     }
 
     #[test]
@@ -218,7 +304,10 @@ mod tests {
         let log = SlowLog::default();
         assert_eq!(log.admit(Duration::MAX), None);
         log.set_limit(SECOND);
-        assert_eq!([SECOND / 2, SECOND, SECOND, SECOND].map(|took| log.admit(took)), [None, Some(0), None, None]);
+        assert_eq!(
+            [SECOND / 2, SECOND, SECOND, SECOND].map(|took| log.admit(took)),
+            [None, Some(0), None, None]
+        );
         log.last.lock().0 = Some(Instant::now() - SECOND);
         assert_eq!(log.admit(SECOND), Some(2));
     }

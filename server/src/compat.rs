@@ -38,14 +38,21 @@ pub mod place {
         Unfinished(crate::startup::first_start::FirstStart),
     }
 
-    pub fn look(disk: &dyn calamus_engine::env::Disk, directory: &std::path::Path) -> Result<Place, Failure> {
+    pub fn look(
+        disk: &dyn calamus_engine::env::Disk,
+        directory: &std::path::Path,
+    ) -> Result<Place, Failure> {
         match inspect(disk, directory)? {
             DirectoryState::Database => Ok(Place::Database),
             DirectoryState::New => Ok(Place::New),
             DirectoryState::Unfinished(file) => Ok(Place::Unfinished(file.flags)),
             DirectoryState::MetaLost => {
                 let what = format!("{} has no node.meta", directory.display());
-                Err(Failure::new(what, "the file was lost", "run `calamus serve` on it, and its peers seed it"))
+                Err(Failure::new(
+                    what,
+                    "the file was lost",
+                    "run `calamus serve` on it, and its peers seed it",
+                ))
             }
         }
     }

@@ -37,8 +37,17 @@ pub struct Failure {
 
 impl Failure {
     /// A failure that changed nothing.
-    pub fn new(what: impl Into<String>, why: impl fmt::Display, next: impl Into<String>) -> Failure {
-        Failure { exit: Exit::Failed, what: what.into(), why: why.to_string(), next: next.into() }
+    pub fn new(
+        what: impl Into<String>,
+        why: impl fmt::Display,
+        next: impl Into<String>,
+    ) -> Failure {
+        Failure {
+            exit: Exit::Failed,
+            what: what.into(),
+            why: why.to_string(),
+            next: next.into(),
+        }
     }
 
     /// A failure to obtain a resource from the operating system, such as a thread or a signal handler.
@@ -49,7 +58,10 @@ impl Failure {
     /// Replaces the advice on what to do next.
     #[must_use]
     pub fn with_next(self, next: impl Into<String>) -> Failure {
-        Failure { next: next.into(), ..self }
+        Failure {
+            next: next.into(),
+            ..self
+        }
     }
 
     /// Replaces the exit code.
@@ -60,7 +72,11 @@ impl Failure {
 
 impl From<calamus_tls::FileError> for Failure {
     fn from(error: calamus_tls::FileError) -> Failure {
-        Failure::new(format!("cannot use {}", error.path.display()), error.why, error.next)
+        Failure::new(
+            format!("cannot use {}", error.path.display()),
+            error.why,
+            error.next,
+        )
     }
 }
 

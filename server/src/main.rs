@@ -11,7 +11,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const PURGE_DELAY: c_int = 15;
 
 // The `mimalloc` crate links these functions, but does not expose them.
-#[expect(unsafe_code, reason = "the options of the allocator have no safe interface")]
+#[expect(
+    unsafe_code,
+    reason = "the options of the allocator have no safe interface"
+)]
 unsafe extern "C" {
     fn mi_option_set(option: c_int, value: c_long);
     #[cfg(test)]

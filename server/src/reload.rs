@@ -29,8 +29,16 @@ pub fn apply_at_start(monitor: &Monitor, config: &ServeConfig) {
     apply(monitor, &config.monitoring);
     monitor.settings.lock().clone_from(&config.settings);
     let identity = monitor.node.engine().identity();
-    for (name, stored) in [("name", identity.name), ("listen", identity.listen), ("advertise", identity.advertise)] {
-        if config.settings.iter().any(|setting| setting.name == name && setting.value != stored) {
+    for (name, stored) in [
+        ("name", identity.name),
+        ("listen", identity.listen),
+        ("advertise", identity.advertise),
+    ] {
+        if config
+            .settings
+            .iter()
+            .any(|setting| setting.name == name && setting.value != stored)
+        {
             monitor.note_setting(name, &stored, "the node's directory");
         }
     }
@@ -40,7 +48,10 @@ fn apply(monitor: &Monitor, config: &MonitoringConfig) {
     let slow = Duration::from_millis(config.slow_ms.into());
     monitor.calls.slow.set_limit(slow);
     monitor.node.batch_times().slow.set_limit(slow);
-    monitor.calls.is_on.store(!config.no_metrics, std::sync::atomic::Ordering::Relaxed);
+    monitor
+        .calls
+        .is_on
+        .store(!config.no_metrics, std::sync::atomic::Ordering::Relaxed);
     monitor.node.set_tracing(!config.no_metrics);
 }
 
@@ -56,7 +67,9 @@ pub async fn on_signal(
         let source = started.clone();
         match tokio::task::spawn_blocking(move || read_again(source)).await {
             Ok(Ok(config)) => take_up(&config, started, monitor, &targets),
-            Ok(Err(Failure { what, why, next, .. })) => error!(why, next, "nothing was reloaded: {what}"),
+            Ok(Err(Failure {
+                what, why, next, ..
+            })) => error!(why, next, "nothing was reloaded: {what}"),
             Err(panic) => error!(%panic, "nothing was reloaded"),
         }
     }
@@ -65,8 +78,16 @@ pub async fn on_signal(
 fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
     let dir = config.dir.clone();
     // A pipe is empty the second time, and that would remove all targets.
-    if let Some(path) = config.config.as_ref().filter(|path| path.exists() && !path.is_file()) {
-        return Err(Failure::new(format!("{} cannot be read again", path.display()), "it is not a regular file", ""));
+    if let Some(path) = config
+        .config
+        .as_ref()
+        .filter(|path| path.exists() && !path.is_file())
+    {
+        return Err(Failure::new(
+            format!("{} cannot be read again", path.display()),
+            "it is not a regular file",
+            "",
+        ));
     }
     match &config.arguments {
         Some(arguments) => config = flags::resolve(arguments, Variables::Read)?,
@@ -75,33 +96,66 @@ fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
     config.file.iter().try_for_each(ConfigFile::check_keys)?;
     // The directory of a running node does not change.
     config.node.dir = dir;
-    let (disk, targets) = (RealDisk::new(), config.file.as_ref().map(ConfigFile::targets).unwrap_or_default());
+    let (disk, targets) = (
+        RealDisk::new(),
+        config
+            .file
+            .as_ref()
+            .map(ConfigFile::targets)
+            .unwrap_or_default(),
+    );
     Protections::check_reload(&disk, &config, &targets)?.remember(&disk, &config)?;
     Ok(config)
 }
 
-fn take_up(config: &ServeConfig, started: &ServeConfig, monitor: &Monitor, targets: &watch::Sender<Targets>) {
+fn take_up(
+    config: &ServeConfig,
+    started: &ServeConfig,
+    monitor: &Monitor,
+    targets: &watch::Sender<Targets>,
+) {
     apply(monitor, &config.monitoring);
     if let Ok(filter) = log::parse_filter(&config.log) {
         log::replace_filter(filter);
     }
-    let new_targets = config.file.as_ref().map(ConfigFile::targets).unwrap_or_default();
+    let new_targets = config
+        .file
+        .as_ref()
+        .map(ConfigFile::targets)
+        .unwrap_or_default();
     if *targets.borrow() != new_targets {
         targets.send_replace(new_targets);
     }
     let mut settings = monitor.settings.lock();
     settings.retain(|setting| !setting.name.starts_with("backup."));
-    for new in config.settings.iter().filter(|setting| is_reloadable(setting)) {
+    for new in config
+        .settings
+        .iter()
+        .filter(|setting| is_reloadable(setting))
+    {
         match settings.iter_mut().find(|old| old.name == new.name) {
             Some(old) => old.clone_from(new),
             None => settings.push(new.clone()),
         }
     }
-    let is_as_started =
-        |new: &Setting| started.settings.iter().any(|old| (&old.name, &old.value) == (&new.name, &new.value));
-    let waiting = config.settings.iter().filter(|new| !is_reloadable(new) && !is_as_started(new));
-    match &waiting.map(|setting| setting.name.as_str()).collect::<Vec<_>>()[..] {
+    let is_as_started = |new: &Setting| {
+        started
+            .settings
+            .iter()
+            .any(|old| (&old.name, &old.value) == (&new.name, &new.value))
+    };
+    let waiting = config
+        .settings
+        .iter()
+        .filter(|new| !is_reloadable(new) && !is_as_started(new));
+    match &waiting
+        .map(|setting| setting.name.as_str())
+        .collect::<Vec<_>>()[..]
+    {
         [] => info!("the configuration was reloaded"),
-        names => warn!(settings = names.join(", "), "the configuration was reloaded, but some changes need a restart"),
+        names => warn!(
+            settings = names.join(", "),
+            "the configuration was reloaded, but some changes need a restart"
+        ),
     }
 }

@@ -31,14 +31,20 @@ impl ScratchDir {
     pub fn create(parent: &Path, prefix: &str) -> io::Result<ScratchDir> {
         remove_abandoned(parent, prefix);
         let mode = Permissions::from_mode(private::DIRECTORY_MODE);
-        let directory = tempfile::Builder::new().prefix(prefix).permissions(mode).tempdir_in(parent)?;
+        let directory = tempfile::Builder::new()
+            .prefix(prefix)
+            .permissions(mode)
+            .tempdir_in(parent)?;
         // The marker gets its name only once it is locked.
         let unnamed = directory.path().join("new");
         let marker = private::create_file(&unnamed)?;
         // On a file system without locks, no other process can lock the marker either, so none removes the directory.
         let _ = marker.try_lock();
         fs::rename(unnamed, directory.path().join(MARKER))?;
-        Ok(ScratchDir { path: directory.keep(), marker: Some(marker) })
+        Ok(ScratchDir {
+            path: directory.keep(),
+            marker: Some(marker),
+        })
     }
 
     /// The place for the contents. It does not exist at first.
@@ -75,13 +81,17 @@ fn remove(path: &Path, marker: Option<File>) {
 
 /// Removes the directories with this prefix that dead processes have left in `parent`, as far as that is possible.
 pub(crate) fn remove_abandoned(parent: &Path, prefix: &str) {
-    let Ok(entries) = fs::read_dir(parent) else { return };
+    let Ok(entries) = fs::read_dir(parent) else {
+        return;
+    };
     for entry in entries.flatten() {
         if !entry.file_name().to_string_lossy().starts_with(prefix) {
             continue;
         }
         // This does not follow a link, which another user may have put into a shared directory.
-        let is_own = entry.metadata().is_ok_and(|found| found.is_dir() && is_of_this_user(&found));
+        let is_own = entry
+            .metadata()
+            .is_ok_and(|found| found.is_dir() && is_of_this_user(&found));
         if is_own && let Some(marker) = lock_unused(&entry.path().join(MARKER)) {
             remove(&entry.path(), Some(marker));
         }
@@ -108,7 +118,8 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let live = ScratchDir::create(parent.path(), "test-").unwrap();
         fs::create_dir(live.work_path()).unwrap();
-        let [abandoned, foreign] = ["test-dead", "test-results"].map(|name| parent.path().join(name));
+        let [abandoned, foreign] =
+            ["test-dead", "test-results"].map(|name| parent.path().join(name));
         fs::create_dir_all(abandoned.join(WORK)).unwrap();
         fs::write(abandoned.join(MARKER), "").unwrap();
         fs::create_dir_all(foreign.join(WORK)).unwrap();

@@ -97,7 +97,11 @@ impl SeedPreference {
     }
 
     pub(crate) fn following(disk: Arc<dyn Disk>, dir: &Path, targets: CurrentTargets) -> Self {
-        Self { disk, dir: dir.to_owned(), targets }
+        Self {
+            disk,
+            dir: dir.to_owned(),
+            targets,
+        }
     }
 
     /// Applies the source `given` on the command line, or else the stored one.
@@ -115,13 +119,18 @@ impl SeedPreference {
         if let Some(given) = given {
             return self.take(node, given).map_err(|error| unusable(&error));
         }
-        let Some(bytes) = small_file::read(&*self.disk, &self.dir, FILE).map_err(|error| unusable(&error))? else {
+        let Some(bytes) =
+            small_file::read(&*self.disk, &self.dir, FILE).map_err(|error| unusable(&error))?
+        else {
             return Ok(());
         };
         let source = String::from_utf8_lossy(&bytes).trim().to_owned();
         // The configuration may have changed since the file was written. That must not prevent a start.
         if let Err(why) = source.parse().and_then(|source| self.take(node, &source)) {
-            warn!(source, why, "ignoring the unusable source in the file `{FILE}`; seeding may use any node");
+            warn!(
+                source,
+                why, "ignoring the unusable source in the file `{FILE}`; seeding may use any node"
+            );
         }
         Ok(())
     }
@@ -136,7 +145,12 @@ impl SeedPreference {
             PreferredSource::Leader => SeedFrom::Leader,
             PreferredSource::Node(name) => SeedFrom::Node(name.clone()),
             PreferredSource::Target(name) => {
-                let place = self.targets.borrow().place(name).cloned().map_err(|error| error.to_string())?;
+                let place = self
+                    .targets
+                    .borrow()
+                    .place(name)
+                    .cloned()
+                    .map_err(|error| error.to_string())?;
                 self.archive(node, source, &place)?
             }
             PreferredSource::Place(place) => self.archive(node, source, place)?,
@@ -148,16 +162,30 @@ impl SeedPreference {
         Ok(())
     }
 
-    fn archive(&self, node: &Node, source: &PreferredSource, place: &PlaceUrl) -> Result<SeedFrom, String> {
+    fn archive(
+        &self,
+        node: &Node,
+        source: &PreferredSource,
+        place: &PlaceUrl,
+    ) -> Result<SeedFrom, String> {
         let store = place.open().map_err(|failure| failure.to_string())?;
         let backups = Backups::new(store, BackupOptions::default());
-        Ok(SeedFrom::Archive(Arc::new(SeedArchive::new(source.to_string(), backups, node.engine()))))
+        Ok(SeedFrom::Archive(Arc::new(SeedArchive::new(
+            source.to_string(),
+            backups,
+            node.engine(),
+        ))))
     }
 
     fn persist(&self, source: &PreferredSource) -> Result<(), StorageError> {
         match source {
             PreferredSource::Any => small_file::remove(&*self.disk, &self.dir, FILE),
-            source => small_file::write(&*self.disk, &self.dir, FILE, format!("{source}\n").as_bytes()),
+            source => small_file::write(
+                &*self.disk,
+                &self.dir,
+                FILE,
+                format!("{source}\n").as_bytes(),
+            ),
         }
     }
 
@@ -181,13 +209,27 @@ mod tests {
             ("node:n2", PreferredSource::Node("n2".to_owned())),
             ("node:leader", PreferredSource::Node("leader".to_owned())),
             ("backup:cold", PreferredSource::Target("cold".to_owned())),
-            ("backup:/var/backups", PreferredSource::Place("/var/backups".parse().expect("a valid URL"))),
-            ("backup:s3://cold/a", PreferredSource::Place("s3://cold/a".parse().expect("a valid URL"))),
+            (
+                "backup:/var/backups",
+                PreferredSource::Place("/var/backups".parse().expect("a valid URL")),
+            ),
+            (
+                "backup:s3://cold/a",
+                PreferredSource::Place("s3://cold/a".parse().expect("a valid URL")),
+            ),
         ] {
             assert_eq!(text.parse::<PreferredSource>().as_ref(), Ok(&source));
             assert_eq!(source.to_string(), text);
         }
-        for bad in ["", "n2", "node:", "node:a b", "backup:", "backup:gs://x/y", "follower"] {
+        for bad in [
+            "",
+            "n2",
+            "node:",
+            "node:a b",
+            "backup:",
+            "backup:gs://x/y",
+            "follower",
+        ] {
             assert!(bad.parse::<PreferredSource>().is_err(), "{bad}");
         }
     }

@@ -101,10 +101,16 @@ pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), F
         restart::clear_one_time_flags(&mut config.node);
     }
     let runtime = match config.workers {
-        1 => tokio::runtime::Builder::new_current_thread().enable_all().build(),
-        workers => tokio::runtime::Builder::new_multi_thread().worker_threads(workers.into()).enable_all().build(),
+        1 => tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build(),
+        workers => tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(workers.into())
+            .enable_all()
+            .build(),
     };
-    let runtime = runtime.map_err(|error| Failure::resource_limit("cannot start threads", error))?;
+    let runtime =
+        runtime.map_err(|error| Failure::resource_limit("cannot start threads", error))?;
     let ended = runtime.block_on(serve(&config, gate));
     // Blocking tasks, such as a scan or a checkpoint, must not delay the exit.
     runtime.shutdown_timeout(DRAIN);
@@ -116,7 +122,9 @@ async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::new()?;
     let ended = run_node(config, gate, &mut signals).await;
     let pause = restart::pause_after_failure().filter(|_| !signals.received);
-    let (Err(failure), Some(pause)) = (&ended, pause) else { return ended };
+    let (Err(failure), Some(pause)) = (&ended, pause) else {
+        return ended;
+    };
     error!(%failure, ?pause, "this node could not restart; retrying");
     tokio::select! {
         _ = signals.next() => ended,
@@ -124,10 +132,17 @@ async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     }
 }
 
-async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownSignals) -> Result<(), Failure> {
+async fn run_node(
+    config: &ServeConfig,
+    gate: FaultGate,
+    signals: &mut ShutdownSignals,
+) -> Result<(), Failure> {
     let began = Instant::now();
     let files = connections::raise_limit();
-    let file = config.file.clone().map_or_else(|| ConfigFile::read(config.config.as_deref()), Ok)?;
+    let file = config
+        .file
+        .clone()
+        .map_or_else(|| ConfigFile::read(config.config.as_deref()), Ok)?;
     file.check_keys()?;
     let tls = certificates::load(config)?;
     let dialer = tls.dialer();
@@ -141,20 +156,41 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
         opened = Box::pin(startup::open_with(config, disk)) => opened?,
         _ = signals.next() => return Ok(()),
     };
-    let Opened { disk, engine, listening, first_start } = opened;
+    let Opened {
+        disk,
+        engine,
+        listening,
+        first_start,
+    } = opened;
     certificates::check(&tls, &engine, config).inspect_err(|_| engine.close())?;
-    protections.remember(&*disk, config).inspect_err(|_| engine.close())?;
+    protections
+        .remember(&*disk, config)
+        .inspect_err(|_| engine.close())?;
     if let Some(limits) = file_system_limits(&config.dir) {
         warn!("{limits}");
     }
     let identity = engine.identity();
-    small_file::write(&*disk, &config.dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes())
-        .map_err(|error| Failure::new("cannot write the file `pid`", error, "check the disk of --dir"))?;
+    small_file::write(
+        &*disk,
+        &config.dir,
+        PID_FILE,
+        format!("{}\n", std::process::id()).as_bytes(),
+    )
+    .map_err(|error| {
+        Failure::new(
+            "cannot write the file `pid`",
+            error,
+            "check the disk of --dir",
+        )
+    })?;
     let ((set_targets, targets), runs) = (watch::channel(file.targets()), Runs::default());
     let hold_bytes = u64::from(config.seed_hold_mib) << 20;
     let holds = hold::begin(&engine, &targets.borrow(), hold_bytes);
     let node = start_node(engine, config, dialer).await?;
-    let beyond_loopback = listening.socket.local_addr().is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
+    let beyond_loopback = listening
+        .socket
+        .local_addr()
+        .is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
     let access = Access::new(&node, tls, audit, &config.security, beyond_loopback);
     if access.status().exposed {
         warn!("{EXPOSED}");
@@ -163,27 +199,65 @@ async fn run_node(config: &ServeConfig, gate: FaultGate, signals: &mut ShutdownS
     wishes.at_start(&node, config.seed_from.as_ref())?;
     let (connections, reloads) = (Connections::new(files), signals.reload.clone());
     let counted = connections.clone();
-    let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || counted.count());
+    let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || {
+        counted.count()
+    });
     monitor.dir.get_or_init(|| config.dir.clone());
     reload::apply_at_start(&monitor, config);
     let (routes, health) = services::routes_with(&monitor, wishes.clone())
         .await
-        .map_err(|error| Failure::new("cannot describe the services", error, "report this as a bug"))?;
+        .map_err(|error| {
+            Failure::new(
+                "cannot describe the services",
+                error,
+                "report this as a bug",
+            )
+        })?;
     let routes = etcd::add_services(routes, &monitor, wishes, config, &etcd_sockets);
     probes.get_or_init(|| monitor.clone());
     let drain = Drain::default();
     let limits = Limits::new(config, &monitor);
-    let etcd_ports = etcd_sockets.into_iter().map(|one| (one.socket, Port::Etcd, one.port.door));
-    let ports = [(listening.socket, Port::Own, access.ports().own.clone())].into_iter().chain(etcd_ports);
-    let start = |port| start_server(port, (&connections, &limits), &monitor, routes.clone(), config, drain.clone());
+    let etcd_ports = etcd_sockets
+        .into_iter()
+        .map(|one| (one.socket, Port::Etcd, one.port.door));
+    let ports = [(listening.socket, Port::Own, access.ports().own.clone())]
+        .into_iter()
+        .chain(etcd_ports);
+    let start = |port| {
+        start_server(
+            port,
+            (&connections, &limits),
+            &monitor,
+            routes.clone(),
+            config,
+            drain.clone(),
+        )
+    };
     let servers = ports.map(start).collect::<Result<Vec<_>, _>>()?;
-    info!(name = identity.name, listen = listening.listen, advertise = listening.advertise, "listening");
-    output::say(&format!("calamus: {} listens on {}", identity.name, listening.listen));
+    info!(
+        name = identity.name,
+        listen = listening.listen,
+        advertise = listening.advertise,
+        "listening"
+    );
+    output::say(&format!(
+        "calamus: {} listens on {}",
+        identity.name, listening.listen
+    ));
 
-    let member = LocalMember { node: &node, disk: &disk, config, health: &health, access: &access, began };
+    let member = LocalMember {
+        node: &node,
+        disk: &disk,
+        config,
+        health: &health,
+        access: &access,
+        began,
+    };
     let cut_distrusted = || {
         let connections = connections.clone();
-        drop(tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections)));
+        drop(tokio::task::spawn_blocking(move || {
+            handshake::cut_distrusted(&connections)
+        }));
     };
     let result = tokio::select! {
         failed = Box::pin(member.run(first_start)) => failed,
@@ -220,8 +294,14 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
         heartbeat_interval: config.heartbeat_interval(),
         seed_bytes_per_second: u64::from(config.seed_mib_s) << 20,
         seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
-        reach: config.reach()?.with_members_at(config.hosts()).with_dialer(dialer),
-        merger: MergerOptions { clock: WallClock(Arc::new(clock::now_micros)), ..MergerOptions::default() },
+        reach: config
+            .reach()?
+            .with_members_at(config.hosts())
+            .with_dialer(dialer),
+        merger: MergerOptions {
+            clock: WallClock(Arc::new(clock::now_micros)),
+            ..MergerOptions::default()
+        },
         ..ReplicationConfig::default()
     };
     Node::start_with_layers(engine, replication, etcd::layers(config)).await.map_err(|error| {
@@ -241,9 +321,18 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
 async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
     loop {
         connections.unable_to_accept().await;
-        if matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1 {
-            let error = node.transfer(TransferRequest::default()).await.err().map(|error| error.to_string());
-            warn!(error, "this node cannot accept connections: it hands leadership over");
+        if matches!(*node.leadership().borrow(), Leadership::Leading { .. })
+            && node.members().len() > 1
+        {
+            let error = node
+                .transfer(TransferRequest::default())
+                .await
+                .err()
+                .map(|error| error.to_string());
+            warn!(
+                error,
+                "this node cannot accept connections: it hands leadership over"
+            );
             tokio::time::sleep(TRANSFER_BACKOFF).await;
         }
     }
@@ -258,11 +347,18 @@ fn start_server(
     config: &ServeConfig,
     drain: Drain,
 ) -> Result<JoinHandle<()>, Failure> {
-    let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(socket));
+    let socket = socket
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::TcpListener::from_std(socket));
     let socket = socket.map_err(|error| Failure::resource_limit("cannot use the socket", error))?;
-    let incoming =
-        Handshakes::new(monitor.access.clone(), door, limits.clone()).run(connections.clone().accept(socket));
-    let grpc = Admission::new(monitor, limits.clone(), port, Shortcut::new(&monitor.node, monitor.etcd.get(), routes));
+    let incoming = Handshakes::new(monitor.access.clone(), door, limits.clone())
+        .run(connections.clone().accept(socket));
+    let grpc = Admission::new(
+        monitor,
+        limits.clone(),
+        port,
+        Shortcut::new(&monitor.node, monitor.etcd.get(), routes),
+    );
     let grpc = Resumable::new(grpc, drain.clone(), monitor.etcd.get().cloned());
     let etcd = etcd::Pages::new(monitor, grpc.clone(), limits.clone(), config);
     let server = Server::builder()
@@ -277,7 +373,15 @@ fn start_server(
         // reading, and tokio bounds that turn.
         .http2_max_pending_accept_reset_streams(Some(usize::MAX))
         .http2_max_local_error_reset_streams(Some(usize::MAX));
-    Ok(tokio::spawn(drain.serve(server, Front { monitor: monitor.clone(), grpc, etcd }, incoming)))
+    Ok(tokio::spawn(drain.serve(
+        server,
+        Front {
+            monitor: monitor.clone(),
+            grpc,
+            etcd,
+        },
+        incoming,
+    )))
 }
 
 /// Makes the local node a ready member of its cluster, and then monitors it.
@@ -296,7 +400,11 @@ impl LocalMember<'_> {
         if let Some(first_start) = &first_start {
             self.bootstrap_or_join(first_start).await?;
             FirstStart::remove(&**self.disk, &self.config.dir).map_err(|error| {
-                Failure::new("cannot remove the file `first-start`", error, "check the disk of --dir")
+                Failure::new(
+                    "cannot remove the file `first-start`",
+                    error,
+                    "check the disk of --dir",
+                )
             })?;
         }
         tokio::select! {
@@ -321,7 +429,10 @@ impl LocalMember<'_> {
         self.health.set(true).await;
         crate::process::notify::ready();
         info!(leader = status.leader, term = status.term, "ready");
-        output::say(&format!("calamus: {} is ready; {} leads", status.name, status.leader));
+        output::say(&format!(
+            "calamus: {} is ready; {} leads",
+            status.name, status.leader
+        ));
         self.monitor().await
     }
 
@@ -331,7 +442,11 @@ impl LocalMember<'_> {
         }
         match &first_start.how {
             How::Bootstrap => self.node.bootstrap().await.map_err(|error| {
-                Failure::new("cannot create a new cluster", error, "give --dir a new directory, or use --join")
+                Failure::new(
+                    "cannot create a new cluster",
+                    error,
+                    "give --dir a new directory, or use --join",
+                )
             }),
             How::Join(host) => {
                 let aim = first_start.join_as.map_or(Aim::Unspecified, Aim::from);
@@ -351,12 +466,20 @@ impl LocalMember<'_> {
             },
             never = self.health.monitor(self.node, self.config.election_timeout().end) => match never {},
         };
-        error!(why, "the consensus has stopped; this node serves only local reads until it can restart");
+        error!(
+            why,
+            "the consensus has stopped; this node serves only local reads until it can restart"
+        );
         self.health
-            .report(Some("the consensus has stopped on this node; it restarts itself once its disk works"))
+            .report(Some(
+                "the consensus has stopped on this node; it restarts itself once its disk works",
+            ))
             .await;
         let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
-        Err(restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref()).await)
+        Err(
+            restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref())
+                .await,
+        )
     }
 }
 
@@ -377,7 +500,8 @@ async fn shut_down(
         if resigns {
             node.resign(true).await;
             // After this read the successor has its connections to this node, which the last calls of clients need.
-            let _ = tokio::time::timeout(SUCCESSOR_LIMIT, node.read(Consistency::Linearizable)).await;
+            let _ =
+                tokio::time::timeout(SUCCESSOR_LIMIT, node.read(Consistency::Linearizable)).await;
         }
         drain.finish_calls(connections).await;
         // A follower may have been elected meanwhile.

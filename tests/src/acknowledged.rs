@@ -62,12 +62,18 @@ impl Ledger {
     /// How many documents are acknowledged.
     #[must_use]
     pub fn acknowledged(&self) -> usize {
-        self.documents.values().filter(|expected| matches!(expected, Expected::Value { .. })).count()
+        self.documents
+            .values()
+            .filter(|expected| matches!(expected, Expected::Value { .. }))
+            .count()
     }
 
     /// Notes a document that was written and acknowledged outside of a load.
     pub fn note(&mut self, key: impl Into<Bytes>, value: &[u8], txn_id: u64) {
-        let expected = Expected::Value { hash: xxh3_128(value), version: Some(txn_id) };
+        let expected = Expected::Value {
+            hash: xxh3_128(value),
+            version: Some(txn_id),
+        };
         self.documents.insert(key.into(), expected);
     }
 
@@ -76,7 +82,11 @@ impl Ledger {
     pub fn trees(&self) -> Vec<&'static str> {
         let holds = |expected: &Expected| matches!(expected, Expected::Value { .. });
         let documents = self.documents.values().any(holds).then_some(DOCUMENTS);
-        let counters = self.counters.values().any(|count| count.acknowledged > 0).then_some(COUNTERS);
+        let counters = self
+            .counters
+            .values()
+            .any(|count| count.acknowledged > 0)
+            .then_some(COUNTERS);
         documents.into_iter().chain(counters).collect()
     }
 
@@ -93,13 +103,18 @@ impl Ledger {
     }
 
     fn compare_documents(&self, node: &str, found: &[Entry]) {
-        let entries: BTreeMap<&Bytes, &Entry> = found.iter().map(|entry| (&entry.key, entry)).collect();
+        let entries: BTreeMap<&Bytes, &Entry> =
+            found.iter().map(|entry| (&entry.key, entry)).collect();
         for (key, expected) in &self.documents {
             let entry = entries.get(key);
             let hash = entry.map(|entry| xxh3_128(&entry.value));
             let right = match *expected {
-                Expected::Value { hash: wanted, version } => {
-                    hash == Some(wanted) && version.is_none_or(|version| entry.is_some_and(|e| e.version == version))
+                Expected::Value {
+                    hash: wanted,
+                    version,
+                } => {
+                    hash == Some(wanted)
+                        && version.is_none_or(|version| entry.is_some_and(|e| e.version == version))
                 }
                 Expected::Nothing => entry.is_none(),
                 Expected::ValueOrNothing { hash: wanted } => hash.is_none_or(|hash| hash == wanted),
@@ -111,17 +126,31 @@ impl Ledger {
             );
         }
         for entry in found {
-            assert!(self.documents.contains_key(&entry.key), "{node} holds {:?}, which no client wrote", entry.key);
+            assert!(
+                self.documents.contains_key(&entry.key),
+                "{node} holds {:?}, which no client wrote",
+                entry.key
+            );
         }
     }
 
     fn compare_counters(&self, node: &str, found: &[Entry]) {
         for (key, count) in &self.counters {
             let entry = found.iter().find(|entry| entry.key == *key);
-            let value = entry
-                .map_or(0, |entry| i64::from_le_bytes(entry.value.as_ref().try_into().expect("a counter has 8 bytes")));
+            let value = entry.map_or(0, |entry| {
+                i64::from_le_bytes(
+                    entry
+                        .value
+                        .as_ref()
+                        .try_into()
+                        .expect("a counter has 8 bytes"),
+                )
+            });
             let allowed = count.acknowledged..=count.acknowledged + count.unknown;
-            assert!(allowed.contains(&value), "{node}, counter {key:?}: {value} is not within {allowed:?}");
+            assert!(
+                allowed.contains(&value),
+                "{node}, counter {key:?}: {value} is not within {allowed:?}"
+            );
         }
     }
 }
@@ -139,7 +168,10 @@ pub fn cities(count: usize) -> Vec<Document> {
     let text = std::fs::read_to_string(path).expect("the data set is part of the repository");
     let document = |line: &str| {
         let city: serde_json::Value = serde_json::from_str(line).expect("one JSON document a line");
-        (Bytes::from(city["id"].to_string().trim_matches('"').to_owned()), Bytes::from(line.to_owned()))
+        (
+            Bytes::from(city["id"].to_string().trim_matches('"').to_owned()),
+            Bytes::from(line.to_owned()),
+        )
     };
     let documents: Vec<Document> = text.lines().take(count).map(document).collect();
     assert_eq!(documents.len(), count, "the data set has fewer lines");
@@ -154,11 +186,15 @@ pub fn endless_cities() -> impl Iterator<Item = Document> + Send + 'static {
 
 /// Documents of 1 KiB to 4 MiB from a seed, without end.
 pub fn documents(seed: u64) -> impl Iterator<Item = Document> + Send + 'static {
-    calamus_drill::documents::Documents::new(seed).map(|document| (document.id.into(), document.bytes.into()))
+    calamus_drill::documents::Documents::new(seed)
+        .map(|document| (document.id.into(), document.bytes.into()))
 }
 
 /// Values of one size that do not compress, under keys with this prefix, without end.
-pub fn values(prefix: &'static str, bytes: usize) -> impl Iterator<Item = Document> + Send + 'static {
+pub fn values(
+    prefix: &'static str,
+    bytes: usize,
+) -> impl Iterator<Item = Document> + Send + 'static {
     (0_u64..).map(move |number| (format!("{prefix}-{number:08}").into(), value(number, bytes)))
 }
 
@@ -203,13 +239,26 @@ impl Load {
         });
         let mut running = JoinSet::new();
         for number in 0..clients {
-            let client = Client::connect(addresses.to_vec(), Options { deadline: TXN_DEADLINE, ..Options::default() })
-                .await
-                .unwrap_or_else(|error| panic!("client {number} finds no cluster: {error}"));
-            let client = LoadClient { name: format!("client-{number}").into(), client, shared: Arc::clone(&shared) };
+            let client = Client::connect(
+                addresses.to_vec(),
+                Options {
+                    deadline: TXN_DEADLINE,
+                    ..Options::default()
+                },
+            )
+            .await
+            .unwrap_or_else(|error| panic!("client {number} finds no cluster: {error}"));
+            let client = LoadClient {
+                name: format!("client-{number}").into(),
+                client,
+                shared: Arc::clone(&shared),
+            };
             running.spawn(client.run());
         }
-        Self { shared, clients: running }
+        Self {
+            shared,
+            clients: running,
+        }
     }
 
     /// Documents acknowledged so far.
@@ -229,7 +278,10 @@ impl Load {
                 ended.expect("a client of the load panicked");
             }
             let now = self.acknowledged();
-            assert!(now >= acknowledged || !self.clients.is_empty(), "the load ended after {now} documents");
+            assert!(
+                now >= acknowledged || !self.clients.is_empty(),
+                "the load ended after {now} documents"
+            );
             (now >= acknowledged).then_some(())
         })
         .await;
@@ -257,7 +309,11 @@ impl Load {
             }
         };
         let ended = tokio::time::timeout(limit, all).await;
-        assert!(ended.is_ok(), "the load did not finish: {} documents acknowledged", self.acknowledged());
+        assert!(
+            ended.is_ok(),
+            "the load did not finish: {} documents acknowledged",
+            self.acknowledged()
+        );
         lock(&self.shared.ledger).clone()
     }
 }
@@ -272,7 +328,9 @@ impl LoadClient {
     async fn run(self) {
         let mut written = 0;
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let Some((key, value)) = lock(&self.shared.documents).next() else { return };
+            let Some((key, value)) = lock(&self.shared.documents).next() else {
+                return;
+            };
             let expected = self.write(&key, value, written % 2 == 0).await;
             lock(&self.shared.ledger).documents.insert(key, expected);
             if matches!(expected, Expected::Value { .. }) {
@@ -300,14 +358,19 @@ impl LoadClient {
                 }
                 Err(TxnError::Unknown(_)) => return Expected::ValueOrNothing { hash },
                 // The transaction will never commit, so it is safe to retry or abandon.
-                Err(TxnError::NotCommitted(_)) if self.shared.stop.load(Ordering::Relaxed) => return Expected::Nothing,
+                Err(TxnError::NotCommitted(_)) if self.shared.stop.load(Ordering::Relaxed) => {
+                    return Expected::Nothing;
+                }
                 Err(TxnError::NotCommitted(_)) => {}
             }
         }
     }
 
     async fn count(&self) {
-        let ended = self.client.txn(Txn::new().add(COUNTERS, self.name.clone(), 1)).await;
+        let ended = self
+            .client
+            .txn(Txn::new().add(COUNTERS, self.name.clone(), 1))
+            .await;
         let mut ledger = lock(&self.shared.ledger);
         let count = ledger.counters.entry(self.name.clone()).or_default();
         match ended {
@@ -323,15 +386,30 @@ mod tests {
     use super::*;
 
     fn entry(key: &'static str, value: &'static [u8], version: u64) -> Entry {
-        Entry { key: key.into(), value: value.into(), version }
+        Entry {
+            key: key.into(),
+            value: value.into(),
+            version,
+        }
     }
 
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
         ledger.note("a", b"1", 7);
         ledger.documents.insert("b".into(), Expected::Nothing);
-        ledger.documents.insert("c".into(), Expected::ValueOrNothing { hash: xxh3_128(b"3") });
-        ledger.counters.insert("k".into(), Count { acknowledged: 2, unknown: 1 });
+        ledger.documents.insert(
+            "c".into(),
+            Expected::ValueOrNothing {
+                hash: xxh3_128(b"3"),
+            },
+        );
+        ledger.counters.insert(
+            "k".into(),
+            Count {
+                acknowledged: 2,
+                unknown: 1,
+            },
+        );
         ledger
     }
 
@@ -349,11 +427,26 @@ mod tests {
             ("lost", vec![]),
             ("another value", vec![entry("a", b"2", 7)]),
             ("another txn id", vec![entry("a", b"1", 8)]),
-            ("a refused write", vec![entry("a", b"1", 7), entry("b", b"2", 8)]),
-            ("an unknown write with another value", vec![entry("a", b"1", 7), entry("c", b"4", 8)]),
-            ("a key that was never written", vec![entry("a", b"1", 7), entry("d", b"4", 8)]),
-            ("a lost count", vec![entry("k", &[1, 0, 0, 0, 0, 0, 0, 0], 9)]),
-            ("a count that ran twice", vec![entry("k", &[4, 0, 0, 0, 0, 0, 0, 0], 9)]),
+            (
+                "a refused write",
+                vec![entry("a", b"1", 7), entry("b", b"2", 8)],
+            ),
+            (
+                "an unknown write with another value",
+                vec![entry("a", b"1", 7), entry("c", b"4", 8)],
+            ),
+            (
+                "a key that was never written",
+                vec![entry("a", b"1", 7), entry("d", b"4", 8)],
+            ),
+            (
+                "a lost count",
+                vec![entry("k", &[1, 0, 0, 0, 0, 0, 0, 0], 9)],
+            ),
+            (
+                "a count that ran twice",
+                vec![entry("k", &[4, 0, 0, 0, 0, 0, 0, 0], 9)],
+            ),
             ("a lost counter", vec![]),
         ];
         for (place, (what, found)) in cases.into_iter().enumerate() {
@@ -368,6 +461,10 @@ mod tests {
         let documents = cities(1_000);
         let keys: std::collections::BTreeSet<_> = documents.iter().map(|(key, _)| key).collect();
         assert_eq!(keys.len(), documents.len());
-        assert!(documents.iter().all(|(_, line)| line.starts_with(b"{") && line.ends_with(b"}")));
+        assert!(
+            documents
+                .iter()
+                .all(|(_, line)| line.starts_with(b"{") && line.ends_with(b"}"))
+        );
     }
 }

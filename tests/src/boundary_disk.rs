@@ -33,7 +33,10 @@ impl DiskInFront for BoundaryDisk {
         if mode == OpenMode::CreateNew {
             (self.hook)("create", path);
         }
-        Ok(Arc::new(BoundaryFile { inner: self.inner.open(path, mode)?, hook: self.hook.clone() }))
+        Ok(Arc::new(BoundaryFile {
+            inner: self.inner.open(path, mode)?,
+            hook: self.hook.clone(),
+        }))
     }
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
         (self.hook)("create directory", path);

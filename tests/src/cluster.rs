@@ -85,7 +85,10 @@ impl Cluster {
 
     /// Like [`Cluster::start`], but `prepare` first adjusts the stopped nodes.
     pub async fn start_with(setup: Setup, prepare: impl FnOnce(&mut Self)) -> Self {
-        let mut cluster = Self { inner: must(calamus_harness::Cluster::new(setup.0)), closed: false };
+        let mut cluster = Self {
+            inner: must(calamus_harness::Cluster::new(setup.0)),
+            closed: false,
+        };
         prepare(&mut cluster);
         must(cluster.form().await);
         cluster.voters().await;
@@ -115,13 +118,22 @@ impl Cluster {
 
     /// Replaces a node's own environment variables for its next start.
     pub fn set_environment(&mut self, node: usize, environment: &[(&str, &str)]) {
-        self.node_mut(node).environment =
-            environment.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        self.node_mut(node).environment = environment
+            .iter()
+            .map(|&(name, value)| (name.into(), value.into()))
+            .collect();
     }
 
     /// Connects a client that knows all addresses.
     pub async fn client(&self) -> Client {
-        must(self.inner.client(Options { deadline: LIMIT, ..Options::default() }).await)
+        must(
+            self.inner
+                .client(Options {
+                    deadline: LIMIT,
+                    ..Options::default()
+                })
+                .await,
+        )
     }
 
     /// Starts a stopped node on its existing directory.
@@ -136,7 +148,11 @@ impl Cluster {
 
     /// Starts a wiped node under its old name. It joins through `host`.
     pub fn rejoin(&mut self, node: usize, host: usize) {
-        assert!(!self.directory(node).exists(), "the directory of {} still exists", self.name(node));
+        assert!(
+            !self.directory(node).exists(),
+            "the directory of {} still exists",
+            self.name(node)
+        );
         must(self.inner.rejoin(node, host));
     }
 
@@ -148,7 +164,10 @@ impl Cluster {
 
     /// Kills all nodes at the same instant. All must be running.
     pub async fn kill_all(&mut self) {
-        assert!(self.nodes().iter().all(|node| node.process().is_some()), "a node is not running");
+        assert!(
+            self.nodes().iter().all(|node| node.process().is_some()),
+            "a node is not running"
+        );
         must(self.inner.kill_all().await);
     }
 
@@ -179,7 +198,12 @@ impl Cluster {
 
     /// A node's own status. Retries until the node responds.
     pub async fn status_now(&self, node: usize) -> NodeStatus {
-        until(&format!("a status of {}", self.name(node)), LIMIT, async || self.status(node).await).await
+        until(
+            &format!("a status of {}", self.name(node)),
+            LIMIT,
+            async || self.status(node).await,
+        )
+        .await
     }
 
     /// Waits until a node serves.
@@ -196,8 +220,15 @@ impl Cluster {
             self.assert_running();
             let own: Vec<NodeStatus> = self.statuses().await.into_iter().collect::<Option<_>>()?;
             let mut leader = ClusterClient::new(self.nodes()[self.leader_now().await?].channel());
-            let all = leader.status(v1::StatusRequest { all_nodes: true }).await.ok()?.into_inner().members;
-            let votes = |member: &NodeStatus| member.voter && own.iter().any(|node| node.raft_id == member.raft_id);
+            let all = leader
+                .status(v1::StatusRequest { all_nodes: true })
+                .await
+                .ok()?
+                .into_inner()
+                .members;
+            let votes = |member: &NodeStatus| {
+                member.voter && own.iter().any(|node| node.raft_id == member.raft_id)
+            };
             (all.len() == own.len() && all.iter().all(votes)).then_some(())
         })
         .await;
@@ -210,7 +241,10 @@ impl Cluster {
 
     /// Waits for a leader other than `node`.
     pub async fn leader_other_than(&self, node: usize) -> usize {
-        until("another leader", LIMIT, async || self.leader_now().await.filter(|leader| *leader != node)).await
+        until("another leader", LIMIT, async || {
+            self.leader_now().await.filter(|leader| *leader != node)
+        })
+        .await
     }
 
     /// The first node that does not lead.
@@ -225,7 +259,9 @@ impl Cluster {
             if leader != node {
                 let mut client = ClusterClient::new(self.nodes()[leader].channel());
                 // The leader rejects the transfer while the node lags. The next poll retries it.
-                let transfer = client.transfer(v1::TransferRequest { to: self.name(node).to_owned() });
+                let transfer = client.transfer(v1::TransferRequest {
+                    to: self.name(node).to_owned(),
+                });
                 let _ = tokio::time::timeout(Duration::from_secs(4), transfer).await;
             }
             (leader == node).then_some(())
@@ -235,25 +271,57 @@ impl Cluster {
 
     fn kv(&self, node: usize) -> KvClient<tonic::transport::Channel> {
         let client = KvClient::new(self.nodes()[node].channel());
-        client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
+        client
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     /// Sends a put to this node only, which executes or forwards it. Returns the txn id or the node's error.
-    pub async fn put_to(&self, node: usize, tree: &str, key: &str, value: Bytes) -> Result<u64, Status> {
-        let put = v1::Put { tree: tree.to_owned(), key: key.to_owned().into(), value, tree_must_exist: false };
-        let operations = vec![v1::Operation { kind: Some(v1::operation::Kind::Put(put)) }];
-        Ok(in_time(self.kv(node).txn(v1::TxnRequest { operations, ..Default::default() })).await?.into_inner().txn_id)
+    pub async fn put_to(
+        &self,
+        node: usize,
+        tree: &str,
+        key: &str,
+        value: Bytes,
+    ) -> Result<u64, Status> {
+        let put = v1::Put {
+            tree: tree.to_owned(),
+            key: key.to_owned().into(),
+            value,
+            tree_must_exist: false,
+        };
+        let operations = vec![v1::Operation {
+            kind: Some(v1::operation::Kind::Put(put)),
+        }];
+        Ok(in_time(self.kv(node).txn(v1::TxnRequest {
+            operations,
+            ..Default::default()
+        }))
+        .await?
+        .into_inner()
+        .txn_id)
     }
 
     /// Reads a key linearizably from this node's own pages, or returns the node's error.
-    pub async fn get_from(&self, node: usize, tree: &str, key: &[u8]) -> Result<v1::GetResponse, Status> {
-        let request = v1::GetRequest { tree: tree.to_owned(), key: key.to_vec().into(), ..Default::default() };
+    pub async fn get_from(
+        &self,
+        node: usize,
+        tree: &str,
+        key: &[u8],
+    ) -> Result<v1::GetResponse, Status> {
+        let request = v1::GetRequest {
+            tree: tree.to_owned(),
+            key: key.to_vec().into(),
+            ..Default::default()
+        };
         Ok(in_time(self.kv(node).get(request)).await?.into_inner())
     }
 
     /// Scans a tree linearizably from this node's own pages, or returns the node's error.
     pub async fn scan_from(&self, node: usize, tree: &str) -> Result<Vec<v1::Entry>, Status> {
-        self.nodes()[node].scan(tree, v1::Consistency::Linearizable).await
+        self.nodes()[node]
+            .scan(tree, v1::Consistency::Linearizable)
+            .await
     }
 
     /// Waits until all nodes have applied the same entries. Returns the index and the digest.
@@ -291,11 +359,19 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if !self.closed || std::env::var_os("CALAMUS_TEST_KEEP").is_some() {
-            eprintln!("the files of the cluster are kept in {}", self.keep_files().display());
+            eprintln!(
+                "the files of the cluster are kept in {}",
+                self.keep_files().display()
+            );
         }
         if !self.closed {
-            self.log_tails().iter().for_each(|(name, log)| eprintln!("---- the log of {name} ends ----\n{log}"));
-            assert!(std::thread::panicking(), "a cluster test must end with Cluster::close");
+            self.log_tails()
+                .iter()
+                .for_each(|(name, log)| eprintln!("---- the log of {name} ends ----\n{log}"));
+            assert!(
+                std::thread::panicking(),
+                "a cluster test must end with Cluster::close"
+            );
         }
     }
 }

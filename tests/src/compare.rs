@@ -42,7 +42,8 @@ pub fn home(directory: &Path, report: &DirectoryReport) -> PathBuf {
 /// When it is damaged.
 #[must_use]
 pub fn frames(journal: &Path) -> BTreeMap<LogIndex, FrameInfo> {
-    let frames = inspect(disk(), journal).unwrap_or_else(|error| panic!("{}: {error}", journal.display()));
+    let frames =
+        inspect(disk(), journal).unwrap_or_else(|error| panic!("{}: {error}", journal.display()));
     frames
         .map(|frame| frame.unwrap_or_else(|error| panic!("{}: {error}", journal.display())))
         .map(|frame| (frame.log_id.index, frame))
@@ -55,21 +56,46 @@ pub fn frames(journal: &Path) -> BTreeMap<LogIndex, FrameInfo> {
 /// # Panics
 /// At the first difference.
 pub fn assert_equal_after_stop(directories: &[PathBuf]) -> usize {
-    let reports: Vec<DirectoryReport> = directories.iter().map(|directory| report(directory)).collect();
+    let reports: Vec<DirectoryReport> = directories
+        .iter()
+        .map(|directory| report(directory))
+        .collect();
     for (directory, report) in directories.iter().zip(&reports) {
-        assert!(report.is_clean(), "{} is not clean: {report:#?}", directory.display());
+        assert!(
+            report.is_clean(),
+            "{} is not clean: {report:#?}",
+            directory.display()
+        );
         let meta = report.meta.as_ref().expect("it is clean");
         let (checkpoint, target) = (&meta.checkpoint, &meta.target);
-        assert_eq!(checkpoint.log_id, target.log_id, "{} stopped during a checkpoint", directory.display());
+        assert_eq!(
+            checkpoint.log_id,
+            target.log_id,
+            "{} stopped during a checkpoint",
+            directory.display()
+        );
     }
-    let homes: Vec<PathBuf> = directories.iter().zip(&reports).map(|(at, report)| home(at, report)).collect();
+    let homes: Vec<PathBuf> = directories
+        .iter()
+        .zip(&reports)
+        .map(|(at, report)| home(at, report))
+        .collect();
     let files: Vec<PathBuf> = homes.iter().map(|home| home.join("data")).collect();
     for file in &files[1..] {
-        assert_eq!(difference(&files[0], file).expect("the data files are readable"), None);
+        assert_eq!(
+            difference(&files[0], file).expect("the data files are readable"),
+            None
+        );
     }
-    let journals: Vec<_> = homes.iter().map(|home| frames(&home.join("journal"))).collect();
+    let journals: Vec<_> = homes
+        .iter()
+        .map(|home| frames(&home.join("journal")))
+        .collect();
     let compared = assert_same_frames(directories, &journals, None);
-    assert!(directories.len() < 2 || compared > 0, "no two nodes hold a common frame: nothing was compared");
+    assert!(
+        directories.len() < 2 || compared > 0,
+        "no two nodes hold a common frame: nothing was compared"
+    );
     compared
 }
 
@@ -82,10 +108,17 @@ fn assert_same_frames(
     let mut compared = 0;
     for (place, first) in journals.iter().enumerate() {
         for (other, second) in journals.iter().enumerate().skip(place + 1) {
-            for (index, frame) in first.iter().filter(|(index, _)| upto.is_none_or(|upto| **index <= upto)) {
-                let Some(found) = second.get(index) else { continue };
+            for (index, frame) in first
+                .iter()
+                .filter(|(index, _)| upto.is_none_or(|upto| **index <= upto))
+            {
+                let Some(found) = second.get(index) else {
+                    continue;
+                };
                 assert!(
-                    found.hash == frame.hash && found.log_id == frame.log_id && found.bytes == frame.bytes,
+                    found.hash == frame.hash
+                        && found.log_id == frame.log_id
+                        && found.bytes == frame.bytes,
                     "frame {index} differs: {frame:?} in {}, {found:?} in {}",
                     directories[place].display(),
                     directories[other].display()
@@ -120,19 +153,36 @@ pub fn assert_equal_as_left(directories: &[PathBuf]) -> usize {
         .iter()
         .map(|directory| {
             let report = report(directory);
-            let target = report.meta.as_ref().expect("node.meta is sound").target.log_id.map(|log_id| log_id.index);
-            CrashState { target, frames: frames(&home(directory, &report).join("journal")) }
+            let target = report
+                .meta
+                .as_ref()
+                .expect("node.meta is sound")
+                .target
+                .log_id
+                .map(|log_id| log_id.index);
+            CrashState {
+                target,
+                frames: frames(&home(directory, &report).join("journal")),
+            }
         })
         .collect();
     let mut replayed = 0;
     for first in 0..left.len() {
         for second in first + 1..left.len() {
-            let Some(common) = common_index(&left[first], &left[second]) else { continue };
+            let Some(common) = common_index(&left[first], &left[second]) else {
+                continue;
+            };
             let pair = [directories[first].clone(), directories[second].clone()];
             let journals = [left[first].frames.clone(), left[second].frames.clone()];
             assert_same_frames(&pair, &journals, Some(common));
             let (one, other) = (digest_at(&pair[0], common), digest_at(&pair[1], common));
-            assert_eq!(one, other, "{} and {} differ at entry {common}", pair[0].display(), pair[1].display());
+            assert_eq!(
+                one,
+                other,
+                "{} and {} differ at entry {common}",
+                pair[0].display(),
+                pair[1].display()
+            );
             replayed += 1;
         }
     }
@@ -153,11 +203,27 @@ fn common_index(first: &CrashState, second: &CrashState) -> Option<LogIndex> {
 }
 
 fn digest_at(directory: &Path, index: LogIndex) -> Digest {
-    let state = OfflineState::open(&disk(), directory, Some(index))
-        .unwrap_or_else(|error| panic!("{} cannot be replayed to {index}: {error}", directory.display()));
-    assert_eq!(state.applied().log_id.map(|log_id| log_id.index), Some(index), "{}", directory.display());
-    let digest = state.compute_digest().unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    assert_eq!(digest, state.applied().digest, "{}: the pages do not match the recorded digest", directory.display());
+    let state = OfflineState::open(&disk(), directory, Some(index)).unwrap_or_else(|error| {
+        panic!(
+            "{} cannot be replayed to {index}: {error}",
+            directory.display()
+        )
+    });
+    assert_eq!(
+        state.applied().log_id.map(|log_id| log_id.index),
+        Some(index),
+        "{}",
+        directory.display()
+    );
+    let digest = state
+        .compute_digest()
+        .unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    assert_eq!(
+        digest,
+        state.applied().digest,
+        "{}: the pages do not match the recorded digest",
+        directory.display()
+    );
     digest
 }
 
@@ -168,15 +234,21 @@ fn digest_at(directory: &Path, index: LogIndex) -> Digest {
 pub fn damage_a_page(directory: &Path) -> PageNumber {
     use std::os::unix::fs::FileExt;
     let path = home(directory, &report(directory)).join("data");
-    let file = File::options().read(true).write(true).open(&path).expect("the data file is there");
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(&path)
+        .expect("the data file is there");
     let pages = file.metadata().expect("an open file has metadata").len() / PAGE_BYTES as u64;
     let mut page = [0; PAGE_BYTES];
     for number in (2..pages).rev() {
         let offset = number * PAGE_BYTES as u64;
-        file.read_exact_at(&mut page, offset).expect("the offset is within the file");
+        file.read_exact_at(&mut page, offset)
+            .expect("the offset is within the file");
         if page.iter().any(|byte| *byte != 0) {
             let middle = PAGE_BYTES / 2;
-            file.write_all_at(&[page[middle] ^ 1], offset + middle as u64).expect("writable");
+            file.write_all_at(&[page[middle] ^ 1], offset + middle as u64)
+                .expect("writable");
             return PageNumber(u32::try_from(number).expect("pages are counted in 32 bits"));
         }
     }
@@ -191,8 +263,13 @@ pub fn damage_a_page(directory: &Path) -> PageNumber {
 pub fn damage_a_frame(directory: &Path) -> LogId {
     use std::os::unix::fs::FileExt;
     let journal = directory.join("g1/journal");
-    let frames: Vec<FrameInfo> = frames(&journal).into_values().filter(|frame| frame.bytes > 200).collect();
-    let frame = frames.get(frames.len() / 2).expect("a frame with a payload");
+    let frames: Vec<FrameInfo> = frames(&journal)
+        .into_values()
+        .filter(|frame| frame.bytes > 200)
+        .collect();
+    let frame = frames
+        .get(frames.len() / 2)
+        .expect("a frame with a payload");
     let mut names: Vec<PathBuf> = std::fs::read_dir(&journal)
         .expect("a journal")
         .map(|entry| entry.expect("readable").path())
@@ -201,9 +278,14 @@ pub fn damage_a_frame(directory: &Path) -> LogId {
     names.sort();
     let length = std::fs::metadata(&names[0]).expect("a segment").len();
     let path = journal.join(format!("{:020}.seg", frame.position.0 / length));
-    let file = File::options().read(true).write(true).open(&path).expect("the segment is there");
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(&path)
+        .expect("the segment is there");
     let (offset, mut byte) = (frame.position.0 % length + 100, [0]);
-    file.read_exact_at(&mut byte, offset).expect("the offset is within the file");
+    file.read_exact_at(&mut byte, offset)
+        .expect("the offset is within the file");
     file.write_all_at(&[byte[0] ^ 1], offset).expect("writable");
     frame.log_id
 }

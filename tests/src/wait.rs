@@ -16,11 +16,14 @@ pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() ->
     let wait = Wait::until(what).at_most(limit).every_ms(15);
     loop {
         let answered = tokio::time::timeout(POLL_TIMEOUT.max(limit), ask()).await;
-        let answered = answered.unwrap_or_else(|_| panic!("a poll hung for {} s: {what}", POLL_TIMEOUT.as_secs()));
+        let answered = answered
+            .unwrap_or_else(|_| panic!("a poll hung for {} s: {what}", POLL_TIMEOUT.as_secs()));
         if let Some(answer) = answered {
             return answer;
         }
-        wait.pause().await.unwrap_or_else(|timeout| panic!("{timeout}"));
+        wait.pause()
+            .await
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
     }
 }
 

@@ -93,16 +93,32 @@ impl Certificate {
 
     fn of_holder(parsed: &X509Certificate<'_>) -> Option<Certificate> {
         let name = common_name(parsed.subject());
-        let is_marked = parsed.subject().iter_organizational_unit().any(|unit| unit.as_str() == Ok(NODE_MARK));
+        let is_marked = parsed
+            .subject()
+            .iter_organizational_unit()
+            .any(|unit| unit.as_str() == Ok(NODE_MARK));
         let holder = match name {
             name if name == NODE_MARK => Holder::AnyNode,
             name if is_marked => Holder::Node(name),
             name => Holder::User(name),
         };
         let names = parsed.subject_alternative_name().ok()?;
-        let hosts = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
-        let (begins, expires) = (time(parsed.validity().not_before), time(parsed.validity().not_after));
-        Some(Certificate { holder, hosts, issuer: common_name(parsed.issuer()), begins, expires })
+        let hosts = names
+            .iter()
+            .flat_map(|names| &names.value.general_names)
+            .filter_map(host)
+            .collect();
+        let (begins, expires) = (
+            time(parsed.validity().not_before),
+            time(parsed.validity().not_after),
+        );
+        Some(Certificate {
+            holder,
+            hosts,
+            issuer: common_name(parsed.issuer()),
+            begins,
+            expires,
+        })
     }
 
     /// "expires on 2027-01-31, in 12 days", or "expired on 2026-01-31".
@@ -115,7 +131,10 @@ impl Certificate {
     #[must_use]
     pub fn describe_expiry(expires: SystemTime) -> String {
         let on = date(expires);
-        match expires.duration_since(SystemTime::now()).map(|left| (left.as_secs() + DAY_SECONDS / 2) / DAY_SECONDS) {
+        match expires
+            .duration_since(SystemTime::now())
+            .map(|left| (left.as_secs() + DAY_SECONDS / 2) / DAY_SECONDS)
+        {
             Err(_) => format!("expired on {on}"),
             Ok(0 | 1) => format!("expires on {on}, in a day or less"),
             Ok(days) => format!("expires on {on}, in {days} days"),
@@ -131,7 +150,11 @@ impl Certificate {
     /// Its hosts, for a message.
     #[must_use]
     pub fn host_list(&self) -> String {
-        if self.hosts.is_empty() { "no host".to_owned() } else { self.hosts.join(", ") }
+        if self.hosts.is_empty() {
+            "no host".to_owned()
+        } else {
+            self.hosts.join(", ")
+        }
     }
 }
 
@@ -155,12 +178,21 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
         GeneralName::DNSName(name) => Some(name.escape_debug().to_string()),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            Some(v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()?.to_string())
+            Some(
+                v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from))
+                    .ok()?
+                    .to_string(),
+            )
         }
         _ => None,
     }
 }
 
 fn time(time: ASN1Time) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0).min(LAST_SECOND))
+    UNIX_EPOCH
+        + Duration::from_secs(
+            u64::try_from(time.timestamp())
+                .unwrap_or(0)
+                .min(LAST_SECOND),
+        )
 }

@@ -13,7 +13,12 @@ pub(crate) fn wrap(tag: u8, contents: &[u8]) -> Vec<u8> {
     if contents.len() < usize::from(LONG_FORM) {
         encoded.push(contents.len() as u8);
     } else {
-        let length: Vec<u8> = contents.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
+        let length: Vec<u8> = contents
+            .len()
+            .to_be_bytes()
+            .into_iter()
+            .skip_while(|byte| *byte == 0)
+            .collect();
         encoded.push(LONG_FORM | length.len() as u8);
         encoded.extend(length);
     }

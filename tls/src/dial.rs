@@ -62,20 +62,29 @@ impl Dialer {
     /// Connects with TLS. A client reads its files again for each connection; a node calls [`Tls::reload`] itself.
     #[must_use]
     pub fn new(tls: Tls) -> Dialer {
-        Dialer { source: Some(Source::Files(tls)), falls_back: false }
+        Dialer {
+            source: Some(Source::Files(tls)),
+            falls_back: false,
+        }
     }
 
     /// Connects with the caller's own configuration.
     #[must_use]
     pub fn with_config(config: Arc<ClientConfig>) -> Dialer {
-        Dialer { source: Some(Source::Fixed(config)), falls_back: false }
+        Dialer {
+            source: Some(Source::Fixed(config)),
+            falls_back: false,
+        }
     }
 
     /// Connects without TLS to a node that does not speak it. An attacker on the network can force that, so this is only
     /// for the time in which a cluster moves to TLS.
     #[must_use]
     pub fn or_plain(self) -> Dialer {
-        Dialer { falls_back: true, ..self }
+        Dialer {
+            falls_back: true,
+            ..self
+        }
     }
 
     /// Whether every connection has TLS.
@@ -91,7 +100,13 @@ impl Dialer {
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, tonic::transport::Error> {
         match &self.source {
             None => endpoint.connect().await,
-            Some(source) => Box::pin(self.with_origin(endpoint).connect_with_connector(self.connector(source))).await,
+            Some(source) => {
+                Box::pin(
+                    self.with_origin(endpoint)
+                        .connect_with_connector(self.connector(source)),
+                )
+                .await
+            }
         }
     }
 
@@ -100,13 +115,19 @@ impl Dialer {
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
         match &self.source {
             None => endpoint.connect_lazy(),
-            Some(source) => self.with_origin(endpoint).connect_with_connector_lazy(self.connector(source)),
+            Some(source) => self
+                .with_origin(endpoint)
+                .connect_with_connector_lazy(self.connector(source)),
         }
     }
 
     /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add TLS a second time.
     fn with_origin(&self, endpoint: Endpoint) -> Endpoint {
-        match endpoint.uri().authority().and_then(|address| format!("https://{address}").parse().ok()) {
+        match endpoint
+            .uri()
+            .authority()
+            .and_then(|address| format!("https://{address}").parse().ok())
+        {
             Some(origin) if self.is_secure() => endpoint.origin(origin),
             _ => endpoint,
         }
@@ -115,10 +136,16 @@ impl Dialer {
     fn connector(
         &self,
         source: &Source,
-    ) -> impl Service<Uri, Response = Connected, Error = BoxError, Future = BoxFuture<Connected, BoxError>> + use<>
-    {
+    ) -> impl Service<
+        Uri,
+        Response = Connected,
+        Error = BoxError,
+        Future = BoxFuture<Connected, BoxError>,
+    > + use<> {
         let (source, falls_back) = (source.clone(), self.falls_back);
-        tower::service_fn(move |uri| Box::pin(dial(uri, source.clone(), falls_back)) as BoxFuture<_, _>)
+        tower::service_fn(move |uri| {
+            Box::pin(dial(uri, source.clone(), falls_back)) as BoxFuture<_, _>
+        })
     }
 }
 
@@ -133,7 +160,9 @@ impl Source {
         };
         if tls.current().duty == Duty::Client {
             let files = tls.clone();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await {
+            if let Ok(Err(error)) =
+                tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await
+            {
                 tracing::warn!(%error, "connecting with the earlier certificates");
             }
         }
@@ -150,19 +179,29 @@ async fn tcp(address: &str) -> io::Result<TcpStream> {
 async fn dial(uri: Uri, source: Source, falls_back: bool) -> Result<Connected, BoxError> {
     let address = uri.authority().map_or("", |address| address.as_str());
     let name = uri.host().and_then(server_name);
-    let name = name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;
+    let name =
+        name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;
     let socket = buffered(tcp(address).await?);
-    let error = match TlsConnector::from(source.config().await).connect(name, socket).await {
+    let error = match TlsConnector::from(source.config().await)
+        .connect(name, socket)
+        .await
+    {
         Ok(stream) => return Ok(TokioIo::new(Box::new(stream))),
         Err(error) => error,
     };
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(_)) | None if falls_back => Ok(TokioIo::new(Box::new(tcp(address).await?))),
-        Some(rustls::Error::InvalidMessage(_)) => {
-            Err(Rejected("it does not speak TLS; start that node with --certs, or connect without TLS".into()).into())
+        Some(rustls::Error::InvalidMessage(_)) | None if falls_back => {
+            Ok(TokioIo::new(Box::new(tcp(address).await?)))
         }
+        Some(rustls::Error::InvalidMessage(_)) => Err(Rejected(
+            "it does not speak TLS; start that node with --certs, or connect without TLS".into(),
+        )
+        .into()),
         Some(rustls::Error::General(why)) => Err(Rejected(why.clone()).into()),
         Some(other) => Err(Rejected(format!("the TLS handshake failed: {other}")).into()),
-        None => Err(format!("the connection ended in the TLS handshake ({error}); does the node have --certs?").into()),
+        None => Err(format!(
+            "the connection ended in the TLS handshake ({error}); does the node have --certs?"
+        )
+        .into()),
     }
 }

@@ -66,13 +66,21 @@ impl Tls {
     ///
     /// # Errors
     /// As [`Tls::load`], or the error of `check`. The earlier contents stay in use.
-    pub fn reload(&self, check: impl FnOnce(&Material) -> Result<(), FileError>) -> Result<bool, FileError> {
+    pub fn reload(
+        &self,
+        check: impl FnOnce(&Material) -> Result<(), FileError>,
+    ) -> Result<bool, FileError> {
         let old = self.current();
         let contents = read_all(&old.files)?;
         if contents == old.contents {
             return Ok(false);
         }
-        let new = Material::new(old.files.clone(), old.duty, old.trust.rules.clone(), contents)?;
+        let new = Material::new(
+            old.files.clone(),
+            old.duty,
+            old.trust.rules.clone(),
+            contents,
+        )?;
         check(&new)?;
         *self.0.lock().expect("no panic while held") = Arc::new(new);
         Ok(true)
@@ -93,7 +101,10 @@ impl fmt::Debug for Tls {
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
 fn read_all(files: &Files) -> Result<Contents, FileError> {
-    files.all().map(|path| Ok((path.clone(), files::read(path)?))).collect()
+    files
+        .all()
+        .map(|path| Ok((path.clone(), files::read(path)?)))
+        .collect()
 }
 
 /// One version of a set of files.
@@ -116,7 +127,12 @@ struct Own {
 }
 
 impl Material {
-    fn new(files: Files, duty: Duty, rules: Rules, contents: Contents) -> Result<Material, FileError> {
+    fn new(
+        files: Files,
+        duty: Duty,
+        rules: Rules,
+        contents: Contents,
+    ) -> Result<Material, FileError> {
         let mut trust = Trust::new(rules);
         if let Some(path) = &files.authorities {
             trust.add_authorities(path, &contents[path], duty)?;
@@ -132,8 +148,20 @@ impl Material {
         let own = files.own.as_ref().map(load).transpose()?;
         let caller = files.caller.as_ref().map(load).transpose()?;
         let client_config = client_config(&trust, duty, caller.as_ref().or(own.as_ref()));
-        let server_config = own.as_ref().filter(|_| duty != Duty::Client).map(|own| server_config(&trust, duty, own));
-        let material = Material { files, duty, contents, own, caller, trust, client_config, server_config };
+        let server_config = own
+            .as_ref()
+            .filter(|_| duty != Duty::Client)
+            .map(|own| server_config(&trust, duty, own));
+        let material = Material {
+            files,
+            duty,
+            contents,
+            own,
+            caller,
+            trust,
+            client_config,
+            server_config,
+        };
         if duty == Duty::Node {
             material.check_as_peers_would()?;
         }
@@ -141,10 +169,19 @@ impl Material {
     }
 
     fn check_as_peers_would(&self) -> Result<(), FileError> {
-        let authorities = self.files.authorities.as_deref().unwrap_or(Path::new(files::AUTHORITIES));
+        let authorities = self
+            .files
+            .authorities
+            .as_deref()
+            .unwrap_or(Path::new(files::AUTHORITIES));
         let (Some(own), Some(path)) = (&self.own, self.files.certificate()) else {
-            let next = "pass a directory that `calamus pki node` has made, or --tls-cert and --tls-key";
-            return Err(FileError::new(authorities, "a node also needs a certificate and a key", next));
+            let next =
+                "pass a directory that `calamus pki node` has made, or --tls-cert and --tls-key";
+            return Err(FileError::new(
+                authorities,
+                "a node also needs a certificate and a key",
+                next,
+            ));
         };
         let holder = &own.chain[0].holder;
         if !holder.is_node() {
@@ -153,7 +190,11 @@ impl Material {
                  CN=<the node's name>, or CN={NODE_MARK} for all nodes; for the certificates of an etcd, use \
                  --peer-cert-file and --cert-file"
             );
-            return Err(FileError::new(path, format!("it is the certificate of {holder}, not of a node"), next));
+            return Err(FileError::new(
+                path,
+                format!("it is the certificate of {holder}, not of a node"),
+                next,
+            ));
         }
         for side in [Side::Server, Side::Client] {
             if let Err(why) = self.check(&own.key.cert, side, SystemTime::now()) {
@@ -185,7 +226,11 @@ impl Material {
         let mut all = Vec::new();
         for Own { chain, .. } in self.own.iter().chain(&self.caller) {
             let issuer = Holder::Authority(chain.last()?.issuer.clone());
-            let issuers = self.trust.authorities.iter().filter(|one| one.holder == issuer);
+            let issuers = self
+                .trust
+                .authorities
+                .iter()
+                .filter(|one| one.holder == issuer);
             all.extend(chain);
             all.extend(issuers.max_by_key(|one| one.expires));
         }
@@ -197,7 +242,9 @@ impl Material {
     /// # Errors
     /// Fails if the certificate names another node, or is not valid for the host.
     pub fn check_fits(&self, name: Option<&str>, host: Option<&str>) -> Result<(), FileError> {
-        let (Some(own), Some(path)) = (&self.own, self.files.certificate()) else { return Ok(()) };
+        let (Some(own), Some(path)) = (&self.own, self.files.certificate()) else {
+            return Ok(());
+        };
         let certificate = &own.chain[0];
         if let (Holder::Node(named), Some(name)) = (&certificate.holder, name)
             && named != name
@@ -205,9 +252,16 @@ impl Material {
             let why = format!("it is the certificate of the node {named:?}, and this is {name:?}");
             return Err(FileError::new(path, why, "give each node its own files"));
         }
-        let Some(host) = host.filter(|host| !is_valid_for_host(&own.key.cert[0], host)) else { return Ok(()) };
-        let why = format!("it is valid for {}, and this node advertises {host}", certificate.host_list());
-        let next = format!("issue it again with `calamus pki node DIR NAME --host {host}`, or change --advertise");
+        let Some(host) = host.filter(|host| !is_valid_for_host(&own.key.cert[0], host)) else {
+            return Ok(());
+        };
+        let why = format!(
+            "it is valid for {}, and this node advertises {host}",
+            certificate.host_list()
+        );
+        let next = format!(
+            "issue it again with `calamus pki node DIR NAME --host {host}`, or change --advertise"
+        );
         Err(FileError::new(path, why, next))
     }
 
@@ -222,24 +276,38 @@ impl Material {
     ///
     /// # Errors
     /// Why the chain does not lead to a trusted authority, is revoked, or has no allowed name.
-    pub fn check_client(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> Result<Certificate, String> {
+    pub fn check_client(
+        &self,
+        chain: &[CertificateDer<'_>],
+        at: SystemTime,
+    ) -> Result<Certificate, String> {
         self.check(chain, Side::Client, at)
     }
 
     /// Whether a trusted authority has issued this chain for a client, even if it is revoked or has no allowed name.
     #[must_use]
     pub fn knows_client(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
-        let Some((first, rest)) = chain.split_first() else { return false };
-        self.trust.check_chain(first, rest, Side::Client, unix_time(at)).is_ok()
+        let Some((first, rest)) = chain.split_first() else {
+            return false;
+        };
+        self.trust
+            .check_chain(first, rest, Side::Client, unix_time(at))
+            .is_ok()
     }
 
     /// Whether this chain would also be trusted if a server presented it, for some host.
     #[must_use]
     pub fn trusts_as_server(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
-        self.check(chain, Side::Server, at).is_ok_and(|certificate| !certificate.hosts.is_empty())
+        self.check(chain, Side::Server, at)
+            .is_ok_and(|certificate| !certificate.hosts.is_empty())
     }
 
-    fn check(&self, chain: &[CertificateDer<'_>], side: Side, at: SystemTime) -> Result<Certificate, String> {
+    fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        side: Side,
+        at: SystemTime,
+    ) -> Result<Certificate, String> {
         let (first, rest) = chain.split_first().ok_or("the certificate is malformed")?;
         self.trust.check(first, rest, side, unix_time(at))
     }
@@ -255,7 +323,11 @@ impl Own {
         let (ders, mut chain): (Vec<_>, Vec<_>) = found.into_iter().unzip();
         chain[0] = Certificate::parse_holder(&ders[0]).expect("it has been parsed before");
         if chain[0].expires < SystemTime::now() {
-            return Err(FileError::new(certificate, format!("it {}", chain[0].expiry()), RENEW));
+            return Err(FileError::new(
+                certificate,
+                format!("it {}", chain[0].expiry()),
+                RENEW,
+            ));
         }
         let Some(signing_key) = load_key(&files::key(key, &contents[key])?) else {
             let next = "use P-256, P-384, P-521, Ed25519, or RSA of 2048 to 4096 bits";
@@ -263,10 +335,16 @@ impl Own {
         };
         let readable = CertifiedKey::new(vec![StandIn::of(&ders[0]).der], signing_key.clone());
         match readable.keys_match() {
-            Ok(()) => Ok(Own { chain, key: Arc::new(CertifiedKey::new(ders, signing_key)) }),
+            Ok(()) => Ok(Own {
+                chain,
+                key: Arc::new(CertifiedKey::new(ders, signing_key)),
+            }),
             Err(Error::InconsistentKeys(_)) => Err(FileError::new(
                 key,
-                format!("it is the key of another certificate than {}", certificate.display()),
+                format!(
+                    "it is the key of another certificate than {}",
+                    certificate.display()
+                ),
                 "copy both files from the same place; a holder's certificate comes first in its file",
             )),
             Err(error) => Err(FileError::new(certificate, error, "have it issued again")),
@@ -284,7 +362,10 @@ fn client_config(trust: &Arc<Trust>, duty: Duty, own: Option<&Own>) -> Arc<Clien
         .with_protocol_versions(&protocols.versions())
         .expect("each version has a suite")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NodeCheck { trust: trust.clone(), caller: duty }));
+        .with_custom_certificate_verifier(Arc::new(NodeCheck {
+            trust: trust.clone(),
+            caller: duty,
+        }));
     let mut config = match own {
         Some(own) => builder.with_client_cert_resolver(own.resolver()),
         None => builder.with_no_client_auth(),
@@ -303,7 +384,10 @@ fn server_config(trust: &Arc<Trust>, duty: Duty, own: &Own) -> Arc<ServerConfig>
         builder.with_no_client_auth()
     } else {
         let required = (duty == Duty::Server).then(|| trust.clone());
-        builder.with_client_cert_verifier(Arc::new(ClientCheck { hints: trust.hints(), required }))
+        builder.with_client_cert_verifier(Arc::new(ClientCheck {
+            hints: trust.hints(),
+            required,
+        }))
     };
     let mut config = builder.with_cert_resolver(own.resolver());
     config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];

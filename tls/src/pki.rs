@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, alg_id};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -57,7 +57,11 @@ impl Authority {
     /// # Errors
     /// If the directory has one already, or cannot be written.
     pub fn create(dir: &Path, expires: SystemTime) -> Result<Authority, FileError> {
-        if let Some(file) = [AUTHORITIES, AUTHORITY_KEY].map(|name| dir.join(name)).iter().find(|file| file.exists()) {
+        if let Some(file) = [AUTHORITIES, AUTHORITY_KEY]
+            .map(|name| dir.join(name))
+            .iter()
+            .find(|file| file.exists())
+        {
             let next = "add to it with `calamus pki node` or `calamus pki user`, or choose another directory";
             return Err(FileError::new(file, "there is an authority already", next));
         }
@@ -68,13 +72,33 @@ impl Authority {
     /// Writes a new authority that is trusted beside `earlier` ones. The newest comes first in the file.
     fn begin(dir: &Path, earlier: &[u8], expires: SystemTime) -> Result<Authority, FileError> {
         let key = generate_key(dir)?;
-        let id: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
-        let mut params = named(&format!("Calamus authority {id}"), CertificateParams::default(), expires);
+        let id: String = key
+            .der_bytes()
+            .iter()
+            .rev()
+            .take(4)
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        let mut params = named(
+            &format!("Calamus authority {id}"),
+            CertificateParams::default(),
+            expires,
+        );
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(|error| cannot_sign(dir, &error))?;
-        write(&dir.join(AUTHORITIES), &[certificate.pem().as_bytes(), earlier].concat(), PUBLIC)?;
-        write(&dir.join(AUTHORITY_KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
+        let certificate = params
+            .self_signed(&key)
+            .map_err(|error| cannot_sign(dir, &error))?;
+        write(
+            &dir.join(AUTHORITIES),
+            &[certificate.pem().as_bytes(), earlier].concat(),
+            PUBLIC,
+        )?;
+        write(
+            &dir.join(AUTHORITY_KEY),
+            key.serialize_pem().as_bytes(),
+            PRIVATE,
+        )?;
         Authority::open(dir)
     }
 
@@ -97,13 +121,29 @@ impl Authority {
                 .is_ok_and(|(_, one)| *one.public_key().subject_public_key.data == *key.der_bytes())
         };
         let trusted = files::certificates(&trusted_path, &files::read(&trusted_path)?)?;
-        let (der, certificate) = trusted.iter().find(|(der, _)| has_key(der)).cloned().ok_or_else(|| {
-            let why = format!("it is not the key of an authority in {}", trusted_path.display());
-            FileError::new(&key_path, why, "restore both files from the same copy")
-        })?;
-        let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|error| cannot_sign(dir, &error))?;
-        let trusted = trusted.iter().flat_map(|(der, _)| pem(der).into_bytes()).collect();
-        Ok(Authority { dir: dir.to_owned(), issuer, certificate, trusted })
+        let (der, certificate) = trusted
+            .iter()
+            .find(|(der, _)| has_key(der))
+            .cloned()
+            .ok_or_else(|| {
+                let why = format!(
+                    "it is not the key of an authority in {}",
+                    trusted_path.display()
+                );
+                FileError::new(&key_path, why, "restore both files from the same copy")
+            })?;
+        let issuer =
+            Issuer::from_ca_cert_der(&der, key).map_err(|error| cannot_sign(dir, &error))?;
+        let trusted = trusted
+            .iter()
+            .flat_map(|(der, _)| pem(der).into_bytes())
+            .collect();
+        Ok(Authority {
+            dir: dir.to_owned(),
+            issuer,
+            certificate,
+            trusted,
+        })
     }
 
     /// The authority's own certificate.
@@ -117,14 +157,29 @@ impl Authority {
     ///
     /// # Errors
     /// If a host or the name is invalid, a user has that name, or a file cannot be written.
-    pub fn issue_node(&self, name: &str, hosts: &[String], expires: SystemTime) -> Result<PathBuf, FileError> {
+    pub fn issue_node(
+        &self,
+        name: &str,
+        hosts: &[String],
+        expires: SystemTime,
+    ) -> Result<PathBuf, FileError> {
         let hosts: Result<Vec<String>, _> = hosts.iter().map(|host| check_host(host)).collect();
-        let hosts =
-            hosts.map_err(|why| FileError::new(&self.dir.join(name), why, "give a host name or an IP address"))?;
-        let params = CertificateParams::new(hosts).map_err(|error| cannot_sign(&self.dir, &error))?;
+        let hosts = hosts.map_err(|why| {
+            FileError::new(
+                &self.dir.join(name),
+                why,
+                "give a host name or an IP address",
+            )
+        })?;
+        let params =
+            CertificateParams::new(hosts).map_err(|error| cannot_sign(&self.dir, &error))?;
         let mut params = named(name, params, expires);
-        params.distinguished_name.push(DnType::OrganizationalUnitName, NODE_MARK);
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, NODE_MARK);
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
         self.issue(name, true, params)
     }
 
@@ -134,23 +189,47 @@ impl Authority {
     /// If the name is invalid, a node has that name, or a file cannot be written.
     pub fn issue_user(&self, name: &str, expires: SystemTime) -> Result<PathBuf, FileError> {
         if name == NODE_MARK {
-            return Err(FileError::new(&self.dir.join(name), "that name marks nodes", "choose another name"));
+            return Err(FileError::new(
+                &self.dir.join(name),
+                "that name marks nodes",
+                "choose another name",
+            ));
         }
-        self.issue(name, false, named(name, CertificateParams::default(), expires))
+        self.issue(
+            name,
+            false,
+            named(name, CertificateParams::default(), expires),
+        )
     }
 
-    fn issue(&self, name: &str, is_node: bool, mut params: CertificateParams) -> Result<PathBuf, FileError> {
+    fn issue(
+        &self,
+        name: &str,
+        is_node: bool,
+        mut params: CertificateParams,
+    ) -> Result<PathBuf, FileError> {
         let dir = self.dir.join(name);
         check_name(name).map_err(|why| FileError::new(&dir, why, "choose another name"))?;
-        if let Some(old) = read_holder(&dir).ok().filter(|old| old.holder.is_node() != is_node) {
-            return Err(FileError::new(&dir, format!("it belongs to {}", old.holder), "choose another name"));
+        if let Some(old) = read_holder(&dir)
+            .ok()
+            .filter(|old| old.holder.is_node() != is_node)
+        {
+            return Err(FileError::new(
+                &dir,
+                format!("it belongs to {}", old.holder),
+                "choose another name",
+            ));
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
         let key = generate_key(&dir)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| cannot_sign(&dir, &error))?;
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(|error| cannot_sign(&dir, &error))?;
         create_dir(&dir)?;
         write(&dir.join(AUTHORITIES), &self.trusted, PUBLIC)?;
         write(&dir.join(KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
@@ -169,7 +248,11 @@ impl Authority {
             Holder::Node(named) if named == name => self.issue_node(name, &old.hosts, expires),
             Holder::AnyNode if name == NODE_MARK => self.issue_node(name, &old.hosts, expires),
             Holder::User(named) if named == name => self.issue_user(name, expires),
-            other => Err(FileError::new(&dir, format!("it holds the certificate of {other}"), "give it that name")),
+            other => Err(FileError::new(
+                &dir,
+                format!("it holds the certificate of {other}"),
+                "give it that name",
+            )),
         }
     }
 
@@ -178,9 +261,14 @@ impl Authority {
     /// # Errors
     /// If the directory is unreadable.
     pub fn holders(&self) -> Result<Vec<String>, FileError> {
-        let entries = fs::read_dir(&self.dir).map_err(|error| FileError::new(&self.dir, error, "check its mode"))?;
-        let holders = entries.flatten().filter(|entry| entry.path().join(CERTIFICATE).exists());
-        let mut names: Vec<String> = holders.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        let entries = fs::read_dir(&self.dir)
+            .map_err(|error| FileError::new(&self.dir, error, "check its mode"))?;
+        let holders = entries
+            .flatten()
+            .filter(|entry| entry.path().join(CERTIFICATE).exists());
+        let mut names: Vec<String> = holders
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -203,19 +291,31 @@ impl Authority {
             let dir = self.dir.join(name);
             if Holder::Authority(read_holder(&dir)?.issuer) != self.certificate.holder {
                 let next = "run `calamus pki renew` and hand out the new files first, or remove that directory";
-                return Err(FileError::new(&dir.join(CERTIFICATE), "an older authority has signed it", next));
+                return Err(FileError::new(
+                    &dir.join(CERTIFICATE),
+                    "an older authority has signed it",
+                    next,
+                ));
             }
         }
         let path = self.dir.join(AUTHORITIES);
         let trusted = files::certificates(&path, &self.trusted)?;
-        let current = trusted.iter().filter(|(_, parsed)| *parsed == self.certificate);
+        let current = trusted
+            .iter()
+            .filter(|(_, parsed)| *parsed == self.certificate);
         self.trusted = current.flat_map(|(der, _)| pem(der).into_bytes()).collect();
         write(&path, &self.trusted, PUBLIC)?;
         self.spread().map(|()| self)
     }
 
     fn spread(&self) -> Result<(), FileError> {
-        let copy = |name: &String| write(&self.dir.join(name).join(AUTHORITIES), &self.trusted, PUBLIC);
+        let copy = |name: &String| {
+            write(
+                &self.dir.join(name).join(AUTHORITIES),
+                &self.trusted,
+                PUBLIC,
+            )
+        };
         self.holders()?.iter().try_for_each(copy)
     }
 }
@@ -230,7 +330,11 @@ pub fn check_name(name: &str) -> Result<String, String> {
         && !name.contains(|c: char| c == '/' || c.is_control())
         && ![AUTHORITIES, AUTHORITY_KEY].contains(&name);
     let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the authority's files";
-    if is_usable { Ok(name.to_owned()) } else { Err(rule.to_owned()) }
+    if is_usable {
+        Ok(name.to_owned())
+    } else {
+        Err(rule.to_owned())
+    }
 }
 
 /// Returns the host name or IP address as a certificate holds it. A name may begin with `*.`.
@@ -241,7 +345,9 @@ pub fn check_host(host: &str) -> Result<String, String> {
     let host = host.trim().trim_matches(['[', ']']);
     match server_name(host.strip_prefix("*.").unwrap_or(host)) {
         Some(_) if !host.contains('%') => Ok(host.to_owned()),
-        _ => Err(format!("{host:?} is not a host name or IP address without a port")),
+        _ => Err(format!(
+            "{host:?} is not a host name or IP address without a port"
+        )),
     }
 }
 
@@ -254,14 +360,21 @@ fn key_pair(key: &PrivateKeyDer<'_>) -> Option<KeyPair> {
         _ => return KeyPair::try_from(key).ok(),
     };
     algorithms.iter().find_map(|algorithm| {
-        let fields = [VERSION_0, &der::wrap(SEQUENCE, algorithm), &der::wrap(OCTET_STRING, key.secret_der())].concat();
+        let fields = [
+            VERSION_0,
+            &der::wrap(SEQUENCE, algorithm),
+            &der::wrap(OCTET_STRING, key.secret_der()),
+        ]
+        .concat();
         KeyPair::try_from(&PrivateKeyDer::Pkcs8(der::wrap(SEQUENCE, &fields).into())).ok()
     })
 }
 
 fn read_holder(dir: &Path) -> Result<Certificate, FileError> {
     let path = dir.join(CERTIFICATE);
-    Ok(files::certificates(&path, &files::read(&path)?)?.swap_remove(0).1)
+    Ok(files::certificates(&path, &files::read(&path)?)?
+        .swap_remove(0)
+        .1)
 }
 
 fn named(name: &str, mut params: CertificateParams, expires: SystemTime) -> CertificateParams {
@@ -283,15 +396,27 @@ fn generate_key(dir: &Path) -> Result<KeyPair, FileError> {
 }
 
 fn cannot_sign(dir: &Path, error: &rcgen::Error) -> FileError {
-    FileError::new(dir, format!("no certificate can be made: {error}"), "check the names and the authority's files")
+    FileError::new(
+        dir,
+        format!("no certificate can be made: {error}"),
+        "check the names and the authority's files",
+    )
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> FileError {
-    FileError::new(path, error, "check the permissions and the free space, and repeat the command")
+    FileError::new(
+        path,
+        error,
+        "check the permissions and the free space, and repeat the command",
+    )
 }
 
 fn create_dir(dir: &Path) -> Result<(), FileError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| cannot_write(dir, &error))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|error| cannot_write(dir, &error))
 }
 
 /// Replaces a file atomically and durably. It never has a wider mode than `mode`.
@@ -302,7 +427,11 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let replace = || {
         let temporary = path.with_added_extension("new");
         let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;

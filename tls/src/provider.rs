@@ -11,8 +11,8 @@ use p521::pkcs8::DecodePrivateKey;
 use ring::digest;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{
-    AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
-    alg_id,
+    AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm,
+    SubjectPublicKeyInfoDer, alg_id,
 };
 use rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
@@ -21,9 +21,18 @@ type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
 const P521_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
-static P521_SHA256: P521 = P521 { hash: &digest::SHA256, id: alg_id::ECDSA_SHA256 };
-static P521_SHA384: P521 = P521 { hash: &digest::SHA384, id: alg_id::ECDSA_SHA384 };
-static P521_SHA512: P521 = P521 { hash: &digest::SHA512, id: alg_id::ECDSA_SHA512 };
+static P521_SHA256: P521 = P521 {
+    hash: &digest::SHA256,
+    id: alg_id::ECDSA_SHA256,
+};
+static P521_SHA384: P521 = P521 {
+    hash: &digest::SHA384,
+    id: alg_id::ECDSA_SHA384,
+};
+static P521_SHA512: P521 = P521 {
+    hash: &digest::SHA512,
+    id: alg_id::ECDSA_SHA512,
+};
 
 pub(crate) static PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| {
     let ring = rustls::crypto::ring::default_provider();
@@ -43,8 +52,14 @@ pub(crate) static PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| {
     }
     mapping.push((P521_SCHEME, vec![&P521_SHA512 as Algorithm].leak()));
 
-    let signature_verification_algorithms = WebPkiSupportedAlgorithms { all: all.leak(), mapping: mapping.leak() };
-    CryptoProvider { signature_verification_algorithms, ..ring }
+    let signature_verification_algorithms = WebPkiSupportedAlgorithms {
+        all: all.leak(),
+        mapping: mapping.leak(),
+    };
+    CryptoProvider {
+        signature_verification_algorithms,
+        ..ring
+    }
 });
 
 /// Loads a private key in PKCS #8, PKCS #1 or SEC1. `None` if its type is not supported.
@@ -68,14 +83,20 @@ struct P521 {
 }
 
 impl SignatureVerificationAlgorithm for P521 {
-    fn verify_signature(&self, public_key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+    fn verify_signature(
+        &self,
+        public_key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
         // ECDSA reads the hash as a number, so leading zeros do not change it. The library refuses short hashes.
         let hash = digest::digest(self.hash, message);
         let mut padded = [0; digest::SHA512_OUTPUT_LEN];
         padded[digest::SHA512_OUTPUT_LEN - hash.as_ref().len()..].copy_from_slice(hash.as_ref());
-        key.verify_prehash(&padded, &signature).map_err(|_| InvalidSignature)
+        key.verify_prehash(&padded, &signature)
+            .map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
@@ -98,7 +119,11 @@ impl fmt::Debug for P521Key {
 
 impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        if offered.contains(&P521_SCHEME) { Some(Box::new(self.clone())) } else { None }
+        if offered.contains(&P521_SCHEME) {
+            Some(Box::new(self.clone()))
+        } else {
+            None
+        }
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
@@ -113,7 +138,10 @@ impl SigningKey for P521Key {
 
 impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signature: Signature = self.0.try_sign(message).map_err(|error| Error::General(error.to_string()))?;
+        let signature: Signature = self
+            .0
+            .try_sign(message)
+            .map_err(|error| Error::General(error.to_string()))?;
         Ok(signature.to_der().as_bytes().to_vec())
     }
 

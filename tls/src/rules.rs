@@ -79,7 +79,9 @@ impl Protocols {
         let mut chosen = PROVIDER.cipher_suites.clone();
         chosen.retain(|suite| (min..=max).contains(&version_of(suite)));
         if !suites.is_empty() {
-            chosen.retain(|suite| suite.tls13().is_some() || suites.iter().any(|name| is_name_of(name, suite)));
+            chosen.retain(|suite| {
+                suite.tls13().is_some() || suites.iter().any(|name| is_name_of(name, suite))
+            });
         }
         if chosen.is_empty() {
             return Err("none of the cipher suites has ECDHE with AES-GCM or ChaCha20".to_owned());
@@ -94,17 +96,26 @@ impl Protocols {
     }
 
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
-        Arc::new(CryptoProvider { cipher_suites: self.0.clone(), ..PROVIDER.clone() })
+        Arc::new(CryptoProvider {
+            cipher_suites: self.0.clone(),
+            ..PROVIDER.clone()
+        })
     }
 
     pub(crate) fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
-        let is_used = |version: &&SupportedProtocolVersion| self.0.iter().any(|suite| suite.version() == *version);
+        let is_used = |version: &&SupportedProtocolVersion| {
+            self.0.iter().any(|suite| suite.version() == *version)
+        };
         ALL_VERSIONS.iter().copied().filter(is_used).collect()
     }
 }
 
 fn version_of(suite: &SupportedCipherSuite) -> Version {
-    if suite.tls13().is_some() { Version::Tls13 } else { Version::Tls12 }
+    if suite.tls13().is_some() {
+        Version::Tls13
+    } else {
+        Version::Tls12
+    }
 }
 
 fn is_name_of(name: &str, suite: &SupportedCipherSuite) -> bool {
@@ -115,9 +126,15 @@ fn is_name_of(name: &str, suite: &SupportedCipherSuite) -> bool {
 }
 
 fn is_known(name: &str) -> bool {
-    let has_old_cipher = name.starts_with("TLS_ECDHE_") && (name.contains("_CBC_") || name.contains("_RC4_"));
+    let has_old_cipher =
+        name.starts_with("TLS_ECDHE_") && (name.contains("_CBC_") || name.contains("_RC4_"));
     let has_old_exchange = name.starts_with("TLS_RSA_WITH_");
-    has_old_cipher || has_old_exchange || PROVIDER.cipher_suites.iter().any(|suite| is_name_of(name, suite))
+    has_old_cipher
+        || has_old_exchange
+        || PROVIDER
+            .cipher_suites
+            .iter()
+            .any(|suite| is_name_of(name, suite))
 }
 
 #[cfg(test)]
@@ -126,14 +143,25 @@ mod tests {
     use super::*;
 
     fn choose(min: Version, max: Version, suites: &[&str]) -> Result<Protocols, String> {
-        Protocols::new(min, max, &suites.iter().map(ToString::to_string).collect::<Vec<_>>())
+        Protocols::new(
+            min,
+            max,
+            &suites.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn names_limit_only_the_older_version() {
-        let names = ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_RSA_WITH_AES_128_CBC_SHA", "TLS_AES_128_GCM_SHA256"];
+        let names = [
+            "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+            "TLS_RSA_WITH_AES_128_CBC_SHA",
+            "TLS_AES_128_GCM_SHA256",
+        ];
         let old = choose(Tls12, Tls12, &names).unwrap();
-        assert_eq!(format!("{:?}", old.0), "[TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256]");
+        assert_eq!(
+            format!("{:?}", old.0),
+            "[TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256]"
+        );
         assert_eq!(choose(Tls12, Tls13, &names).unwrap().0.len(), 4);
         assert!(!choose(Tls12, Tls13, &names[1..]).unwrap().allows(Tls12));
     }
@@ -141,7 +169,15 @@ mod tests {
     #[test]
     fn an_impossible_choice_is_refused() {
         assert!(choose(Tls13, Tls12, &[]).unwrap_err().contains("above"));
-        assert!(choose(Tls12, Tls13, &["AES128"]).unwrap_err().contains("AES128"));
-        assert!(choose(Tls12, Tls12, &["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err().contains("none of"));
+        assert!(
+            choose(Tls12, Tls13, &["AES128"])
+                .unwrap_err()
+                .contains("AES128")
+        );
+        assert!(
+            choose(Tls12, Tls12, &["TLS_RSA_WITH_AES_128_CBC_SHA"])
+                .unwrap_err()
+                .contains("none of")
+        );
     }
 }

@@ -8,7 +8,9 @@
 //! So a stand-in passes only if an authority has signed its original. It cannot serve as an intermediate certificate
 //! either, because webpki refuses an issuer that is not marked `CA:TRUE`, and a holder that is.
 
-use rustls::pki_types::{AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm};
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
+};
 use x509_parser::asn1_rs::Any;
 use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -30,8 +32,11 @@ pub(crate) struct StandIn {
 impl StandIn {
     /// A malformed certificate is left as it is, for webpki to refuse.
     pub fn of(original: &CertificateDer<'_>) -> StandIn {
-        let unchanged =
-            || StandIn { der: original.clone().into_owned(), signed: Vec::new(), signed_originally: Vec::new() };
+        let unchanged = || StandIn {
+            der: original.clone().into_owned(),
+            signed: Vec::new(),
+            signed_originally: Vec::new(),
+        };
         StandIn::rewrite(original).unwrap_or_else(unchanged)
     }
 
@@ -44,12 +49,23 @@ impl StandIn {
         let signed = as_version_3(signed_originally).or_else(|| without_authority_mark(&parsed))?;
         let signature = contents(original)?.get(signed_originally.len()..)?;
         let der = der::wrap(SEQUENCE, &[&signed, signature].concat());
-        Some(StandIn { der: der.into(), signed, signed_originally: signed_originally.to_vec() })
+        Some(StandIn {
+            der: der.into(),
+            signed,
+            signed_originally: signed_originally.to_vec(),
+        })
     }
 
     /// The form of `algorithm` for checking the chain of this stand-in.
-    pub fn adapt(&self, algorithm: &'static dyn SignatureVerificationAlgorithm) -> OverOriginal<'_> {
-        OverOriginal { algorithm, signed: &self.signed, signed_originally: &self.signed_originally }
+    pub fn adapt(
+        &self,
+        algorithm: &'static dyn SignatureVerificationAlgorithm,
+    ) -> OverOriginal<'_> {
+        OverOriginal {
+            algorithm,
+            signed: &self.signed,
+            signed_originally: &self.signed_originally,
+        }
     }
 }
 
@@ -68,8 +84,12 @@ fn as_version_3(signed: &[u8]) -> Option<Vec<u8>> {
 
 /// `None` if the certificate is not marked `CA:TRUE`.
 fn without_authority_mark(parsed: &X509Certificate<'_>) -> Option<Vec<u8>> {
-    let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS).ok()??;
-    let [SEQUENCE, _, 0x01, 0x01, mark @ TRUE, ..] = constraints.value else { return None };
+    let constraints = parsed
+        .get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS)
+        .ok()??;
+    let [SEQUENCE, _, 0x01, 0x01, mark @ TRUE, ..] = constraints.value else {
+        return None;
+    };
     let original: &[u8] = parsed.tbs_certificate.as_ref();
     let mut signed = original.to_vec();
     signed[original.element_offset(mark)?] = FALSE;
@@ -85,9 +105,19 @@ pub(crate) struct OverOriginal<'a> {
 }
 
 impl SignatureVerificationAlgorithm for OverOriginal<'_> {
-    fn verify_signature(&self, public_key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let message = if message == self.signed { self.signed_originally } else { message };
-        self.algorithm.verify_signature(public_key, message, signature)
+    fn verify_signature(
+        &self,
+        public_key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let message = if message == self.signed {
+            self.signed_originally
+        } else {
+            message
+        };
+        self.algorithm
+            .verify_signature(public_key, message, signature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
@@ -110,20 +140,39 @@ mod tests {
     fn damage_never_panics_and_a_stand_in_keeps_its_subject_and_key() {
         let mut parameters = CertificateParams::new(["localhost".to_owned()]).unwrap();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let whole = parameters.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+        let whole = parameters
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .der()
+            .to_vec();
         let mut rewritten = 0;
         for place in 0..whole.len() {
             for byte in [0, 1, 0x30, 0x80, 0xa0, 0xff, !whole[place]] {
                 let mut bytes = whole.clone();
                 bytes[place] = byte;
-                let Some(stand_in) = StandIn::rewrite(&bytes) else { continue };
-                let Ok((_, parsed)) = X509Certificate::from_der(&stand_in.der) else { continue };
+                let Some(stand_in) = StandIn::rewrite(&bytes) else {
+                    continue;
+                };
+                let Ok((_, parsed)) = X509Certificate::from_der(&stand_in.der) else {
+                    continue;
+                };
                 let (_, original) = X509Certificate::from_der(&bytes).unwrap();
-                assert_eq!(parsed.subject().as_raw(), original.subject().as_raw(), "byte {byte} at {place}");
-                assert_eq!(parsed.public_key().raw, original.public_key().raw, "byte {byte} at {place}");
+                assert_eq!(
+                    parsed.subject().as_raw(),
+                    original.subject().as_raw(),
+                    "byte {byte} at {place}"
+                );
+                assert_eq!(
+                    parsed.public_key().raw,
+                    original.public_key().raw,
+                    "byte {byte} at {place}"
+                );
                 rewritten += 1;
             }
         }
-        assert!(rewritten > whole.len(), "only {rewritten} certificates got a stand-in");
+        assert!(
+            rewritten > whole.len(),
+            "only {rewritten} certificates got a stand-in"
+        );
     }
 }

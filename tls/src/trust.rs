@@ -39,32 +39,57 @@ impl Trust {
     /// Trusts no certificate yet.
     pub fn new(rules: Rules) -> Trust {
         let (pinned, authorities, revoked) = Default::default();
-        Trust { roots: RootCertStore::empty(), pinned, authorities, revoked, rules }
+        Trust {
+            roots: RootCertStore::empty(),
+            pinned,
+            authorities,
+            revoked,
+            rules,
+        }
     }
 
     /// Trusts the certificates in the contents of `path`.
-    pub fn add_authorities(&mut self, path: &Path, bytes: &[u8], duty: Duty) -> Result<(), FileError> {
+    pub fn add_authorities(
+        &mut self,
+        path: &Path,
+        bytes: &[u8],
+        duty: Duty,
+    ) -> Result<(), FileError> {
         let found = files::certificates(path, bytes)?;
         // rustls ignores the dates of an authority, and most other clients do not.
-        for (der, parsed) in found.iter().filter(|(_, parsed)| parsed.expires > SystemTime::now()) {
+        for (der, parsed) in found
+            .iter()
+            .filter(|(_, parsed)| parsed.expires > SystemTime::now())
+        {
             if matches!(duty, Duty::Peer | Duty::Server) && !may_issue(der) {
                 self.pinned.push(der.clone());
             } else {
                 let added = self.roots.add(der.clone());
-                added.map_err(|error| FileError::new(path, error, "remove that certificate from the file"))?;
+                added.map_err(|error| {
+                    FileError::new(path, error, "remove that certificate from the file")
+                })?;
             }
             self.authorities.push(parsed.clone());
         }
         if self.authorities.is_empty() {
-            let why = format!("the certificate of {} {}", found[0].1.holder, found[0].1.expiry());
-            return Err(FileError::new(path, why, "replace the authority: see `calamus pki rotate`"));
+            let why = format!(
+                "the certificate of {} {}",
+                found[0].1.holder,
+                found[0].1.expiry()
+            );
+            return Err(FileError::new(
+                path,
+                why,
+                "replace the authority: see `calamus pki rotate`",
+            ));
         }
         Ok(())
     }
 
     /// Trusts the authorities of the operating system.
     pub fn add_system_authorities(&mut self) {
-        self.roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        self.roots
+            .add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
 
     /// Refuses the certificates that the revocation lists in the contents of `path` name.
@@ -75,7 +100,11 @@ impl Trust {
 
     /// The names that tell a client which certificate to present. Without any, it presents the one that it has.
     pub fn hints(&self) -> Vec<DistinguishedName> {
-        if self.pinned.is_empty() { self.roots.subjects() } else { Vec::new() }
+        if self.pinned.is_empty() {
+            self.roots.subjects()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Checks a holder's certificate and the ones that came with it. An error is a whole sentence.
@@ -110,16 +139,32 @@ impl Trust {
     ) -> Result<(), Error> {
         let stand_in = StandIn::of(own);
         let supported = PROVIDER.signature_verification_algorithms.all;
-        let adapted: Vec<_> = supported.iter().map(|algorithm| stand_in.adapt(*algorithm)).collect();
-        let algorithms: Vec<_> = adapted.iter().map(|one| one as &dyn SignatureVerificationAlgorithm).collect();
+        let adapted: Vec<_> = supported
+            .iter()
+            .map(|algorithm| stand_in.adapt(*algorithm))
+            .collect();
+        let algorithms: Vec<_> = adapted
+            .iter()
+            .map(|one| one as &dyn SignatureVerificationAlgorithm)
+            .collect();
         let usage = match side {
             Side::Client => KeyUsage::client_auth(),
             Side::Server => KeyUsage::server_auth(),
         };
         let holder = EndEntityCert::try_from(&stand_in.der)?;
-        match holder.verify_for_usage(&algorithms, &self.roots.roots, intermediates, at, usage, None, None) {
+        match holder.verify_for_usage(
+            &algorithms,
+            &self.roots.roots,
+            intermediates,
+            at,
+            usage,
+            None,
+            None,
+        ) {
             // webpki looks for the issuer after it has checked the dates and the usage.
-            Err(Error::UnknownIssuer) if self.pinned.iter().any(|pinned| pinned[..] == own[..]) => Ok(()),
+            Err(Error::UnknownIssuer) if self.pinned.iter().any(|pinned| pinned[..] == own[..]) => {
+                Ok(())
+            }
             checked => checked.map(drop),
         }
     }
@@ -128,16 +173,32 @@ impl Trust {
         if self.revoked.is_empty() {
             return false;
         }
-        X509Certificate::from_der(der).is_ok_and(|(_, parsed)| self.revoked.contains(&parsed.serial.to_bytes_be()))
+        X509Certificate::from_der(der)
+            .is_ok_and(|(_, parsed)| self.revoked.contains(&parsed.serial.to_bytes_be()))
     }
 
     fn check_names(&self, own: &CertificateDer<'_>, parsed: &Certificate) -> Result<(), String> {
-        let Rules { allowed_names, allowed_hosts, .. } = &self.rules;
-        if !allowed_names.is_empty() && !allowed_names.iter().any(|name| name == parsed.holder.name()) {
+        let Rules {
+            allowed_names,
+            allowed_hosts,
+            ..
+        } = &self.rules;
+        if !allowed_names.is_empty()
+            && !allowed_names
+                .iter()
+                .any(|name| name == parsed.holder.name())
+        {
             return Err("has none of the allowed common names".to_owned());
         }
-        if !allowed_hosts.is_empty() && !allowed_hosts.iter().any(|host| is_valid_for_host(own, host)) {
-            return Err(format!("is valid for {}, and for none of the allowed hosts", parsed.host_list()));
+        if !allowed_hosts.is_empty()
+            && !allowed_hosts
+                .iter()
+                .any(|host| is_valid_for_host(own, host))
+        {
+            return Err(format!(
+                "is valid for {}, and for none of the allowed hosts",
+                parsed.host_list()
+            ));
         }
         Ok(())
     }
@@ -145,24 +206,35 @@ impl Trust {
 
 /// Version 1 has no place for the mark of an authority.
 fn may_issue(der: &CertificateDer<'_>) -> bool {
-    X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.is_ca() || parsed.version() == X509Version::V1)
+    X509Certificate::from_der(der)
+        .is_ok_and(|(_, parsed)| parsed.is_ca() || parsed.version() == X509Version::V1)
 }
 
 /// Completes the sentence "the certificate of its holder ...".
 fn explain(error: &Error, certificate: &Certificate) -> String {
     match error {
         Error::CertExpired { .. } if certificate.expires_soon() => certificate.expiry(),
-        Error::CertExpired { .. } => "depends on an intermediate certificate that has expired".to_owned(),
+        Error::CertExpired { .. } => {
+            "depends on an intermediate certificate that has expired".to_owned()
+        }
         Error::CertNotValidYet { .. } => {
-            format!("is not valid before {}, or a clock is wrong", date(certificate.begins))
+            format!(
+                "is not valid before {}, or a clock is wrong",
+                date(certificate.begins)
+            )
         }
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
-            format!("is signed by {:?}, which is not a trusted authority", certificate.issuer)
+            format!(
+                "is signed by {:?}, which is not a trusted authority",
+                certificate.issuer
+            )
         }
         Error::RequiredEkuNotFoundContext(_) => {
-            "lacks an extended key usage: a user needs clientAuth, and a node also serverAuth".to_owned()
+            "lacks an extended key usage: a user needs clientAuth, and a node also serverAuth"
+                .to_owned()
         }
-        Error::UnsupportedSignatureAlgorithmContext(_) | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
+        Error::UnsupportedSignatureAlgorithmContext(_)
+        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
             "is signed with an algorithm that is not supported, such as SHA-1".to_owned()
         }
         other => format!("is not acceptable: {other}"),

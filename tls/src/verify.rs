@@ -14,7 +14,9 @@ use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+};
 
 use crate::dial::Rejected;
 use crate::provider::PROVIDER;
@@ -24,7 +26,9 @@ use crate::trust::{Side, Trust};
 
 fn is_valid_for(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
     let stand_in = StandIn::of(der);
-    ParsedCertificate::try_from(&stand_in.der).and_then(|parsed| verify_server_name(&parsed, host)).is_ok()
+    ParsedCertificate::try_from(&stand_in.der)
+        .and_then(|parsed| verify_server_name(&parsed, host))
+        .is_ok()
 }
 
 pub(crate) fn is_valid_for_host(der: &CertificateDer<'_>, host: &str) -> bool {
@@ -47,7 +51,12 @@ macro_rules! signature_checks {
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
             let stand_in = StandIn::of(certificate);
-            verify_tls12_signature(message, &stand_in.der, signature, &PROVIDER.signature_verification_algorithms)
+            verify_tls12_signature(
+                message,
+                &stand_in.der,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
         }
 
         fn verify_tls13_signature(
@@ -57,11 +66,18 @@ macro_rules! signature_checks {
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
             let stand_in = StandIn::of(certificate);
-            verify_tls13_signature(message, &stand_in.der, signature, &PROVIDER.signature_verification_algorithms)
+            verify_tls13_signature(
+                message,
+                &stand_in.der,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            PROVIDER.signature_verification_algorithms.supported_schemes()
+            PROVIDER
+                .signature_verification_algorithms
+                .supported_schemes()
         }
     };
 }
@@ -85,8 +101,9 @@ impl ServerCertVerifier for NodeCheck {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let checked = self.trust.check(own, intermediates, Side::Server, now);
-        let parsed =
-            checked.map_err(|why| Error::General(format!("{why}; compare ca.crt on both sides, or renew it")))?;
+        let parsed = checked.map_err(|why| {
+            Error::General(format!("{why}; compare ca.crt on both sides, or renew it"))
+        })?;
         let why = match self.caller {
             Duty::Node if parsed.holder.is_node() => return Ok(ServerCertVerified::assertion()),
             Duty::Node => format!("belongs to {}, not to a node", parsed.holder),

@@ -25,7 +25,11 @@ use crate::process::output;
 use crate::report::{Mark, print_line, print_marks};
 use crate::workload::{PUTS, Workload};
 
-const WORKLOAD: Workload = Workload { name: "put 256 B, 256 clients", clients: 256, ..PUTS };
+const WORKLOAD: Workload = Workload {
+    name: "put 256 B, 256 clients",
+    clients: 256,
+    ..PUTS
+};
 /// The highest share of the baseline's counts.
 const MARK: f64 = 0.5;
 
@@ -59,21 +63,39 @@ struct Effort {
 
 /// Prints the counts, and the marks if there is a baseline.
 pub async fn run(args: AllocationsArgs) -> Result<()> {
-    let library = args.library.clone().map_or_else(|| calamus::build("release", "libcalamus_server.rlib"), Ok)?;
+    let library = args
+        .library
+        .clone()
+        .map_or_else(|| calamus::build("release", "libcalamus_server.rlib"), Ok)?;
     let ours = measure("calamus", &library, &args).await?;
-    let Some(baseline) = &args.baseline else { return Ok(()) };
+    let Some(baseline) = &args.baseline else {
+        return Ok(());
+    };
     let mut marks = Vec::new();
     for (ours, theirs) in ours.iter().zip(measure("baseline", baseline, &args).await?) {
-        let mark = |what, found| Mark::at_most(format!("{}, {what} against the baseline", ours.way), found, MARK);
+        let mark = |what, found| {
+            Mark::at_most(
+                format!("{}, {what} against the baseline", ours.way),
+                found,
+                MARK,
+            )
+        };
         marks.push(mark("allocations", ours.allocations / theirs.allocations));
-        marks.push(mark("copied bytes", ours.copied_bytes / theirs.copied_bytes));
+        marks.push(mark(
+            "copied bytes",
+            ours.copied_bytes / theirs.copied_bytes,
+        ));
     }
     print_marks(args.json, &marks);
     Ok(())
 }
 
 async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result<Vec<Effort>> {
-    let dir = Common { dir: args.dir.clone(), binary: None }.temp_dir()?;
+    let dir = Common {
+        dir: args.dir.clone(),
+        binary: None,
+    }
+    .temp_dir()?;
     let calamus = Arc::new(Calamus::start(&link(library, dir.path()).await?, dir.path(), 3).await?);
     // With all keys present, a faster node does not work on a larger tree.
     calamus::fill(&calamus.client, &WORKLOAD).await?;
@@ -88,7 +110,10 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
         };
         let after = counts(leader.process_id)?;
         measured.ensure_no_errors()?;
-        ensure!(calamus.leader().await?.term == leader.term, "an election disturbed the count; run it again");
+        ensure!(
+            calamus.leader().await?.term == leader.term,
+            "an election disturbed the count; run it again"
+        );
         let [allocations, allocated_bytes, copied_bytes] =
             [0, 1, 2].map(|counter| (after[counter] - before[counter]) / measured.answered as f64);
         let text = format!(
@@ -101,25 +126,48 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
             "allocated_bytes": allocated_bytes, "copied_bytes": copied_bytes,
         });
         print_line(args.json, &text, &value);
-        efforts.push(Effort { way, allocations, copied_bytes });
+        efforts.push(Effort {
+            way,
+            allocations,
+            copied_bytes,
+        });
     }
     Ok(efforts)
 }
 
 /// Builds `node.rs` on a server library, and returns the binary.
 async fn link(library: &Path, dir: &Path) -> Result<PathBuf> {
-    let library = library.canonicalize().with_context(|| format!("cannot find {}", library.display()))?;
+    let library = library
+        .canonicalize()
+        .with_context(|| format!("cannot find {}", library.display()))?;
     let (source, binary) = (dir.join("node.rs"), dir.join("calamus"));
     std::fs::write(&source, include_str!("node.rs"))?;
     let mut rustc = Command::new("rustc");
-    rustc.arg(source).arg("-o").arg(&binary).arg(format!("--extern=calamus_server={}", library.display()));
-    rustc.args([".", "deps"].map(|folder| format!("-Ldependency={}", library.with_file_name(folder).display())));
-    output(rustc, &["--edition=2024", "-O", "-Clink-arg=-Wl,--wrap=memcpy,--wrap=memmove"]).await?;
+    rustc
+        .arg(source)
+        .arg("-o")
+        .arg(&binary)
+        .arg(format!("--extern=calamus_server={}", library.display()));
+    rustc.args(
+        [".", "deps"]
+            .map(|folder| format!("-Ldependency={}", library.with_file_name(folder).display())),
+    );
+    output(
+        rustc,
+        &[
+            "--edition=2024",
+            "-O",
+            "-Clink-arg=-Wl,--wrap=memcpy,--wrap=memmove",
+        ],
+    )
+    .await?;
     Ok(binary)
 }
 
 /// The allocations, allocated bytes and copied bytes of a counting node since its start.
 fn counts(pid: u64) -> Result<[f64; 3]> {
-    let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(format!("calamus-counts-{pid}"))?)?;
+    let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(format!(
+        "calamus-counts-{pid}"
+    ))?)?;
     Ok(serde_json::from_str(&std::io::read_to_string(socket)?)?)
 }

@@ -59,13 +59,21 @@ fn counts() -> [usize; 3] {
 fn check_counters() {
     let before = counts();
     std::hint::black_box(std::hint::black_box(&[1_u8; 1000][..]).to_vec());
-    assert_eq!(counts(), [before[0] + 1, before[1] + 1000, before[2] + 1000], "the counters do not work");
+    assert_eq!(
+        counts(),
+        [before[0] + 1, before[1] + 1000, before[2] + 1000],
+        "the counters do not work"
+    );
 }
 
 fn main() -> std::io::Result<ExitCode> {
     check_counters();
     let address = SocketAddr::from_abstract_name(format!("calamus-counts-{}", std::process::id()))?;
     let listener = UnixListener::bind_addr(&address)?;
-    std::thread::spawn(move || listener.incoming().try_for_each(|socket| write!(socket?, "{:?}", counts())));
+    std::thread::spawn(move || {
+        listener
+            .incoming()
+            .try_for_each(|socket| write!(socket?, "{:?}", counts()))
+    });
     Ok(calamus_server::cli::main())
 }

@@ -33,14 +33,24 @@ struct Entries {
 }
 
 /// Runs the benchmark in `home` and appends its mark.
-pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<Mark>) -> Result<()> {
+pub async fn run(
+    args: &BackupArgs,
+    home: &Path,
+    binary: &Path,
+    marks: &mut Vec<Mark>,
+) -> Result<()> {
     let count = ((args.add_node_mib << 20) / args.value_bytes as u64).max(1);
-    let entries = Entries { count, value_bytes: args.value_bytes };
+    let entries = Entries {
+        count,
+        value_bytes: args.value_bytes,
+    };
     let ours = Arc::new(Calamus::start(binary, home, 2).await?);
     entries.put_into(&ours).await?;
     let rival = match args.vs {
         None => None,
-        Some(_) => Some(Arc::new(Etcd::start(home, 2, args.rival_snapshot_count).await?)),
+        Some(_) => Some(Arc::new(
+            Etcd::start(home, 2, args.rival_snapshot_count).await?,
+        )),
     };
     if let Some(rival) = &rival {
         entries.put_into(rival).await?;
@@ -62,7 +72,12 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
     if rival.is_some() {
         let found = ours / line("etcd, a third node", args.add_node_mib, &mut rivals);
         let what = "adding a third node, time against etcd".to_owned();
-        marks.push(Mark { what, found, at_least: false, bound: 0.5 });
+        marks.push(Mark {
+            what,
+            found,
+            at_least: false,
+            bound: 0.5,
+        });
     }
     Ok(())
 }
@@ -72,7 +87,10 @@ fn line(what: &str, mib: u64, all: &mut [f64]) -> f64 {
     let each: Vec<String> = all.iter().map(|seconds| format!("{seconds:.2}")).collect();
     all.sort_by(f64::total_cmp);
     let median = all[all.len() / 2];
-    println!("{what:<30} {median:>7.2} s for {mib} MiB   (rounds: {} s)", each.join(", "));
+    println!(
+        "{what:<30} {median:>7.2} s for {mib} MiB   (rounds: {} s)",
+        each.join(", ")
+    );
     median
 }
 
@@ -94,7 +112,9 @@ impl Entries {
                 for number in (client..self.count).step_by(CLIENTS as usize) {
                     let mut value = vec![0; self.value_bytes];
                     SmallRng::seed_from_u64(number).fill_bytes(&mut value);
-                    target.put(client as usize, self.key(number), value.into()).await?;
+                    target
+                        .put(client as usize, self.key(number), value.into())
+                        .await?;
                 }
                 anyhow::Ok(())
             });
@@ -106,7 +126,10 @@ impl Entries {
     }
 
     fn check_length(self, length: Option<usize>) -> Result<()> {
-        ensure!(length == Some(self.value_bytes), "the value of the last key has {length:?} bytes");
+        ensure!(
+            length == Some(self.value_bytes),
+            "the value of the last key has {length:?} bytes"
+        );
         Ok(())
     }
 }
@@ -118,7 +141,11 @@ async fn add_ours(cluster: &Calamus, home: &Path, binary: &Path, entries: Entrie
     let began = Instant::now();
     start(&mut node, binary, &["--join", &leader]).await?;
     wait_until_caught_up(&mut node, async || cluster.leader().await).await?;
-    entries.check_length(cluster.get_local(node.address(), entries.last_key()).await?)?;
+    entries.check_length(
+        cluster
+            .get_local(node.address(), entries.last_key())
+            .await?,
+    )?;
     let seconds = began.elapsed().as_secs_f64();
     remove_node(node, &leader).await?;
     Ok(seconds)
@@ -138,11 +165,17 @@ async fn add_rival(cluster: &Etcd, entries: Entries) -> Result<f64> {
         };
         match read.await {
             Ok(length) => break entries.check_length(length)?,
-            Err(error) => ensure!(began.elapsed() < LIMIT, added.node.error(format!("{error:#}"))),
+            Err(error) => ensure!(
+                began.elapsed() < LIMIT,
+                added.node.error(format!("{error:#}"))
+            ),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let seconds = began.elapsed().as_secs_f64();
-    cluster.remove_node(added).await.context("cannot remove the new member")?;
+    cluster
+        .remove_node(added)
+        .await
+        .context("cannot remove the new member")?;
     Ok(seconds)
 }

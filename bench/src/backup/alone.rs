@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use calamus_disk::RealDisk;
 use calamus_engine::Database;
-use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore, Manifest, NewNode, RestoreOptions};
+use calamus_engine::backup::{
+    BackupOptions, Backups, DirectoryStore, Manifest, NewNode, RestoreOptions,
+};
 
 use super::memory::Peak;
 use super::{BackupArgs, CopyStats, data, fill_in_child, growth_mark, line, writers};
@@ -20,13 +22,20 @@ pub fn run(args: &BackupArgs, home: &Path, marks: &mut Vec<Mark>) -> Result<()> 
     let directory = home.join("database");
     fill_in_child(args, &directory)?;
     let mut data = data::Data::open(&directory, args.data_mib << 20, args.value_bytes)?;
-    println!("{} MB of data in {} entries of {} bytes", data.file_bytes()? / 1_000_000, data.entries, args.value_bytes);
+    println!(
+        "{} MB of data in {} entries of {} bytes",
+        data.file_bytes()? / 1_000_000,
+        data.entries,
+        args.value_bytes
+    );
 
     let (mut copies, mut fulls, mut restores) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..args.rounds {
         copies.push(measured(|| data.copy(&home.join("copy")))?);
         let place = home.join(format!("backups-{round}"));
-        fulls.push(measured(|| Ok(full(&data.database, &backups(&place, None))?.raw_bytes))?);
+        fulls.push(measured(|| {
+            Ok(full(&data.database, &backups(&place, None))?.raw_bytes)
+        })?);
         let restored = home.join("restored");
         restores.push(measured(|| restore(&backups(&place, None), &restored))?);
         std::fs::remove_dir_all(&restored)?;
@@ -36,14 +45,28 @@ pub fn run(args: &BackupArgs, home: &Path, marks: &mut Vec<Mark>) -> Result<()> 
     }
     let copy = line("copy and sync", &mut copies);
     let mut ratio = |what: &str, found| {
-        marks.push(Mark { what: what.to_owned(), found, at_least: true, bound: 0.6 });
+        marks.push(Mark {
+            what: what.to_owned(),
+            found,
+            at_least: true,
+            bound: 0.6,
+        });
     };
-    ratio("full backup, MB/s against the copy", line("full backup, not compressed", &mut fulls) / copy);
-    ratio("restore, MB/s against the copy", line("restore, verified", &mut restores) / copy);
+    ratio(
+        "full backup, MB/s against the copy",
+        line("full backup, not compressed", &mut fulls) / copy,
+    );
+    ratio(
+        "restore, MB/s against the copy",
+        line("restore, verified", &mut restores) / copy,
+    );
     for (what, all) in [("full backup", &fulls), ("restore", &restores)] {
         marks.push(growth_mark(what, all.iter().map(|took| took.rss_growth)));
     }
-    marks.push(increment(&mut data, &backups(&home.join(format!("backups-{}", args.rounds - 1)), None))?);
+    marks.push(increment(
+        &mut data,
+        &backups(&home.join(format!("backups-{}", args.rounds - 1)), None),
+    )?);
     if args.writers > 0 {
         marks.extend(measure_writers(args, &data, &home.join("beside"))?);
     }
@@ -56,14 +79,21 @@ fn measured(work: impl FnOnce() -> Result<u64>) -> Result<CopyStats> {
     let began = Instant::now();
     let bytes = work()?;
     let seconds = began.elapsed().as_secs_f64();
-    Ok(CopyStats { bytes, seconds, rss_growth: peak.growth() })
+    Ok(CopyStats {
+        bytes,
+        seconds,
+        rss_growth: peak.growth(),
+    })
 }
 
 fn backups(place: &Path, bytes_per_second: Option<u64>) -> Backups {
     let mut options = BackupOptions::default();
     options.compress = false;
     options.bytes_per_second = bytes_per_second;
-    Backups::new(Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), place)), options)
+    Backups::new(
+        Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), place)),
+        options,
+    )
 }
 
 fn full(database: &Database, backups: &Backups) -> Result<Manifest> {
@@ -73,9 +103,16 @@ fn full(database: &Database, backups: &Backups) -> Result<Manifest> {
 
 /// Restores and verifies the latest state. Returns the size of the new data file.
 fn restore(backups: &Backups, to: &Path) -> Result<u64> {
-    let node = NewNode { name: "restored", listen: "127.0.0.1:0", advertise: "127.0.0.1:0", membership: None };
+    let node = NewNode {
+        name: "restored",
+        listen: "127.0.0.1:0",
+        advertise: "127.0.0.1:0",
+        membership: None,
+    };
     let disk: Arc<dyn calamus_disk::Disk> = Arc::new(RealDisk::new());
-    backups.restore(&disk, to, node, &RestoreOptions::default(), &mut |_| ControlFlow::Continue(()))?;
+    backups.restore(&disk, to, node, &RestoreOptions::default(), &mut |_| {
+        ControlFlow::Continue(())
+    })?;
     data::file_bytes(to)
 }
 
@@ -84,11 +121,27 @@ fn increment(data: &mut data::Data, backups: &Backups) -> Result<Mark> {
     let stored = full(&data.database, backups)?.stored_bytes;
     data.change_one_in(100)?;
     let report = backups.incremental(data.database.engine(), &mut |_| ControlFlow::Continue(()))?;
-    ensure!(report.full_because.is_none(), "the increment became a full backup: {:?}", report.full_because);
-    let moved = report.backup.context("no incremental backup was created")?.stored_bytes;
-    println!("increment after 1 % changed      {} MB, the full backup {} MB", moved / 1_000_000, stored / 1_000_000);
+    ensure!(
+        report.full_because.is_none(),
+        "the increment became a full backup: {:?}",
+        report.full_because
+    );
+    let moved = report
+        .backup
+        .context("no incremental backup was created")?
+        .stored_bytes;
+    println!(
+        "increment after 1 % changed      {} MB, the full backup {} MB",
+        moved / 1_000_000,
+        stored / 1_000_000
+    );
     let what = "increment after 1 % changed, bytes against the full backup".to_owned();
-    Ok(Mark { what, found: moved as f64 / stored as f64, at_least: false, bound: 0.03 })
+    Ok(Mark {
+        what,
+        found: moved as f64 / stored as f64,
+        at_least: false,
+        bound: 0.03,
+    })
 }
 
 /// Measures writers during an unlimited backup and during each rate-limited backup.
@@ -116,7 +169,12 @@ fn measure_writers(args: &BackupArgs, data: &data::Data, place: &Path) -> Result
         let limited = during_backup(Some(limit))?;
         limited.print(&name);
         let what = format!("writers {name}, commits against alone");
-        marks.push(Mark { what, found: limited.a_second() / alone.a_second(), at_least: true, bound: 0.8 });
+        marks.push(Mark {
+            what,
+            found: limited.a_second() / alone.a_second(),
+            at_least: true,
+            bound: 0.8,
+        });
     }
     Ok(marks)
 }

@@ -33,7 +33,11 @@ pub struct Clients {
 
 impl Clients {
     /// Writes to the node at `address` until `work` finishes. Each transaction overwrites one entry.
-    pub async fn run_during<T>(self, address: &str, work: impl Future<Output = Result<T>>) -> Result<(WriterStats, T)> {
+    pub async fn run_during<T>(
+        self,
+        address: &str,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<(WriterStats, T)> {
         let mut pool = vec![0; POOL_BYTES + self.value_bytes];
         SmallRng::seed_from_u64(1).fill_bytes(&mut pool);
         let pool = Bytes::from(pool);
@@ -42,17 +46,24 @@ impl Clients {
         let began = Instant::now();
         let mut putting = JoinSet::new();
         for client in 0..self.count {
-            let (channel, pool, ended) = (channels[client % channels.len()].clone(), pool.clone(), ended.clone());
+            let (channel, pool, ended) = (
+                channels[client % channels.len()].clone(),
+                pool.clone(),
+                ended.clone(),
+            );
             putting.spawn(async move {
                 let mut random = SmallRng::seed_from_u64(client as u64);
                 let mut latency = Histogram::<u64>::new(3)?;
                 let mut kv = kv(channel);
                 while !ended.load(Ordering::Acquire) {
-                    let key = Bytes::copy_from_slice(&random.random_range(0..self.entries).to_be_bytes());
+                    let key =
+                        Bytes::copy_from_slice(&random.random_range(0..self.entries).to_be_bytes());
                     let start = random.random_range(0..POOL_BYTES);
                     let value = pool.slice(start..start + self.value_bytes);
                     let sent = Instant::now();
-                    kv.txn(put(key, value)).await.context("a put failed during seeding")?;
+                    kv.txn(put(key, value))
+                        .await
+                        .context("a put failed during seeding")?;
                     latency.record(sent.elapsed().as_nanos() as u64)?;
                 }
                 anyhow::Ok(latency)
@@ -70,6 +81,16 @@ impl Clients {
 }
 
 fn put(key: Bytes, value: Bytes) -> TxnRequest {
-    let put = Put { tree: TREE.to_owned(), key, value, tree_must_exist: true };
-    TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() }
+    let put = Put {
+        tree: TREE.to_owned(),
+        key,
+        value,
+        tree_must_exist: true,
+    };
+    TxnRequest {
+        operations: vec![Operation {
+            kind: Some(Kind::Put(put)),
+        }],
+        ..TxnRequest::default()
+    }
 }

@@ -33,13 +33,21 @@ pub struct Data {
 impl Data {
     /// Opens or creates the database. After `fill` it holds about `bytes` bytes.
     pub fn open(dir: &Path, bytes: u64, value_bytes: usize) -> Result<Self> {
-        let database = Database::open_with(Arc::new(RealDisk::new()), dir, EngineOptions::default())?;
+        let database =
+            Database::open_with(Arc::new(RealDisk::new()), dir, EngineOptions::default())?;
         database.write(|txn| txn.create_tree(TREE))?;
         let mut random = SmallRng::seed_from_u64(1);
         let mut pool = vec![0; POOL_BYTES + value_bytes];
         random.fill_bytes(&mut pool);
         let entries = (bytes / value_bytes as u64).max(100);
-        Ok(Self { database, entries, dir: dir.to_path_buf(), pool, value_bytes, random })
+        Ok(Self {
+            database,
+            entries,
+            dir: dir.to_path_buf(),
+            pool,
+            value_bytes,
+            random,
+        })
     }
 
     /// Writes all entries and checkpoints them.
@@ -51,10 +59,17 @@ impl Data {
 
     fn put_all(&mut self, keys: Vec<u64>) -> Result<()> {
         for some in keys.chunks((BATCH_BYTES / self.value_bytes).max(1)) {
-            let values: Vec<usize> = some.iter().map(|_| self.random.random_range(0..POOL_BYTES)).collect();
+            let values: Vec<usize> = some
+                .iter()
+                .map(|_| self.random.random_range(0..POOL_BYTES))
+                .collect();
             self.database.write(|txn| {
                 for (key, start) in some.iter().zip(&values) {
-                    txn.put(TREE, &key.to_be_bytes(), &self.pool[*start..start + self.value_bytes])?;
+                    txn.put(
+                        TREE,
+                        &key.to_be_bytes(),
+                        &self.pool[*start..start + self.value_bytes],
+                    )?;
                 }
                 Ok(())
             })?;

@@ -23,7 +23,10 @@ impl Peak {
     /// Starts sampling the process `pid`.
     pub fn of(pid: u32) -> Result<Peak> {
         let before = rss_anon(pid)?;
-        let (most, ended) = (Arc::new(AtomicU64::new(before)), Arc::new(AtomicBool::new(false)));
+        let (most, ended) = (
+            Arc::new(AtomicU64::new(before)),
+            Arc::new(AtomicBool::new(false)),
+        );
         let (noted, end) = (most.clone(), ended.clone());
         let sampler = std::thread::spawn(move || {
             while !end.load(Ordering::Acquire) {
@@ -33,7 +36,12 @@ impl Peak {
                 std::thread::sleep(SAMPLE_INTERVAL);
             }
         });
-        Ok(Peak { before, most, ended, sampler: Some(sampler) })
+        Ok(Peak {
+            before,
+            most,
+            ended,
+            sampler: Some(sampler),
+        })
     }
 
     /// The peak, in bytes.

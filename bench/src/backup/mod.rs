@@ -106,7 +106,12 @@ pub fn run(args: &BackupArgs) -> Result<()> {
         std::fs::create_dir(&folder)?;
         Ok(folder)
     };
-    let wanted = |part: Part| args.only.map_or(part != Part::AddNode || args.vs.is_some(), |only| only == part);
+    let wanted = |part: Part| {
+        args.only
+            .map_or(part != Part::AddNode || args.vs.is_some(), |only| {
+                only == part
+            })
+    };
     let mut marks = Vec::new();
     if wanted(Part::Backup) {
         let folder = folder("alone")?;
@@ -153,7 +158,12 @@ fn fill_in_child(args: &BackupArgs, directory: &Path) -> Result<()> {
         .arg("backup-fill")
         .arg("--directory")
         .arg(directory)
-        .args(["--data-mib", &args.data_mib.to_string(), "--value-bytes", &args.value_bytes.to_string()])
+        .args([
+            "--data-mib",
+            &args.data_mib.to_string(),
+            "--value-bytes",
+            &args.value_bytes.to_string(),
+        ])
         .status()?;
     ensure!(status.success(), "filling the database failed: {status}");
     Ok(())
@@ -163,7 +173,11 @@ fn fill_in_child(args: &BackupArgs, directory: &Path) -> Result<()> {
 fn line(what: &str, all: &mut [CopyStats]) -> f64 {
     all.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     let median = &all[all.len() / 2];
-    let most = all.iter().map(|took| took.rss_growth).max().unwrap_or_default();
+    let most = all
+        .iter()
+        .map(|took| took.rss_growth)
+        .max()
+        .unwrap_or_default();
     println!(
         "{what:<30} {:>7.2} s {:>8.0} MB/s   RssAnon grew by at most {} MB",
         median.seconds,
@@ -177,5 +191,10 @@ fn line(what: &str, all: &mut [CopyStats]) -> f64 {
 fn growth_mark(what: &str, growths: impl Iterator<Item = u64>) -> Mark {
     let what = format!("{what}, growth of RssAnon against 96 MiB");
     let found = growths.max().unwrap_or_default() as f64 / RSS_MARK_BYTES;
-    Mark { what, found, at_least: false, bound: 1.0 }
+    Mark {
+        what,
+        found,
+        at_least: false,
+        bound: 1.0,
+    }
 }

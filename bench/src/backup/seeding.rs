@@ -35,13 +35,25 @@ struct Testbed<'b> {
 }
 
 /// Runs the benchmarks in `home` and appends their marks.
-pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<Mark>) -> Result<()> {
+pub async fn run(
+    args: &BackupArgs,
+    home: &Path,
+    binary: &Path,
+    marks: &mut Vec<Mark>,
+) -> Result<()> {
     let mut source = Node::new(home, "n1")?;
     let entries = fill(args, home, binary, source.directory(), source.address())?;
     node::start(&mut source, binary, &[]).await?;
     wait_until_leading(&mut source).await?;
-    println!("{} MB of data to seed a node with", data::file_bytes(source.directory())? / 1_000_000);
-    let mut bed = Testbed { binary, home, source };
+    println!(
+        "{} MB of data to seed a node with",
+        data::file_bytes(source.directory())? / 1_000_000
+    );
+    let mut bed = Testbed {
+        binary,
+        home,
+        source,
+    };
 
     let (mut copies, mut seedings, mut source_growths) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..args.rounds {
@@ -57,18 +69,39 @@ pub async fn run(args: &BackupArgs, home: &Path, binary: &Path, marks: &mut Vec<
         "its source",
         source_growths.iter().max().unwrap_or(&0) / 1_000_000
     );
-    marks.push(Mark { what: "seeding, MB/s against TCP".to_owned(), found, at_least: true, bound: 0.6 });
-    marks.push(growth_mark("the receiver of a seeding", seedings.iter().map(|took| took.rss_growth)));
-    marks.push(growth_mark("the source of a seeding", source_growths.into_iter()));
+    marks.push(Mark {
+        what: "seeding, MB/s against TCP".to_owned(),
+        found,
+        at_least: true,
+        bound: 0.6,
+    });
+    marks.push(growth_mark(
+        "the receiver of a seeding",
+        seedings.iter().map(|took| took.rss_growth),
+    ));
+    marks.push(growth_mark(
+        "the source of a seeding",
+        source_growths.into_iter(),
+    ));
     if args.writers > 0 {
-        let clients = Clients { count: args.writers, entries, value_bytes: args.value_bytes };
+        let clients = Clients {
+            count: args.writers,
+            entries,
+            value_bytes: args.value_bytes,
+        };
         measure_clients(args, bed, clients, marks).await?;
     }
     Ok(())
 }
 
 /// Creates the directory of a loaded single-node cluster. Returns the number of entries.
-fn fill(args: &BackupArgs, home: &Path, binary: &Path, directory: &Path, address: &str) -> Result<u64> {
+fn fill(
+    args: &BackupArgs,
+    home: &Path,
+    binary: &Path,
+    directory: &Path,
+    address: &str,
+) -> Result<u64> {
     let (database, place) = (home.join("filled"), home.join("place"));
     fill_in_child(args, &database)?;
     let filled = data::Data::open(&database, args.data_mib << 20, args.value_bytes)?;
@@ -81,10 +114,20 @@ fn fill(args: &BackupArgs, home: &Path, binary: &Path, directory: &Path, address
     drop(filled);
     std::fs::remove_dir_all(&database)?;
     let mut restore = Command::new(binary);
-    restore.arg("restore").arg("--from").arg(&place).arg("--to").arg(directory);
-    let restored = restore.args(["--name", "n1", "--listen", address, "--json"]).output()?;
+    restore
+        .arg("restore")
+        .arg("--from")
+        .arg(&place)
+        .arg("--to")
+        .arg(directory);
+    let restored = restore
+        .args(["--name", "n1", "--listen", address, "--json"])
+        .output()?;
     let stderr = String::from_utf8_lossy(&restored.stderr);
-    ensure!(restored.status.success(), "cannot restore the source node: {stderr}");
+    ensure!(
+        restored.status.success(),
+        "cannot restore the source node: {stderr}"
+    );
     std::fs::remove_dir_all(&place)?;
     Ok(entries)
 }
@@ -92,14 +135,21 @@ fn fill(args: &BackupArgs, home: &Path, binary: &Path, directory: &Path, address
 impl Testbed<'_> {
     /// Copies the data file over TCP to the same disk.
     async fn copy(&self) -> Result<CopyStats> {
-        let (from, to) = (data::data_file(self.source.directory())?, self.home.join("copy"));
+        let (from, to) = (
+            data::data_file(self.source.directory())?,
+            self.home.join("copy"),
+        );
         tokio::task::spawn_blocking(move || {
             let peak = Peak::of(std::process::id())?;
             let began = Instant::now();
             let bytes = tcp::copy(&from, &to)?;
             let seconds = began.elapsed().as_secs_f64();
             std::fs::remove_file(&to)?;
-            Ok(CopyStats { bytes, seconds, rss_growth: peak.growth() })
+            Ok(CopyStats {
+                bytes,
+                seconds,
+                rss_growth: peak.growth(),
+            })
         })
         .await?
     }
@@ -118,17 +168,38 @@ impl Testbed<'_> {
         let began = Instant::now();
         node::start(&mut node, self.binary, &["--join", self.source.address()]).await?;
         let memory = Peak::of(node.running()?.id())?;
-        let status = wait_until_caught_up(&mut node, async || node::status(&self.source).await).await?;
+        let status =
+            wait_until_caught_up(&mut node, async || node::status(&self.source).await).await?;
         let seconds = began.elapsed().as_secs_f64();
-        ensure!(status.generation > 1, "the new node caught up from the journal without seeding: {status:?}");
-        let took = CopyStats { bytes: data::file_bytes(node.directory())?, seconds, rss_growth: memory.growth() };
-        Ok((node, Seeded { took, source_growth: source_memory.growth() }))
+        ensure!(
+            status.generation > 1,
+            "the new node caught up from the journal without seeding: {status:?}"
+        );
+        let took = CopyStats {
+            bytes: data::file_bytes(node.directory())?,
+            seconds,
+            rss_growth: memory.growth(),
+        };
+        Ok((
+            node,
+            Seeded {
+                took,
+                source_growth: source_memory.growth(),
+            },
+        ))
     }
 
     /// Restarts the source node with a seeding rate limit.
     async fn restart_limited(&mut self, mib_s: u64) -> Result<()> {
-        self.source.terminate(rustix::process::Signal::TERM, node::LIMIT).await?;
-        node::start(&mut self.source, self.binary, &["--seed-mib-s", &mib_s.to_string()]).await?;
+        self.source
+            .terminate(rustix::process::Signal::TERM, node::LIMIT)
+            .await?;
+        node::start(
+            &mut self.source,
+            self.binary,
+            &["--seed-mib-s", &mib_s.to_string()],
+        )
+        .await?;
         wait_until_leading(&mut self.source).await
     }
 }
@@ -149,16 +220,29 @@ async fn measure_clients(
     let (following, ()) = clients.run_during(&address, pause()).await?;
     following.print("beside a node that follows");
     remove_node(node, &address).await?;
-    let Some(limit) = args.seed_limit_mib_s else { return Ok(()) };
+    let Some(limit) = args.seed_limit_mib_s else {
+        return Ok(());
+    };
     bed.restart_limited(limit).await?;
     let (limited, took, node) = seed_under_load(&mut bed, clients, &address).await?;
     remove_node(node, &address).await?;
     let name = format!("beside a seeding of {limit} MiB/s");
     limited.print(&name);
-    ensure!(took.mb_a_second() <= (limit << 20) as f64 / 1e6, "the limit of {limit} MiB/s was exceeded");
-    for (than, other) in [("alone", &alone), ("beside a node that follows", &following)] {
+    ensure!(
+        took.mb_a_second() <= (limit << 20) as f64 / 1e6,
+        "the limit of {limit} MiB/s was exceeded"
+    );
+    for (than, other) in [
+        ("alone", &alone),
+        ("beside a node that follows", &following),
+    ] {
         let what = format!("clients {name}, commits against {than}");
-        marks.push(Mark { what, found: limited.a_second() / other.a_second(), at_least: true, bound: 0.8 });
+        marks.push(Mark {
+            what,
+            found: limited.a_second() / other.a_second(),
+            at_least: true,
+            bound: 0.8,
+        });
     }
     Ok(())
 }

@@ -25,7 +25,10 @@ pub fn copy(from: &Path, to: &Path) -> Result<u64> {
         let received = pass(&mut receiver, &mut target)?;
         target.sync_data()?;
         let sent = sending.join().expect("sending does not panic")?;
-        anyhow::ensure!(sent == received, "{sent} bytes were sent, {received} received");
+        anyhow::ensure!(
+            sent == received,
+            "{sent} bytes were sent, {received} received"
+        );
         Ok(received)
     })
 }

@@ -38,14 +38,19 @@ impl WriterStats {
 }
 
 /// Runs writers until `work` finishes. Each commit overwrites one uniformly chosen entry.
-pub fn run_during(data: &Data, threads: usize, work: impl FnOnce() -> Result<()>) -> Result<WriterStats> {
+pub fn run_during(
+    data: &Data,
+    threads: usize,
+    work: impl FnOnce() -> Result<()>,
+) -> Result<WriterStats> {
     let ended = AtomicBool::new(false);
     let mut latency = Histogram::new(3)?;
     let began = Instant::now();
     let seconds = std::thread::scope(|scope| -> Result<f64> {
         let ended = &ended;
-        let writers: Vec<_> =
-            (0..threads as u64).map(|thread| scope.spawn(move || write_until(ended, data, thread))).collect();
+        let writers: Vec<_> = (0..threads as u64)
+            .map(|thread| scope.spawn(move || write_until(ended, data, thread)))
+            .collect();
         let worked = work();
         let seconds = began.elapsed().as_secs_f64();
         ended.store(true, Ordering::Release);

@@ -24,14 +24,34 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Measures and prints the limits. The cluster must be idle.
 pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
     for (limit, found, unit) in [
-        ("empty gRPC call, 1 client", empty_calls(calamus, 1).await?, "op/s"),
-        ("empty gRPC call, 256", empty_calls(calamus, 256).await?, "op/s"),
-        ("write 4 KiB and sync", syncs(&tempfile::tempfile_in(dir)?)?, "op/s"),
-        ("sequential writes, synced", sequential_writes(&tempfile::tempfile_in(dir)?)? / 1e6, "MB/s"),
+        (
+            "empty gRPC call, 1 client",
+            empty_calls(calamus, 1).await?,
+            "op/s",
+        ),
+        (
+            "empty gRPC call, 256",
+            empty_calls(calamus, 256).await?,
+            "op/s",
+        ),
+        (
+            "write 4 KiB and sync",
+            syncs(&tempfile::tempfile_in(dir)?)?,
+            "op/s",
+        ),
+        (
+            "sequential writes, synced",
+            sequential_writes(&tempfile::tempfile_in(dir)?)? / 1e6,
+            "MB/s",
+        ),
         ("copy through a socket", socket_copy()? / 1e6, "MB/s"),
     ] {
         let text = format!("machine   {limit:<25} {found:>9.0} {unit}");
-        print_line(json, &text, &json!({ "limit": limit, "found": found, "unit": unit }));
+        print_line(
+            json,
+            &text,
+            &json!({ "limit": limit, "found": found, "unit": unit }),
+        );
     }
     Ok(())
 }
@@ -66,7 +86,8 @@ fn repeat(mut step: impl FnMut(usize) -> io::Result<()>) -> Result<f64> {
 /// Syncs a second. As in a journal, the blocks exist already, so a sync writes no metadata.
 fn syncs(file: &File) -> Result<f64> {
     const BLOCKS: usize = 1024;
-    let write = |block: usize| file.write_all_at(&[1; BLOCK_BYTES], (block % BLOCKS * BLOCK_BYTES) as u64);
+    let write =
+        |block: usize| file.write_all_at(&[1; BLOCK_BYTES], (block % BLOCKS * BLOCK_BYTES) as u64);
     (0..BLOCKS).try_for_each(write)?;
     file.sync_all()?;
     repeat(|block| write(block).and_then(|()| file.sync_data()))

@@ -71,10 +71,15 @@ impl Line {
     /// The CPU time of an operation, by process and thread.
     fn cpu_text(&self) -> String {
         let each = |seconds: f64| format!("{:.1}", seconds * 1e6 / self.measured.answered as f64);
-        let mut text = format!("\n         CPU us an operation: load generator {}", each(self.load_cpu_seconds));
+        let mut text = format!(
+            "\n         CPU us an operation: load generator {}",
+            each(self.load_cpu_seconds)
+        );
         for (node, (usage, threads)) in (1..).zip(self.usage.iter().zip(&self.threads)) {
             let busiest = threads.busiest().into_iter().take(THREADS_SHOWN);
-            let busiest: Vec<String> = busiest.map(|(name, seconds)| format!("{name} {}", each(seconds))).collect();
+            let busiest: Vec<String> = busiest
+                .map(|(name, seconds)| format!("{name} {}", each(seconds)))
+                .collect();
             text += &format!("\n           node {node} {}", each(usage.cpu_seconds));
             text.extend((!busiest.is_empty()).then(|| format!(" ({})", busiest.join(", "))));
         }
@@ -83,10 +88,24 @@ impl Line {
 
     pub fn text(&self) -> String {
         let m = &self.measured;
-        let cpu: Vec<String> = self.usage.iter().map(|usage| format!("{:.1}", usage.cpu_seconds)).collect();
-        let written: Vec<String> = self.usage.iter().map(|usage| mb(usage.written_bytes)).collect();
-        let files: Vec<String> = self.files.iter().map(|(kind, bytes)| format!("{kind} {}", mb(*bytes))).collect();
-        let checkpoints = self.checkpoints.map_or("-".to_owned(), |count| count.to_string());
+        let cpu: Vec<String> = self
+            .usage
+            .iter()
+            .map(|usage| format!("{:.1}", usage.cpu_seconds))
+            .collect();
+        let written: Vec<String> = self
+            .usage
+            .iter()
+            .map(|usage| mb(usage.written_bytes))
+            .collect();
+        let files: Vec<String> = self
+            .files
+            .iter()
+            .map(|(kind, bytes)| format!("{kind} {}", mb(*bytes)))
+            .collect();
+        let checkpoints = self
+            .checkpoints
+            .map_or("-".to_owned(), |count| count.to_string());
         let mut text = format!(
             "{:<9} {:<25} {:>9.0} op/s   p50 {:>8.2} ms   p99 {:>8.2} ms\n         keys {}, checkpoints {checkpoints}, \
              elections {}, written MB by node {}, on disk MB {}, CPU s by node {}, RssAnon MB max {}",
@@ -105,10 +124,15 @@ impl Line {
         text += &self.cpu_text();
         if let Some(Delivery { lag, catch_up }) = &self.delivery {
             let (p50, p99, last) = (lag.quantile(0.5), lag.quantile(0.99), catch_up.as_millis());
-            text += &format!("\n         watchers' lag p50 {p50:.1} ms, p99 {p99:.1} ms, at the end {last} ms");
+            text += &format!(
+                "\n         watchers' lag p50 {p50:.1} ms, p99 {p99:.1} ms, at the end {last} ms"
+            );
         }
         if let Some(error) = &m.first_error {
-            text.push_str(&format!("\n         {} ERRORS, the first: {error}", m.errors));
+            text.push_str(&format!(
+                "\n         {} ERRORS, the first: {error}",
+                m.errors
+            ));
         }
         text
     }

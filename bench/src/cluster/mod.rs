@@ -80,8 +80,16 @@ pub struct ClusterArgs {
 
 /// Runs the loads and prints lines, ratios and marks.
 pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
-    let chosen = |row: &ClusterRow| args.only.iter().any(|text| row.workload.name.contains(text));
-    ensure!(ROWS.iter().any(chosen), "--only matches none of {:?}", ROWS.map(|row| row.workload.name));
+    let chosen = |row: &ClusterRow| {
+        args.only
+            .iter()
+            .any(|text| row.workload.name.contains(text))
+    };
+    ensure!(
+        ROWS.iter().any(chosen),
+        "--only matches none of {:?}",
+        ROWS.map(|row| row.workload.name)
+    );
     let dir = args.common.temp_dir()?;
     let subjects = start(&args, dir.path()).await?;
     if let System::Calamus(calamus) = &subjects[0].system
@@ -93,41 +101,78 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
     for row in ROWS.into_iter().filter(chosen) {
         summary.row(&measure(&subjects, row, &args).await?);
     }
-    summary.end(subjects.iter().find(|subject| subject.name == CALAMUS).map(Subject::peak_memory));
+    summary.end(
+        subjects
+            .iter()
+            .find(|subject| subject.name == CALAMUS)
+            .map(Subject::peak_memory),
+    );
     Ok(())
 }
 
 async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     let ours = (!args.rival_only).then_some((CALAMUS, args.common.binary.as_deref(), args.workers));
-    let baseline = args.baseline.as_deref().map(|path| ("baseline", Some(path), args.baseline_workers));
+    let baseline = args
+        .baseline
+        .as_deref()
+        .map(|path| ("baseline", Some(path), args.baseline_workers));
     let mut subjects = Vec::new();
-    let plain = args.tls.then_some((PLAIN, args.common.binary.as_deref(), args.workers));
+    let plain = args
+        .tls
+        .then_some((PLAIN, args.common.binary.as_deref(), args.workers));
     for (name, binary, workers) in ours.into_iter().chain(plain).chain(baseline) {
         let mut plan = calamus::plan(&calamus::binary(binary)?, dir);
-        plan.flags.extend(workers.or(args.workers).map(|workers| format!("--workers={workers}")));
+        plan.flags.extend(
+            workers
+                .or(args.workers)
+                .map(|workers| format!("--workers={workers}")),
+        );
         let calamus = Calamus::form_with(plan, args.tls && name == CALAMUS).await?;
         subjects.push(Subject::new(name, System::Calamus(Arc::new(calamus))));
     }
     if args.vs.iter().any(|name| name == ETCD) {
-        subjects.push(Subject::new(ETCD, System::Etcd(Arc::new(Etcd::start(dir, 3, None).await?))));
+        subjects.push(Subject::new(
+            ETCD,
+            System::Etcd(Arc::new(Etcd::start(dir, 3, None).await?)),
+        ));
     }
     if args.vs.iter().any(|name| name == POSTGRES) {
-        let clients = ROWS.iter().filter(|row| row.watchers == 0).fold(0, |most, row| row.workload.clients.max(most));
-        subjects.push(Subject::new(POSTGRES, System::Postgres(Arc::new(Postgres::start(dir, clients).await?))));
+        let clients = ROWS
+            .iter()
+            .filter(|row| row.watchers == 0)
+            .fold(0, |most, row| row.workload.clients.max(most));
+        subjects.push(Subject::new(
+            POSTGRES,
+            System::Postgres(Arc::new(Postgres::start(dir, clients).await?)),
+        ));
     }
     Ok(subjects)
 }
 
 /// Runs all rounds of a row, and returns a line for each system.
-async fn measure(subjects: &[Subject], row: ClusterRow, args: &ClusterArgs) -> anyhow::Result<Vec<Line>> {
+async fn measure(
+    subjects: &[Subject],
+    row: ClusterRow,
+    args: &ClusterArgs,
+) -> anyhow::Result<Vec<Line>> {
     let mut turns = Vec::new();
-    for subject in subjects.iter().filter(|subject| subject.name != POSTGRES || row.watchers == 0) {
+    for subject in subjects
+        .iter()
+        .filter(|subject| subject.name != POSTGRES || row.watchers == 0)
+    {
         turns.push((subject, Line::new(subject.name, row)));
         if subject.name == CALAMUS && matches!(row.goal, Some(Goal::Share(_))) {
-            turns.push((subject, Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row })));
+            turns.push((
+                subject,
+                Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row }),
+            ));
         }
     }
-    let (count, length) = (turns.len(), args.millis.map_or(Duration::from_secs(args.seconds), Duration::from_millis));
+    let (count, length) = (
+        turns.len(),
+        args.millis
+            .map_or(Duration::from_secs(args.seconds), Duration::from_millis),
+    );
     for round in 0..args.rounds as usize {
         // Rotate which system runs first, so that leftover background work affects all equally.
         for turn in 0..count {

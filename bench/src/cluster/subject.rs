@@ -45,10 +45,16 @@ struct Reading {
 
 impl Reading {
     fn of(pid: u32) -> anyhow::Result<Reading> {
-        let mut reading = Reading { usage: Usage::default(), rss_anon: 0, threads: ThreadTimes::of(pid)? };
+        let mut reading = Reading {
+            usage: Usage::default(),
+            rss_anon: 0,
+            threads: ThreadTimes::of(pid)?,
+        };
         for member in family(pid)? {
             // A child can end at any time.
-            reading.usage.add_between(&Usage::default(), &usage(member).unwrap_or_default());
+            reading
+                .usage
+                .add_between(&Usage::default(), &usage(member).unwrap_or_default());
             reading.rss_anon += rss_anon(member).unwrap_or(0);
         }
         Ok(reading)
@@ -66,17 +72,31 @@ impl Memory {
     fn watch(nodes: &[Node]) -> Memory {
         let most = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
         let stop = Arc::new(AtomicBool::new(false));
-        let pids: Vec<u32> = nodes.iter().filter_map(Node::process).map(Process::id).collect();
+        let pids: Vec<u32> = nodes
+            .iter()
+            .filter_map(Node::process)
+            .map(Process::id)
+            .collect();
         let (shared, stopped) = (most.clone(), stop.clone());
         let sampler = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 // The workload reports a process exit.
-                let now = pids.iter().filter_map(|pid| rss_anon(*pid).ok()).max().unwrap_or(0);
-                shared.iter().for_each(|most| _ = most.fetch_max(now, Ordering::Relaxed));
+                let now = pids
+                    .iter()
+                    .filter_map(|pid| rss_anon(*pid).ok())
+                    .max()
+                    .unwrap_or(0);
+                shared
+                    .iter()
+                    .for_each(|most| _ = most.fetch_max(now, Ordering::Relaxed));
                 std::thread::sleep(SAMPLE_EVERY);
             }
         });
-        Memory { most, stop, sampler: Some(sampler) }
+        Memory {
+            most,
+            stop,
+            sampler: Some(sampler),
+        }
     }
 
     fn take_recent_peak(&self) -> u64 {
@@ -127,8 +147,15 @@ impl System {
         match self {
             System::Calamus(calamus) => {
                 let statuses = calamus.statuses().await?;
-                let term = statuses.iter().map(|status| status.term).max().context("no node")?;
-                Ok((term, Some(statuses.iter().map(|status| status.checkpoints).sum())))
+                let term = statuses
+                    .iter()
+                    .map(|status| status.term)
+                    .max()
+                    .context("no node")?;
+                Ok((
+                    term,
+                    Some(statuses.iter().map(|status| status.checkpoints).sum()),
+                ))
             }
             System::Etcd(etcd) => Ok((etcd.leader_term().await?, None)),
             System::Postgres(_) => Ok((0, None)),
@@ -141,26 +168,44 @@ impl System {
         length: Duration,
         seed: u64,
     ) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
-        let ClusterRow { workload, streamed, watchers, .. } = row;
+        let ClusterRow {
+            workload,
+            streamed,
+            watchers,
+            ..
+        } = row;
         let plain = |measured| (measured, None);
         let watched = |(measured, delivery)| (measured, Some(delivery));
         match (self, watchers) {
-            (System::Calamus(calamus), 0) if streamed => workload.run(&calamus.shared(), length, seed).await.map(plain),
+            (System::Calamus(calamus), 0) if streamed => workload
+                .run(&calamus.shared(), length, seed)
+                .await
+                .map(plain),
             (System::Calamus(calamus), 0) => workload.run(calamus, length, seed).await.map(plain),
             (System::Calamus(calamus), _) => {
-                watchers::run(calamus, &workload, watchers, length, seed).await.map(watched)
+                watchers::run(calamus, &workload, watchers, length, seed)
+                    .await
+                    .map(watched)
             }
-            (System::Postgres(postgres), 0) => workload.run(postgres, length, seed).await.map(plain),
+            (System::Postgres(postgres), 0) => {
+                workload.run(postgres, length, seed).await.map(plain)
+            }
             (System::Postgres(_), _) => anyhow::bail!("PostgreSQL has no watchers"),
             (System::Etcd(etcd), 0) => workload.run(etcd, length, seed).await.map(plain),
-            (System::Etcd(etcd), _) => watchers::run(etcd, &workload, watchers, length, seed).await.map(watched),
+            (System::Etcd(etcd), _) => watchers::run(etcd, &workload, watchers, length, seed)
+                .await
+                .map(watched),
         }
     }
 }
 
 impl Subject {
     pub fn new(name: &'static str, system: System) -> Subject {
-        Subject { name, memory: Memory::watch(system.nodes()), system }
+        Subject {
+            name,
+            memory: Memory::watch(system.nodes()),
+            system,
+        }
     }
 
     /// The most anonymous memory that any node has had, in bytes.
@@ -169,16 +214,26 @@ impl Subject {
     }
 
     fn readings(&self) -> anyhow::Result<Vec<Reading>> {
-        self.system.nodes().iter().map(|node| Reading::of(node.running()?.id())).collect()
+        self.system
+            .nodes()
+            .iter()
+            .map(|node| Reading::of(node.running()?.id()))
+            .collect()
     }
 
     /// Prints the first error and the nodes' warnings, because the logs are deleted with the temporary directory.
     fn print_errors(&self, measured: &WorkloadResult) {
         let first = measured.first_error.as_deref().unwrap_or_default();
-        eprintln!("{}: {} errors, the first: {first}", self.name, measured.errors);
+        eprintln!(
+            "{}: {} errors, the first: {first}",
+            self.name, measured.errors
+        );
         for node in self.system.nodes() {
             let log = tail(node.log());
-            let warnings: Vec<&str> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
+            let warnings: Vec<&str> = log
+                .lines()
+                .filter(|line| !line.contains(" INFO "))
+                .collect();
             eprintln!("--- {} ---\n{}", node.name(), warnings.join("\n"));
         }
     }
@@ -200,7 +255,12 @@ impl Subject {
     }
 
     /// Runs one round of the line's row, and adds the results to the line.
-    pub async fn measure(&self, line: &mut Line, length: Duration, seed: u64) -> anyhow::Result<()> {
+    pub async fn measure(
+        &self,
+        line: &mut Line,
+        length: Duration,
+        seed: u64,
+    ) -> anyhow::Result<()> {
         self.system.prepare(&line.row.workload).await?;
         self.memory.take_recent_peak();
         let (term, checkpoints) = self.system.term_and_checkpoints().await?;

@@ -19,13 +19,25 @@ pub struct Summary {
 
 impl Summary {
     pub fn new(json: bool) -> Summary {
-        Summary { json, ratios: Vec::new(), marks: Vec::new() }
+        Summary {
+            json,
+            ratios: Vec::new(),
+            marks: Vec::new(),
+        }
     }
 
     /// Prints the lines of a row and records its ratios.
     pub fn row(&mut self, lines: &[Line]) {
-        lines.iter().for_each(|line| print_line(self.json, &line.text(), &line.json()));
-        if let [ours @ Line { system: CALAMUS, .. }, others @ ..] = lines {
+        lines
+            .iter()
+            .for_each(|line| print_line(self.json, &line.text(), &line.json()));
+        if let [
+            ours @ Line {
+                system: CALAMUS, ..
+            },
+            others @ ..,
+        ] = lines
+        {
             others.iter().for_each(|theirs| self.compare(ours, theirs));
         }
     }
@@ -33,8 +45,14 @@ impl Summary {
     fn compare(&mut self, ours: &Line, theirs: &Line) {
         let (name, against) = (ours.row.workload.name, theirs.system);
         let rate = ours.measured.operations_a_second() / theirs.measured.operations_a_second();
-        let [p50, p99] = [0.5, 0.99].map(|share| ours.measured.quantile(share) / theirs.measured.quantile(share));
-        let rounds: Vec<f64> = ours.rates.iter().zip(&theirs.rates).map(|(ours, theirs)| ours / theirs).collect();
+        let [p50, p99] = [0.5, 0.99]
+            .map(|share| ours.measured.quantile(share) / theirs.measured.quantile(share));
+        let rounds: Vec<f64> = ours
+            .rates
+            .iter()
+            .zip(&theirs.rates)
+            .map(|(ours, theirs)| ours / theirs)
+            .collect();
         let median = median(rounds.clone());
         if self.json {
             let ratios = json!({
@@ -49,12 +67,20 @@ impl Summary {
             spread(rounds)
         ));
         let mark = match (ours.row.goal, against) {
-            (Some(Goal::Rate(bound)), ETCD) => Mark::at_least(format!("{name}, op/s against the rival"), rate, bound),
-            (Some(Goal::Latency(bound)), ETCD) => Mark::at_most(format!("{name}, p50 against the rival"), p50, bound),
-            (Some(Goal::Share(bound)), UNWATCHED) => {
-                Mark::at_least(format!("{name}, share of the rate without watchers"), rate, bound)
+            (Some(Goal::Rate(bound)), ETCD) => {
+                Mark::at_least(format!("{name}, op/s against the rival"), rate, bound)
             }
-            (Some(Goal::Latency(_)), PLAIN) => Mark::at_least(format!("{name}, share of the plain rate"), median, 0.9),
+            (Some(Goal::Latency(bound)), ETCD) => {
+                Mark::at_most(format!("{name}, p50 against the rival"), p50, bound)
+            }
+            (Some(Goal::Share(bound)), UNWATCHED) => Mark::at_least(
+                format!("{name}, share of the rate without watchers"),
+                rate,
+                bound,
+            ),
+            (Some(Goal::Latency(_)), PLAIN) => {
+                Mark::at_least(format!("{name}, share of the plain rate"), median, 0.9)
+            }
             (_, PLAIN) if ours.row.workload.clients == 256 => {
                 Mark::at_least(format!("{name}, share of the plain rate"), median, 0.8)
             }
@@ -62,15 +88,31 @@ impl Summary {
         };
         // A row with errors on either side has no figure, and misses its mark.
         let valid = ours.measured.errors + theirs.measured.errors == 0;
-        self.marks.push(if valid { mark } else { Mark { found: f64::NAN, ..mark } });
+        self.marks.push(if valid {
+            mark
+        } else {
+            Mark {
+                found: f64::NAN,
+                ..mark
+            }
+        });
     }
 
     /// Prints ratios and marks. `rss_anon_most` is in bytes.
     pub fn end(mut self, rss_anon_most: Option<u64>) {
-        let memory = |bytes| Mark::at_most("RssAnon of a node, MiB, throughout", mib(bytes), RSS_ANON_MARK);
+        let memory = |bytes| {
+            Mark::at_most(
+                "RssAnon of a node, MiB, throughout",
+                mib(bytes),
+                RSS_ANON_MARK,
+            )
+        };
         self.marks.extend(rss_anon_most.map(memory));
         if !self.json && !self.ratios.is_empty() {
-            println!("\nCalamus against the others\n  {}", self.ratios.join("\n  "));
+            println!(
+                "\nCalamus against the others\n  {}",
+                self.ratios.join("\n  ")
+            );
         }
         print_marks(self.json, &self.marks);
     }
@@ -84,7 +126,11 @@ fn spread(mut rounds: Vec<f64>) -> String {
     }
     rounds.sort_by(f64::total_cmp);
     let ranks = (count as f64).sqrt().ceil() as usize;
-    format!("{count} (95 %: {:.3} to {:.3})", rounds[count / 2 - ranks], rounds[count / 2 + ranks])
+    format!(
+        "{count} (95 %: {:.3} to {:.3})",
+        rounds[count / 2 - ranks],
+        rounds[count / 2 + ranks]
+    )
 }
 
 #[cfg(test)]
@@ -99,7 +145,11 @@ mod tests {
     fn line(system: &'static str, row: ClusterRow, rates: &[u32], errors: u64) -> Line {
         let mut line = Line::new(system, row);
         for &rate in rates {
-            let mut measured = WorkloadResult { seconds: 1.0, errors, ..WorkloadResult::new() };
+            let mut measured = WorkloadResult {
+                seconds: 1.0,
+                errors,
+                ..WorkloadResult::new()
+            };
             (0..rate).for_each(|_| measured.record(Duration::from_secs(1) / rate));
             line.add(&measured, None);
         }
@@ -111,10 +161,19 @@ mod tests {
         let reached = |rate, errors| -> String {
             let mut summary = Summary::new(false);
             for row in ROWS {
-                let rates = [(CALAMUS, rate), (UNWATCHED, 100), ("baseline", 1), (ETCD, 10)];
+                let rates = [
+                    (CALAMUS, rate),
+                    (UNWATCHED, 100),
+                    ("baseline", 1),
+                    (ETCD, 10),
+                ];
                 summary.row(&rates.map(|(system, rate)| line(system, row, &[rate], errors)));
             }
-            summary.marks.iter().map(|mark| if mark.reached() { '+' } else { '-' }).collect()
+            summary
+                .marks
+                .iter()
+                .map(|mark| if mark.reached() { '+' } else { '-' })
+                .collect()
         };
         assert_eq!(reached(20, 0), "---------");
         assert_eq!(reached(40, 0), "+++--+---");
@@ -125,9 +184,18 @@ mod tests {
     #[test]
     fn rounds_add_up_and_are_compared_in_pairs() {
         let mut summary = Summary::new(false);
-        summary.row(&[line(CALAMUS, ROWS[0], &[10, 30, 80], 0), line("baseline", ROWS[0], &[10, 10, 40], 0)]);
+        summary.row(&[
+            line(CALAMUS, ROWS[0], &[10, 30, 80], 0),
+            line("baseline", ROWS[0], &[10, 10, 40], 0),
+        ]);
         let text = &summary.ratios[0];
-        assert!(text.contains("op/s x 2.00") && text.ends_with("x 2.000 of [1.00, 3.00, 2.00]"), "{text}");
-        assert_eq!(spread((0..100).rev().map(f64::from).collect()), "100 (95 %: 40.000 to 60.000)");
+        assert!(
+            text.contains("op/s x 2.00") && text.ends_with("x 2.000 of [1.00, 3.00, 2.00]"),
+            "{text}"
+        );
+        assert_eq!(
+            spread((0..100).rev().map(f64::from).collect()),
+            "100 (95 %: 40.000 to 60.000)"
+        );
     }
 }

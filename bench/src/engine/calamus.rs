@@ -42,7 +42,9 @@ impl Store for CalamusStore {
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
         let snapshot = self.database.read();
-        work(&mut CalamusSnapshot { tree: snapshot.open_tree(TREE)?.context("the tree is missing")? })
+        work(&mut CalamusSnapshot {
+            tree: snapshot.open_tree(TREE)?.context("the tree is missing")?,
+        })
     }
 
     fn settle(&self) -> Result<()> {
@@ -61,7 +63,9 @@ struct CalamusSnapshot<'a> {
 
 impl Snapshot for CalamusSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
-        let Some(entry) = self.tree.get(key)? else { return Ok(None) };
+        let Some(entry) = self.tree.get(key)? else {
+            return Ok(None);
+        };
         let value = entry.value;
         Ok(Some((value.len(), touched(&value)?)))
     }
@@ -84,5 +88,7 @@ fn touched(value: &calamus_engine::tree::btree::Value<'_>) -> Result<u64> {
     if let Some(bytes) = value.as_slice() {
         return Ok(touch(bytes));
     }
-    value.chunks().try_fold(0_u64, |sum, chunk| Ok(sum.wrapping_add(touch(&chunk?))))
+    value
+        .chunks()
+        .try_fold(0_u64, |sum, chunk| Ok(sum.wrapping_add(touch(&chunk?))))
 }

@@ -23,17 +23,28 @@ pub struct DeviceCounter {
 impl DeviceCounter {
     pub fn for_dir(folder: &Path) -> Result<Self> {
         let device = fs::metadata(folder)?.dev();
-        let stat = format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
+        let stat = format!(
+            "/sys/dev/block/{}:{}/stat",
+            rustix::fs::major(device),
+            rustix::fs::minor(device)
+        );
         let stat = Some(PathBuf::from(stat)).filter(|path| path.exists());
-        Ok(Self { folder: fs::File::open(folder)?, stat })
+        Ok(Self {
+            folder: fs::File::open(folder)?,
+            stat,
+        })
     }
 
     /// Flushes the page cache and returns the bytes written so far.
     pub fn bytes(&self) -> Result<u64> {
         rustix::fs::syncfs(&self.folder)?;
-        let Some(stat) = &self.stat else { return Ok(usage(std::process::id())?.written_bytes) };
+        let Some(stat) = &self.stat else {
+            return Ok(usage(std::process::id())?.written_bytes);
+        };
         let text = fs::read_to_string(stat)?;
-        sectors_written(&text).map(|sectors| sectors * SECTOR_BYTES).context("cannot parse the device's counters")
+        sectors_written(&text)
+            .map(|sectors| sectors * SECTOR_BYTES)
+            .context("cannot parse the device's counters")
     }
 }
 
@@ -48,7 +59,10 @@ mod tests {
 
     #[test]
     fn parses_the_device_stat_line() {
-        assert_eq!(sectors_written("  1 2 3 4 5 6 700 8 9 10 11 12 13 14 15 16 17\n"), Some(700));
+        assert_eq!(
+            sectors_written("  1 2 3 4 5 6 700 8 9 10 11 12 13 14 15 16 17\n"),
+            Some(700)
+        );
         assert_eq!(sectors_written("1 2 3"), None);
     }
 

@@ -14,7 +14,9 @@ pub struct Fjall {
 
 impl Fjall {
     pub fn open(dir: &Path) -> Result<Self> {
-        let database = Database::builder(dir).cache_size(CACHE_BYTES as u64).open()?;
+        let database = Database::builder(dir)
+            .cache_size(CACHE_BYTES as u64)
+            .open()?;
         let tree = database.keyspace(TREE, KeyspaceCreateOptions::default)?;
         Ok(Self { database, tree })
     }
@@ -22,7 +24,10 @@ impl Fjall {
 
 impl Store for Fjall {
     fn put(&self, entries: &[Entry<'_>]) -> Result<()> {
-        let mut batch = self.database.batch().durability(Some(PersistMode::SyncData));
+        let mut batch = self
+            .database
+            .batch()
+            .durability(Some(PersistMode::SyncData));
         for (key, value) in entries {
             batch.insert(&self.tree, key.as_slice(), *value);
         }
@@ -30,7 +35,10 @@ impl Store for Fjall {
     }
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
-        work(&mut FjallSnapshot { view: self.database.snapshot(), tree: &self.tree })
+        work(&mut FjallSnapshot {
+            view: self.database.snapshot(),
+            tree: &self.tree,
+        })
     }
 
     fn settle(&self) -> Result<()> {
@@ -45,7 +53,10 @@ struct FjallSnapshot<'a> {
 
 impl Snapshot for FjallSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
-        Ok(self.view.get(self.tree, key)?.map(|value| (value.len(), touch(&value))))
+        Ok(self
+            .view
+            .get(self.tree, key)?
+            .map(|value| (value.len(), touch(&value))))
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {

@@ -21,8 +21,15 @@ impl Lmdb {
     pub fn open(dir: &Path, read_ahead: bool) -> Result<Self> {
         let mut options = EnvOpenOptions::new();
         options.map_size(MAP_BYTES).max_dbs(1);
-        let flags = if read_ahead { EnvFlags::empty() } else { EnvFlags::NO_READ_AHEAD };
-        #[expect(unsafe_code, reason = "heed has no safe open, because another process could change the mapped file")]
+        let flags = if read_ahead {
+            EnvFlags::empty()
+        } else {
+            EnvFlags::NO_READ_AHEAD
+        };
+        #[expect(
+            unsafe_code,
+            reason = "heed has no safe open, because another process could change the mapped file"
+        )]
         // SAFETY: the directory is private to this program, so no other program opens or changes the file. The
         // flag affects neither locks nor syncs.
         let env = unsafe { options.flags(flags).open(dir)? };
@@ -44,7 +51,9 @@ impl Lmdb {
 /// Compacts the file. This orders its pages and empties the free list, which LMDB rewrites on every commit.
 pub fn compact(dir: &Path) -> Result<()> {
     let compacted = dir.join("compacted");
-    Lmdb::open(dir, true)?.env.copy_to_path(&compacted, CompactionOption::Enabled)?;
+    Lmdb::open(dir, true)?
+        .env
+        .copy_to_path(&compacted, CompactionOption::Enabled)?;
     Ok(std::fs::rename(compacted, dir.join("data.mdb"))?)
 }
 
@@ -59,7 +68,10 @@ impl Store for Lmdb {
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
         let txn = self.env.read_txn()?;
-        work(&mut LmdbSnapshot { txn: &txn, tree: self.tree })
+        work(&mut LmdbSnapshot {
+            txn: &txn,
+            tree: self.tree,
+        })
     }
 }
 
@@ -70,7 +82,10 @@ struct LmdbSnapshot<'a> {
 
 impl Snapshot for LmdbSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
-        Ok(self.tree.get(self.txn, key)?.map(|value| (value.len(), touch(value))))
+        Ok(self
+            .tree
+            .get(self.txn, key)?
+            .map(|value| (value.len(), touch(value))))
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {

@@ -77,21 +77,43 @@ pub fn run(args: EngineArgs) -> Result<()> {
         args.rounds > 0 && args.seconds > 0.0 && args.entries > 0,
         "rounds, seconds and entries must be greater than 0"
     );
-    let within = args.dir.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"));
+    let within = args
+        .dir
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target"));
     reject_tmpfs(&within)?;
-    let mut rivals = if args.rivals.is_empty() { Rival::value_variants().to_vec() } else { args.rivals.clone() };
+    let mut rivals = if args.rivals.is_empty() {
+        Rival::value_variants().to_vec()
+    } else {
+        args.rivals.clone()
+    };
     rivals.extend(args.baseline.is_some().then_some(Rival::Baseline));
-    let dir = tempfile::Builder::new().prefix("calamus-bench-").tempdir_in(&within)?;
-    let bench = Bench { args, rivals, dir, program: std::env::current_exe()? };
+    let dir = tempfile::Builder::new()
+        .prefix("calamus-bench-")
+        .tempdir_in(&within)?;
+    let bench = Bench {
+        args,
+        rivals,
+        dir,
+        program: std::env::current_exe()?,
+    };
     let rows: Vec<Row> = ROWS.into_iter().filter(|row| bench.wants(row)).collect();
-    ensure!(!rows.is_empty(), "no row matches; the rows are: {}", ROWS.map(|row| row.name).join("; "));
+    ensure!(
+        !rows.is_empty(),
+        "no row matches; the rows are: {}",
+        ROWS.map(|row| row.name).join("; ")
+    );
     let mut marks = bench.load(&rows)?;
     for row in rows {
         let measured = bench.measure(&row)?;
         marks.extend(rows::marks(&row, &|rival| measured.get(&rival).cloned()));
     }
     for mark in &marks {
-        if bench.args.json { println!("{}", mark.json()) } else { println!("{}", mark.text()) }
+        if bench.args.json {
+            println!("{}", mark.json())
+        } else {
+            println!("{}", mark.text())
+        }
     }
     Ok(())
 }
@@ -99,7 +121,9 @@ pub fn run(args: EngineArgs) -> Result<()> {
 /// Rejects tmpfs, where a sync costs nothing.
 fn reject_tmpfs(dir: &Path) -> Result<()> {
     const TMPFS_MAGIC: u64 = 0x0102_1994;
-    let kind = rustix::fs::statfs(dir).with_context(|| format!("cannot stat {}", dir.display()))?.f_type;
+    let kind = rustix::fs::statfs(dir)
+        .with_context(|| format!("cannot stat {}", dir.display()))?
+        .f_type;
     ensure!(
         kind as u64 != TMPFS_MAGIC,
         "{} is in memory, where a sync costs nothing; pass a directory on a disk with --dir",
@@ -110,7 +134,12 @@ fn reject_tmpfs(dir: &Path) -> Result<()> {
 
 impl Bench {
     fn wants(&self, row: &Row) -> bool {
-        self.args.only.is_empty() || self.args.only.iter().any(|part| row.name.contains(part.as_str()))
+        self.args.only.is_empty()
+            || self
+                .args
+                .only
+                .iter()
+                .any(|part| row.name.contains(part.as_str()))
     }
 
     fn folder(&self, dataset: Dataset, rival: Rival) -> PathBuf {
@@ -124,16 +153,33 @@ impl Bench {
             _ => (&self.program, rival),
         };
         let output = Command::new(program)
-            .args(["engine-window", "--rival", engine.to_possible_value().context("unnamed engine")?.get_name()])
+            .args([
+                "engine-window",
+                "--rival",
+                engine
+                    .to_possible_value()
+                    .context("unnamed engine")?
+                    .get_name(),
+            ])
             .arg("--dir")
             .arg(dir)
-            .args(["--entries", &self.args.entries.to_string(), "--seconds", &self.args.seconds.to_string()])
+            .args([
+                "--entries",
+                &self.args.entries.to_string(),
+                "--seconds",
+                &self.args.seconds.to_string(),
+            ])
             .args(["--seed", &seed.to_string()])
             .args(more)
             .stdin(Stdio::null())
             .stderr(Stdio::inherit())
             .output()?;
-        ensure!(output.status.success(), "{} ended with {}", rival.name(), output.status);
+        ensure!(
+            output.status.success(),
+            "{} ended with {}",
+            rival.name(),
+            output.status
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 
@@ -141,7 +187,10 @@ impl Bench {
     fn load(&self, rows: &[Row]) -> Result<Vec<Mark>> {
         let mut marks = Vec::new();
         for dataset in rows::DATASETS {
-            if !rows.iter().any(|row| row.dataset == dataset && row.work != Work::BulkLoad) {
+            if !rows
+                .iter()
+                .any(|row| row.dataset == dataset && row.work != Work::BulkLoad)
+            {
                 continue;
             }
             let mut sizes = BTreeMap::new();
@@ -151,9 +200,15 @@ impl Bench {
                 sizes.insert(*rival, rival.data_bytes(&dir));
             }
             if !self.args.json {
-                let text: Vec<String> =
-                    sizes.iter().map(|(rival, bytes)| format!("{} {:.1}", rival.name(), *bytes as f64 / 1e6)).collect();
-                println!("{} loaded, MB of data on the disk: {}", dataset.name, text.join(", "));
+                let text: Vec<String> = sizes
+                    .iter()
+                    .map(|(rival, bytes)| format!("{} {:.1}", rival.name(), *bytes as f64 / 1e6))
+                    .collect();
+                println!(
+                    "{} loaded, MB of data on the disk: {}",
+                    dataset.name,
+                    text.join(", ")
+                );
             }
             if let Some((ours, lmdb)) = sizes.get(&Rival::Calamus).zip(sizes.get(&Rival::Lmdb)) {
                 marks.extend(rows::size_mark(dataset, *ours, *lmdb));
@@ -167,7 +222,13 @@ impl Bench {
         let mut rounds: BTreeMap<Rival, Vec<Measured>> = BTreeMap::new();
         for round in 0..self.args.rounds {
             // Rotate which engine runs first, so that leftover background work affects all equally.
-            for rival in self.rivals.iter().cycle().skip(round as usize).take(self.rivals.len()) {
+            for rival in self
+                .rivals
+                .iter()
+                .cycle()
+                .skip(round as usize)
+                .take(self.rivals.len())
+            {
                 let measured = self.window(row, *rival, round)?;
                 if self.args.json {
                     let (row, rival) = (row.name, rival.name());
@@ -179,8 +240,10 @@ impl Bench {
                 rounds.entry(*rival).or_default().push(measured);
             }
         }
-        let medians: BTreeMap<Rival, Measured> =
-            rounds.into_iter().map(|(rival, measured)| (rival, median(&measured))).collect();
+        let medians: BTreeMap<Rival, Measured> = rounds
+            .into_iter()
+            .map(|(rival, measured)| (rival, median(&measured)))
+            .collect();
         if !self.args.json {
             println!("\n{}\n{}", row.name, table(&medians));
         }
@@ -199,7 +262,8 @@ impl Bench {
         if fresh {
             fs::remove_dir_all(&scratch)?;
         }
-        Measured::from_json(printed.trim()).with_context(|| format!("{} printed {printed:?}", rival.name()))
+        Measured::from_json(printed.trim())
+            .with_context(|| format!("{} printed {printed:?}", rival.name()))
     }
 }
 
@@ -232,7 +296,15 @@ fn median(rounds: &[Measured]) -> Measured {
 fn table(medians: &BTreeMap<Rival, Measured>) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(["engine", "op/s", "p50 us", "p99 us", "written/user", "checkpoints", "calamus is x"]);
+    table.set_header([
+        "engine",
+        "op/s",
+        "p50 us",
+        "p99 us",
+        "written/user",
+        "checkpoints",
+        "calamus is x",
+    ]);
     let ours = medians.get(&Rival::Calamus).map(|m| m.operations_a_second);
     for (rival, m) in medians {
         let or_none = |value: f64, text: String| if value == 0.0 { "-".to_owned() } else { text };
@@ -241,9 +313,15 @@ fn table(medians: &BTreeMap<Rival, Measured>) -> Table {
             format!("{:.0}", m.operations_a_second),
             or_none(m.p50, format!("{:.1}", m.p50)),
             or_none(m.p99, format!("{:.1}", m.p99)),
-            or_none(m.written_per_user_byte, format!("{:.2}", m.written_per_user_byte)),
-            m.checkpoints.map_or("-".to_owned(), |count| count.to_string()),
-            ours.map_or("-".to_owned(), |ours| format!("{:.2}", ours / m.operations_a_second)),
+            or_none(
+                m.written_per_user_byte,
+                format!("{:.2}", m.written_per_user_byte),
+            ),
+            m.checkpoints
+                .map_or("-".to_owned(), |count| count.to_string()),
+            ours.map_or("-".to_owned(), |ours| {
+                format!("{:.2}", ours / m.operations_a_second)
+            }),
         ]);
     }
     for column in table.column_iter_mut().skip(1) {
@@ -264,7 +342,14 @@ mod tests {
             checkpoints,
             ..Measured::default()
         };
-        let all = median(&[one(1.0, 9.0, Some(4)), one(3.0, 7.0, Some(3)), one(2.0, 8.0, Some(5))]);
-        assert_eq!((all.operations_a_second, all.p50, all.checkpoints), (2.0, 8.0, Some(3)));
+        let all = median(&[
+            one(1.0, 9.0, Some(4)),
+            one(3.0, 7.0, Some(3)),
+            one(2.0, 8.0, Some(5)),
+        ]);
+        assert_eq!(
+            (all.operations_a_second, all.p50, all.checkpoints),
+            (2.0, 8.0, Some(3))
+        );
     }
 }

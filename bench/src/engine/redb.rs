@@ -15,7 +15,9 @@ pub struct Redb {
 
 impl Redb {
     pub fn open(dir: &Path) -> Result<Self> {
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create(dir.join("redb"))?;
+        let database = Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create(dir.join("redb"))?;
         let txn = database.begin_write()?;
         txn.open_table(TABLE)?;
         txn.commit()?;
@@ -47,7 +49,10 @@ struct RedbSnapshot {
 
 impl Snapshot for RedbSnapshot {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
-        Ok(self.table.get(key)?.map(|value| (value.value().len(), touch(value.value()))))
+        Ok(self
+            .table
+            .get(key)?
+            .map(|value| (value.value().len(), touch(value.value()))))
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {

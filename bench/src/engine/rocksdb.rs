@@ -3,7 +3,10 @@
 use std::path::Path;
 
 use anyhow::Result;
-use rocksdb::{BlockBasedOptions, Cache, DB, IteratorMode, Options, SnapshotWithThreadMode, WriteBatch, WriteOptions};
+use rocksdb::{
+    BlockBasedOptions, Cache, DB, IteratorMode, Options, SnapshotWithThreadMode, WriteBatch,
+    WriteOptions,
+};
 
 use super::store::{CACHE_BYTES, Entry, Snapshot, Store, touch};
 
@@ -18,7 +21,9 @@ impl Rocks {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_block_based_table_factory(&blocks);
-        Ok(Self { database: DB::open(&options, dir)? })
+        Ok(Self {
+            database: DB::open(&options, dir)?,
+        })
     }
 }
 
@@ -34,7 +39,9 @@ impl Store for Rocks {
     }
 
     fn read(&self, work: &mut dyn FnMut(&mut dyn Snapshot) -> Result<()>) -> Result<()> {
-        work(&mut RocksSnapshot { snapshot: self.database.snapshot() })
+        work(&mut RocksSnapshot {
+            snapshot: self.database.snapshot(),
+        })
     }
 
     fn settle(&self) -> Result<()> {
@@ -48,7 +55,10 @@ struct RocksSnapshot<'a> {
 
 impl Snapshot for RocksSnapshot<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<(usize, u64)>> {
-        Ok(self.snapshot.get_pinned(key)?.map(|value| (value.len(), touch(&value))))
+        Ok(self
+            .snapshot
+            .get_pinned(key)?
+            .map(|value| (value.len(), touch(&value))))
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {

@@ -46,9 +46,19 @@ pub trait Snapshot {
 /// Forces a read of a value by summing its first and last bytes. For a long value, adds one byte per cache line.
 pub fn touch(value: &[u8]) -> u64 {
     const SHORT_BYTES: usize = 1024;
-    let ends = value.first().zip(value.last()).map_or(0, |(first, last)| u64::from(*first) + u64::from(*last));
-    let within = if value.len() > SHORT_BYTES { value } else { &[] };
-    within.iter().step_by(64).fold(ends, |sum, byte| sum.wrapping_add(u64::from(*byte)))
+    let ends = value
+        .first()
+        .zip(value.last())
+        .map_or(0, |(first, last)| u64::from(*first) + u64::from(*last));
+    let within = if value.len() > SHORT_BYTES {
+        value
+    } else {
+        &[]
+    };
+    within
+        .iter()
+        .step_by(64)
+        .fold(ends, |sum, byte| sum.wrapping_add(u64::from(*byte)))
 }
 
 /// The page or block cache size for engines that have such a limit.
@@ -100,7 +110,9 @@ impl Rival {
         Ok(match self {
             Self::Baseline => anyhow::bail!("only its own program can open the baseline"),
             Self::Calamus => Box::new(super::calamus::CalamusStore::open(dir, options)?),
-            Self::Lmdb | Self::LmdbAged => Box::new(super::lmdb::Lmdb::open(dir, !options.little_memory)?),
+            Self::Lmdb | Self::LmdbAged => {
+                Box::new(super::lmdb::Lmdb::open(dir, !options.little_memory)?)
+            }
             Self::Redb => Box::new(super::redb::Redb::open(dir)?),
             Self::Fjall => Box::new(super::fjall::Fjall::open(dir)?),
             #[cfg(feature = "rocksdb")]
@@ -113,7 +125,12 @@ impl Rival {
         use crate::process::disk_usage;
         match self {
             Self::Calamus | Self::Baseline => {
-                let kind = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                let kind = |path: &Path| {
+                    path.file_name()
+                        .unwrap_or_default()
+                        .to_string_lossy()
+                        .into_owned()
+                };
                 disk_usage(dir, kind).get("data").copied().unwrap_or(0)
             }
             _ => disk_usage(dir, |_| String::new()).values().sum(),

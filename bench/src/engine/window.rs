@@ -85,10 +85,16 @@ pub struct WindowArgs {
 /// The entry point of the child process. Prints one line of JSON.
 pub fn run(args: &WindowArgs) -> Result<()> {
     if let Some(name) = &args.fill {
-        let dataset = DATASETS.into_iter().find(|dataset| dataset.name == name).context("no such data set")?;
+        let dataset = DATASETS
+            .into_iter()
+            .find(|dataset| dataset.name == name)
+            .context("no such data set")?;
         return fill(args, dataset);
     }
-    let row = ROWS.into_iter().find(|row| row.name == args.row).context("no such row")?;
+    let row = ROWS
+        .into_iter()
+        .find(|row| row.name == args.row)
+        .context("no such row")?;
     let checkpoint_bytes = match row.checkpoints {
         Checkpoints::Default => None,
         Checkpoints::Without => Some(NO_CHECKPOINT_BYTES),
@@ -97,8 +103,19 @@ pub fn run(args: &WindowArgs) -> Result<()> {
             _ => CHECKPOINT_BYTES,
         }),
     };
-    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes, little_memory: false })?;
-    let window = Window { args, row, store: &*store, entries: (args.entries / row.dataset.share).max(1) };
+    let store = args.rival.open(
+        &args.dir,
+        OpenOptions {
+            checkpoint_bytes,
+            little_memory: false,
+        },
+    )?;
+    let window = Window {
+        args,
+        row,
+        store: &*store,
+        entries: (args.entries / row.dataset.share).max(1),
+    };
     let measured = match row.work {
         Work::Put { threads, batch } => window.put(threads, batch)?,
         Work::BulkLoad => window.bulk_load()?,
@@ -111,19 +128,31 @@ pub fn run(args: &WindowArgs) -> Result<()> {
 
 /// Loads a data set in random key order. For aged LMDB, then overwrites random entries.
 fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
-    let store = args.rival.open(&args.dir, OpenOptions { checkpoint_bytes: None, little_memory: false })?;
-    let (entries, values) = ((args.entries / dataset.share).max(1), Values::new(dataset.value_bytes));
+    let store = args.rival.open(
+        &args.dir,
+        OpenOptions {
+            checkpoint_bytes: None,
+            little_memory: false,
+        },
+    )?;
+    let (entries, values) = (
+        (args.entries / dataset.share).max(1),
+        Values::new(dataset.value_bytes),
+    );
     let mut rng = SmallRng::seed_from_u64(args.seed);
     let batch = LOAD_BATCH.min(LOAD_BATCH_BYTES / dataset.value_bytes) as u64;
     for first in (0..entries).step_by(batch as usize) {
         let numbers = first..(first + batch).min(entries);
-        let some: Vec<Entry<'_>> = numbers.map(|number| (key(number), values.any(&mut rng))).collect();
+        let some: Vec<Entry<'_>> = numbers
+            .map(|number| (key(number), values.any(&mut rng)))
+            .collect();
         store.put(&some)?;
     }
     if args.rival == Rival::LmdbAged {
         for _ in (0..entries).step_by(batch as usize) {
-            let some: Vec<Entry<'_>> =
-                (0..batch).map(|_| (key(rng.random_range(0..entries)), values.any(&mut rng))).collect();
+            let some: Vec<Entry<'_>> = (0..batch)
+                .map(|_| (key(rng.random_range(0..entries)), values.any(&mut rng)))
+                .collect();
             store.put(&some)?;
         }
     }
@@ -155,7 +184,11 @@ struct Counted {
 
 impl Counted {
     fn new() -> Result<Self> {
-        Ok(Self { latency: Histogram::new(3)?, operations: 0, all: 0 })
+        Ok(Self {
+            latency: Histogram::new(3)?,
+            operations: 0,
+            all: 0,
+        })
     }
 
     fn add(&mut self, other: &Self) -> Result<()> {
@@ -195,14 +228,24 @@ impl Window<'_> {
             let writers: Vec<_> = (0..threads as u64)
                 .map(|thread| {
                     let (values, ended) = (&values, &ended);
-                    scope.spawn(move || self.put_until(ended, begin, batch, values, self.rng(thread)))
+                    scope.spawn(move || {
+                        self.put_until(ended, begin, batch, values, self.rng(thread))
+                    })
                 })
                 .collect();
             std::thread::sleep(begin.saturating_duration_since(Instant::now()));
             let checkpoints_before = self.store.checkpoints();
-            let taken = || self.store.checkpoints().zip(checkpoints_before).map(|(now, before)| now - before);
+            let taken = || {
+                self.store
+                    .checkpoints()
+                    .zip(checkpoints_before)
+                    .map(|(now, before)| now - before)
+            };
             let wanted = self.row.checkpoints == Checkpoints::With;
-            while !writers.iter().any(std::thread::ScopedJoinHandle::is_finished) {
+            while !writers
+                .iter()
+                .any(std::thread::ScopedJoinHandle::is_finished)
+            {
                 let passed = begin.elapsed();
                 let enough = !wanted || taken().is_none_or(|taken| taken >= CHECKPOINTS_WANTED);
                 if passed >= self.length() && (enough || passed >= LONGEST) {
@@ -219,10 +262,21 @@ impl Window<'_> {
             Ok(())
         })?;
         self.store.settle()?;
-        Ok(self.writes(&all, seconds, written.bytes()? - written_before, checkpoints))
+        Ok(self.writes(
+            &all,
+            seconds,
+            written.bytes()? - written_before,
+            checkpoints,
+        ))
     }
 
-    fn writes(&self, counted: &Counted, seconds: f64, bytes: u64, checkpoints: Option<u64>) -> Measured {
+    fn writes(
+        &self,
+        counted: &Counted,
+        seconds: f64,
+        bytes: u64,
+        checkpoints: Option<u64>,
+    ) -> Measured {
         const KEY_BYTES: usize = 16;
         let user = counted.all as f64 * (self.row.dataset.value_bytes + KEY_BYTES) as f64;
         Measured {
@@ -246,14 +300,18 @@ impl Window<'_> {
         let mut some: Vec<Entry<'_>> = Vec::with_capacity(batch);
         while !ended.load(Ordering::Acquire) {
             some.clear();
-            some.extend((0..batch).map(|_| (key(rng.random_range(0..self.entries)), values.any(&mut rng))));
+            some.extend(
+                (0..batch).map(|_| (key(rng.random_range(0..self.entries)), values.any(&mut rng))),
+            );
             let sent = Instant::now();
             self.store.put(&some)?;
             let answered = Instant::now();
             counted.all += batch as u64;
             if answered >= begin {
                 counted.operations += batch as u64;
-                counted.latency.record((answered - sent).as_nanos() as u64)?;
+                counted
+                    .latency
+                    .record((answered - sent).as_nanos() as u64)?;
             }
         }
         Ok(counted)
@@ -267,7 +325,9 @@ impl Window<'_> {
         let (mut counted, begun) = (Counted::new()?, Instant::now());
         for first in (0..self.entries).step_by(LOAD_BATCH) {
             let numbers = first..(first + LOAD_BATCH as u64).min(self.entries);
-            let some: Vec<Entry<'_>> = numbers.map(|number| (ascending_key(number), values.any(&mut rng))).collect();
+            let some: Vec<Entry<'_>> = numbers
+                .map(|number| (ascending_key(number), values.any(&mut rng)))
+                .collect();
             let sent = Instant::now();
             self.store.append(&some)?;
             counted.latency.record(sent.elapsed().as_nanos() as u64)?;
@@ -277,7 +337,12 @@ impl Window<'_> {
         let checkpoints = self.store.checkpoints();
         self.store.settle()?;
         counted.all = counted.operations;
-        Ok(self.writes(&counted, seconds, written.bytes()? - written_before, checkpoints))
+        Ok(self.writes(
+            &counted,
+            seconds,
+            written.bytes()? - written_before,
+            checkpoints,
+        ))
     }
 
     /// Measures random reads after a full scan has warmed the cache.
@@ -287,8 +352,9 @@ impl Window<'_> {
         let end = begin + self.length();
         let mut operations = 0;
         std::thread::scope(|scope| -> Result<()> {
-            let readers: Vec<_> =
-                (0..threads as u64).map(|thread| scope.spawn(move || self.get_until(begin, end, thread))).collect();
+            let readers: Vec<_> = (0..threads as u64)
+                .map(|thread| scope.spawn(move || self.get_until(begin, end, thread)))
+                .collect();
             for reader in readers {
                 operations += reader.join().expect("a reader does not panic")?;
             }
@@ -306,8 +372,13 @@ impl Window<'_> {
             loop {
                 for _ in 0..AT_ONCE {
                     let number = rng.random_range(0..self.entries);
-                    let (length, ends) = snapshot.get(&key(number))?.context("a key that was loaded is missing")?;
-                    ensure!(length == self.row.dataset.value_bytes, "a value of {length} bytes was read");
+                    let (length, ends) = snapshot
+                        .get(&key(number))?
+                        .context("a key that was loaded is missing")?;
+                    ensure!(
+                        length == self.row.dataset.value_bytes,
+                        "a value of {length} bytes was read"
+                    );
                     sum += ends;
                 }
                 let now = Instant::now();
@@ -326,7 +397,11 @@ impl Window<'_> {
         self.store.read(&mut |snapshot| {
             let (count, sum) = snapshot.scan()?;
             std::hint::black_box(sum);
-            ensure!(count == self.entries, "found {count} entries, expected {}", self.entries);
+            ensure!(
+                count == self.entries,
+                "found {count} entries, expected {}",
+                self.entries
+            );
             Ok(())
         })
     }
@@ -342,7 +417,11 @@ impl Window<'_> {
     }
 
     fn reads(&self, operations_a_second: f64) -> Measured {
-        Measured { operations_a_second, checkpoints: self.store.checkpoints(), ..Measured::default() }
+        Measured {
+            operations_a_second,
+            checkpoints: self.store.checkpoints(),
+            ..Measured::default()
+        }
     }
 }
 
@@ -352,9 +431,17 @@ mod tests {
 
     #[test]
     fn results_round_trip_through_json() {
-        let measured = Measured { operations_a_second: 2.5, p50: 1.0, p99: 3.0, ..Measured::default() };
+        let measured = Measured {
+            operations_a_second: 2.5,
+            p50: 1.0,
+            p99: 3.0,
+            ..Measured::default()
+        };
         let back = Measured::from_json(&measured.to_json().to_string()).unwrap();
-        assert_eq!((back.operations_a_second, back.p99, back.checkpoints), (2.5, 3.0, None));
+        assert_eq!(
+            (back.operations_a_second, back.p99, back.checkpoints),
+            (2.5, 3.0, None)
+        );
         assert!(Measured::from_json("{}").is_none());
     }
 
@@ -374,7 +461,10 @@ mod tests {
             };
             run(&args(Some("256B"), "")).unwrap();
             // The read rows check the entry count and fail on a missing key.
-            for row in ROWS.iter().filter(|row| row.dataset.name == "256B" && !row.work.writes()) {
+            for row in ROWS
+                .iter()
+                .filter(|row| row.dataset.name == "256B" && !row.work.writes())
+            {
                 run(&args(None, row.name)).unwrap();
             }
             run(&args(None, "put 256 B, 1 thread, no checkpoint")).unwrap();

@@ -54,9 +54,22 @@ struct Renewal {
 }
 
 fn workload(row: Row) -> Workload {
-    let operation = if matches!(row.kind, Kind::Get | Kind::Page) { Operation::Get } else { Operation::Put };
-    let keys = if row.kind == Kind::Page { KEYS - PAGE_KEYS } else { KEYS };
-    Workload { operation, clients: row.clients, keys, ..PUTS }
+    let operation = if matches!(row.kind, Kind::Get | Kind::Page) {
+        Operation::Get
+    } else {
+        Operation::Put
+    };
+    let keys = if row.kind == Kind::Page {
+        KEYS - PAGE_KEYS
+    } else {
+        KEYS
+    };
+    Workload {
+        operation,
+        clients: row.clients,
+        keys,
+        ..PUTS
+    }
 }
 
 /// Writes the keys and grants the leases that the rows need.
@@ -65,7 +78,9 @@ pub async fn prepare(server: &Server, rows: &[Row]) -> anyhow::Result<()> {
     prefixes.sort();
     prefixes.dedup();
     for prefix in prefixes {
-        server.fill(&prefix, KEYS, &values(PUTS.value_bytes), 0).await?;
+        server
+            .fill(&prefix, KEYS, &values(PUTS.value_bytes), 0)
+            .await?;
     }
     server.grant(MOST_CLIENTS).await
 }
@@ -78,11 +93,18 @@ pub async fn run(
     seed: u64,
 ) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
     let (workload, connections) = (workload(row), server.connect().await?);
-    let mut load =
-        Load { kind: row.kind, server: server.clone(), connections, revisions: Vec::new(), renewals: Vec::new() };
+    let mut load = Load {
+        kind: row.kind,
+        server: server.clone(),
+        connections,
+        revisions: Vec::new(),
+        renewals: Vec::new(),
+    };
     match row.kind {
         Kind::Txn => load.read_revisions(&workload.prefix()).await?,
-        Kind::Get | Kind::Page if row.clients == 1 => load.connections.all.clone_from(&load.connections.leader),
+        Kind::Get | Kind::Page if row.clients == 1 => {
+            load.connections.all.clone_from(&load.connections.leader)
+        }
         Kind::Renewal => load.open_renewals(row.clients).await?,
         _ => {}
     }
@@ -101,13 +123,23 @@ fn parts(key: &[u8]) -> anyhow::Result<(&str, u64)> {
 }
 
 fn renewal_of(client: usize) -> LeaseKeepAliveRequest {
-    LeaseKeepAliveRequest { id: client as i64 + 1 }
+    LeaseKeepAliveRequest {
+        id: client as i64 + 1,
+    }
 }
 
 impl Renewal {
     async fn receive(&mut self) -> anyhow::Result<()> {
-        let response = self.responses.message().await?.context("the server ended the stream of renewals")?;
-        ensure!(response.ttl == LEASE_TTL, "a lease was renewed for {} s", response.ttl);
+        let response = self
+            .responses
+            .message()
+            .await?
+            .context("the server ended the stream of renewals")?;
+        ensure!(
+            response.ttl == LEASE_TTL,
+            "a lease was renewed for {} s",
+            response.ttl
+        );
         Ok(())
     }
 }
@@ -119,9 +151,22 @@ impl Load {
 
     async fn read_revisions(&mut self, prefix: &str) -> anyhow::Result<()> {
         let (key, range_end) = (key(prefix, 0), key(prefix, KEYS));
-        let request = RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() };
-        let pairs = KvClient::new(self.leader(0)).range(request).await?.into_inner().kvs;
-        ensure!(pairs.len() as u64 == KEYS, "{} of {KEYS} keys were read", pairs.len());
+        let request = RangeRequest {
+            key,
+            range_end,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let pairs = KvClient::new(self.leader(0))
+            .range(request)
+            .await?
+            .into_inner()
+            .kvs;
+        ensure!(
+            pairs.len() as u64 == KEYS,
+            "{} of {KEYS} keys were read",
+            pairs.len()
+        );
         self.revisions = pairs.iter().map(|pair| pair.mod_revision.into()).collect();
         Ok(())
     }
@@ -131,9 +176,13 @@ impl Load {
             // etcd opens the response only with its first message.
             let (requests, outgoing) = mpsc::channel(1);
             requests.send(renewal_of(client)).await?;
-            let responses =
-                LeaseClient::new(self.leader(client)).lease_keep_alive(ReceiverStream::new(outgoing)).await?;
-            let mut renewal = Renewal { requests, responses: responses.into_inner() };
+            let responses = LeaseClient::new(self.leader(client))
+                .lease_keep_alive(ReceiverStream::new(outgoing))
+                .await?;
+            let mut renewal = Renewal {
+                requests,
+                responses: responses.into_inner(),
+            };
             renewal.receive().await?;
             self.renewals.push(Mutex::new(renewal));
         }
@@ -145,23 +194,46 @@ impl Load {
         let known = &self.revisions[parts(&key)?.1 as usize];
         loop {
             let target_union = Some(TargetUnion::ModRevision(known.load(Ordering::Relaxed)));
-            let compare =
-                Compare { key: key.clone(), target: CompareTarget::Mod.into(), target_union, ..Compare::default() };
-            let read = Op::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
+            let compare = Compare {
+                key: key.clone(),
+                target: CompareTarget::Mod.into(),
+                target_union,
+                ..Compare::default()
+            };
+            let read = Op::RequestRange(RangeRequest {
+                key: key.clone(),
+                ..RangeRequest::default()
+            });
             let txn = TxnRequest {
                 compare: vec![compare],
-                failure: vec![RequestOp { request: Some(read) }],
+                failure: vec![RequestOp {
+                    request: Some(read),
+                }],
                 ..etcd::all_of([etcd::put(key.clone(), value.clone())])
             };
-            let mut response = KvClient::new(self.leader(client)).txn(txn).await?.into_inner();
+            let mut response = KvClient::new(self.leader(client))
+                .txn(txn)
+                .await?
+                .into_inner();
             if response.succeeded {
-                known.fetch_max(response.header.context("the response has no header")?.revision, Ordering::Relaxed);
+                known.fetch_max(
+                    response
+                        .header
+                        .context("the response has no header")?
+                        .revision,
+                    Ordering::Relaxed,
+                );
                 return Ok(());
             }
-            let Some(OpResponse::ResponseRange(found)) = response.responses.pop().and_then(|op| op.response) else {
+            let Some(OpResponse::ResponseRange(found)) =
+                response.responses.pop().and_then(|op| op.response)
+            else {
                 anyhow::bail!("a failed transaction did not read the key");
             };
-            known.fetch_max(found.kvs.first().context("a key is missing")?.mod_revision, Ordering::Relaxed);
+            known.fetch_max(
+                found.kvs.first().context("a key is missing")?.mod_revision,
+                Ordering::Relaxed,
+            );
         }
     }
 }
@@ -175,10 +247,14 @@ impl Target for Load {
                 renewal.requests.send(renewal_of(client)).await?;
                 renewal.receive().await
             }
-            Kind::Empty => {
-                Ok(HealthClient::new(self.leader(client)).check(HealthCheckRequest::default()).await.map(drop)?)
-            }
-            _ => Ok(KvClient::new(self.leader(client)).put(etcd::put(key, value)).await.map(drop)?),
+            Kind::Empty => Ok(HealthClient::new(self.leader(client))
+                .check(HealthCheckRequest::default())
+                .await
+                .map(drop)?),
+            _ => Ok(KvClient::new(self.leader(client))
+                .put(etcd::put(key, value))
+                .await
+                .map(drop)?),
         }
     }
 
@@ -191,8 +267,19 @@ impl Target for Load {
                 (key(prefix, number + PAGE_KEYS), PAGE_KEYS as i64, PAGE_KEYS);
         }
         let channel = self.connections.all[client % self.connections.all.len()].clone();
-        let pairs = KvClient::new(channel).range(RangeRequest { key: first, ..request }).await?.into_inner().kvs;
-        ensure!(pairs.len() as u64 == expected, "{} of {expected} keys were read", pairs.len());
+        let pairs = KvClient::new(channel)
+            .range(RangeRequest {
+                key: first,
+                ..request
+            })
+            .await?
+            .into_inner()
+            .kvs;
+        ensure!(
+            pairs.len() as u64 == expected,
+            "{} of {expected} keys were read",
+            pairs.len()
+        );
         Ok(pairs.last().map(|pair| pair.value.len()))
     }
 }
@@ -201,7 +288,11 @@ impl Watchable for Load {
     /// A short round of one client has few puts.
     const TIME_EVERY: u64 = 3;
 
-    async fn watch(&self, count: usize, inbox: &Inbox) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
+    async fn watch(
+        &self,
+        count: usize,
+        inbox: &Inbox,
+    ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
         etcd::watch_all(self.server.nodes(), count, inbox).await
     }
 }

@@ -19,31 +19,62 @@ const VALUE_BYTES: usize = 16;
 const MARK: f64 = 0.1;
 
 /// `binaries` names Calamus, then etcd. They run one after the other.
-pub async fn run(binaries: [Option<&Path>; 2], dir: &Path, keys: u64, json: bool) -> anyhow::Result<()> {
+pub async fn run(
+    binaries: [Option<&Path>; 2],
+    dir: &Path,
+    keys: u64,
+    json: bool,
+) -> anyhow::Result<()> {
     let ours = measure(binaries[0], dir, keys, json).await?;
     let theirs = measure(binaries[1], dir, keys, json).await?;
-    let names = ["anonymous memory against etcd", "resident memory, with mapped files, against etcd"];
-    print_marks(json, &[0, 1].map(|kind| Mark::at_most(names[kind], ours[kind] / theirs[kind], MARK)));
+    let names = [
+        "anonymous memory against etcd",
+        "resident memory, with mapped files, against etcd",
+    ];
+    print_marks(
+        json,
+        &[0, 1].map(|kind| Mark::at_most(names[kind], ours[kind] / theirs[kind], MARK)),
+    );
     Ok(())
 }
 
 /// Returns the anonymous and the resident memory, in MiB.
-async fn measure(binary: Option<&Path>, dir: &Path, keys: u64, json: bool) -> anyhow::Result<[f64; 2]> {
+async fn measure(
+    binary: Option<&Path>,
+    dir: &Path,
+    keys: u64,
+    json: bool,
+) -> anyhow::Result<[f64; 2]> {
     let server = Server::start(binary, dir, 1).await?;
     let began = Instant::now();
     server.grant(LEASES as usize).await?;
-    server.fill(PREFIX, keys, &values(VALUE_BYTES), LEASES).await?;
+    server
+        .fill(PREFIX, keys, &values(VALUE_BYTES), LEASES)
+        .await?;
     let (seconds, node) = (began.elapsed().as_secs_f64(), &server.nodes()[0]);
     let pid = node.running()?.id();
     let [anonymous, resident] = [rss_anon(pid)?, rss(pid)?].map(mib);
-    let disk = mib(disk_usage(node.directory(), |_| String::new()).values().sum());
+    let disk = mib(disk_usage(node.directory(), |_| String::new())
+        .values()
+        .sum());
 
     // Counting may take memory, so it comes last.
-    let all =
-        RangeRequest { key: key(PREFIX, 0), range_end: key(PREFIX, keys), count_only: true, ..Default::default() };
-    let count = KvClient::new(node.channel()).range(all).await?.into_inner().count;
+    let all = RangeRequest {
+        key: key(PREFIX, 0),
+        range_end: key(PREFIX, keys),
+        count_only: true,
+        ..Default::default()
+    };
+    let count = KvClient::new(node.channel())
+        .range(all)
+        .await?
+        .into_inner()
+        .count;
     let system = server.name();
-    ensure!(count as u64 == keys, "{system} holds {count} of {keys} keys");
+    ensure!(
+        count as u64 == keys,
+        "{system} holds {count} of {keys} keys"
+    );
 
     let text = format!(
         "{system:<9} {keys} keys, {LEASES} leases   anonymous {anonymous:>7.1} MiB   resident {resident:>7.1} MiB   \

@@ -55,8 +55,16 @@ pub struct EtcdArgs {
 pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     let chosen = |row: &Row| args.only.iter().any(|text| row.name().contains(text));
     let rows: Vec<Row> = rows::all().filter(chosen).collect();
-    ensure!(!rows.is_empty(), "--only matches none of {:?}", rows::all().map(|row| row.name()).collect::<Vec<_>>());
-    let binary = if args.rival_only { None } else { Some(crate::calamus::binary(args.common.binary.as_deref())?) };
+    ensure!(
+        !rows.is_empty(),
+        "--only matches none of {:?}",
+        rows::all().map(|row| row.name()).collect::<Vec<_>>()
+    );
+    let binary = if args.rival_only {
+        None
+    } else {
+        Some(crate::calamus::binary(args.common.binary.as_deref())?)
+    };
     // Calamus first, then etcd.
     let (binaries, dir) = ([binary.as_deref(), None], args.common.temp_dir()?);
     if args.memory {
@@ -76,11 +84,14 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         for round in 0..args.rounds {
             // Each system goes first in turn, so that leftover background work affects both equally.
             for system in [round as usize % 2, (round as usize + 1) % 2] {
-                let (measured, delivery) = load::run(&servers[system], row, length, round + 1).await?;
+                let (measured, delivery) =
+                    load::run(&servers[system], row, length, round + 1).await?;
                 lines[system].add(&measured, delivery.as_ref());
             }
         }
-        lines.iter().for_each(|line| print_line(args.json, &line.text(), &line.json()));
+        lines
+            .iter()
+            .for_each(|line| print_line(args.json, &line.text(), &line.json()));
         let comparison = Comparison::of(&lines[0], &lines[1]);
         if row.kind != Kind::Empty {
             marks.extend(comparison.marks());
@@ -90,7 +101,9 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     if !args.json {
         println!("\nCalamus against etcd, medians of the rounds' ratios");
     }
-    comparisons.iter().for_each(|comparison| print_line(args.json, &comparison.text(), &comparison.json()));
+    comparisons
+        .iter()
+        .for_each(|comparison| print_line(args.json, &comparison.text(), &comparison.json()));
     print_marks(args.json, &marks);
     Ok(())
 }

@@ -34,8 +34,18 @@ pub struct Row {
 }
 
 pub fn all() -> impl Iterator<Item = Row> {
-    let kinds = [Kind::Put, Kind::Txn, Kind::Get, Kind::Page, Kind::Watch, Kind::Renewal, Kind::Empty];
-    kinds.into_iter().flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
+    let kinds = [
+        Kind::Put,
+        Kind::Txn,
+        Kind::Get,
+        Kind::Page,
+        Kind::Watch,
+        Kind::Renewal,
+        Kind::Empty,
+    ];
+    kinds
+        .into_iter()
+        .flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
 }
 
 impl Row {
@@ -49,12 +59,20 @@ impl Row {
             Kind::Renewal => "lease renewal",
             Kind::Empty => "empty call",
         };
-        format!("{kind}, {} client{}", self.clients, if self.clients == 1 { "" } else { "s" })
+        format!(
+            "{kind}, {} client{}",
+            self.clients,
+            if self.clients == 1 { "" } else { "s" }
+        )
     }
 
     /// Lengthens the rounds in which one response can take a large part of a second.
     pub fn stretch(&self) -> u32 {
-        if self.kind == Kind::Page && self.clients == MOST_CLIENTS { 3 } else { 1 }
+        if self.kind == Kind::Page && self.clients == MOST_CLIENTS {
+            3
+        } else {
+            1
+        }
     }
 }
 
@@ -72,18 +90,35 @@ pub struct Line {
 
 impl Line {
     pub fn new(system: &'static str, row: Row) -> Line {
-        Line { system, row, rates: Vec::new(), p50s: Vec::new(), p99s: Vec::new(), errors: 0, first_error: None }
+        Line {
+            system,
+            row,
+            rates: Vec::new(),
+            p50s: Vec::new(),
+            p99s: Vec::new(),
+            errors: 0,
+            first_error: None,
+        }
     }
 
     pub fn add(&mut self, measured: &WorkloadResult, delivery: Option<&Delivery>) {
         let timed = delivery.map_or(measured, |delivery| &delivery.lag);
         // A round without a response has no latency, but it must not count as a fast one.
-        let quantile = |share| if timed.latency.is_empty() { f64::INFINITY } else { timed.quantile(share) };
+        let quantile = |share| {
+            if timed.latency.is_empty() {
+                f64::INFINITY
+            } else {
+                timed.quantile(share)
+            }
+        };
         self.rates.push(measured.operations_a_second());
         self.p50s.push(quantile(0.5));
         self.p99s.push(quantile(0.99));
         self.errors += measured.errors;
-        self.first_error = self.first_error.take().or_else(|| measured.first_error.clone());
+        self.first_error = self
+            .first_error
+            .take()
+            .or_else(|| measured.first_error.clone());
     }
 
     fn medians(&self) -> [f64; 3] {
@@ -92,9 +127,13 @@ impl Line {
 
     pub fn text(&self) -> String {
         let ([rate, p50, p99], system, name) = (self.medians(), self.system, self.row.name());
-        let mut text = format!("{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms");
+        let mut text = format!(
+            "{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms"
+        );
         text.extend(
-            self.first_error.iter().map(|first| format!("\n          {} ERRORS, the first: {first}", self.errors)),
+            self.first_error
+                .iter()
+                .map(|first| format!("\n          {} ERRORS, the first: {first}", self.errors)),
         );
         text
     }
@@ -121,7 +160,16 @@ impl Comparison {
     pub fn of(ours: &Line, theirs: &Line) -> Comparison {
         let valid = ours.errors + theirs.errors == 0;
         let ratio = |ours: &[f64], theirs: &[f64]| {
-            if valid { median(ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect()) } else { f64::NAN }
+            if valid {
+                median(
+                    ours.iter()
+                        .zip(theirs)
+                        .map(|(ours, theirs)| ours / theirs)
+                        .collect(),
+                )
+            } else {
+                f64::NAN
+            }
         };
         Comparison {
             name: ours.row.name(),
@@ -131,7 +179,10 @@ impl Comparison {
     }
 
     pub fn text(&self) -> String {
-        format!("  {:<31} op/s x {:.2}   p99 x {:.2}", self.name, self.rate, self.p99)
+        format!(
+            "  {:<31} op/s x {:.2}   p99 x {:.2}",
+            self.name, self.rate, self.p99
+        )
     }
 
     pub fn json(&self) -> serde_json::Value {
@@ -140,8 +191,16 @@ impl Comparison {
 
     pub fn marks(&self) -> [Mark; 2] {
         [
-            Mark::at_least(format!("{}, op/s against etcd", self.name), self.rate, RATE_MARK),
-            Mark::at_most(format!("{}, p99 against etcd", self.name), self.p99, P99_MARK),
+            Mark::at_least(
+                format!("{}, op/s against etcd", self.name),
+                self.rate,
+                RATE_MARK,
+            ),
+            Mark::at_most(
+                format!("{}, p99 against etcd", self.name),
+                self.p99,
+                P99_MARK,
+            ),
         ]
     }
 }
@@ -154,9 +213,19 @@ mod tests {
 
     /// A line with a round of one second for each rate.
     fn line(rates: &[u32], errors: u64) -> Line {
-        let mut line = Line::new("any", Row { kind: Kind::Put, clients: 1 });
+        let mut line = Line::new(
+            "any",
+            Row {
+                kind: Kind::Put,
+                clients: 1,
+            },
+        );
         for &rate in rates {
-            let mut measured = WorkloadResult { seconds: 1.0, errors, ..WorkloadResult::new() };
+            let mut measured = WorkloadResult {
+                seconds: 1.0,
+                errors,
+                ..WorkloadResult::new()
+            };
             (0..rate).for_each(|_| measured.record(Duration::from_secs(1) / rate));
             line.add(&measured, None);
         }
@@ -166,7 +235,9 @@ mod tests {
     #[test]
     fn marks_follow_the_median_round_and_fail_with_errors() {
         let reached = |rates: &[u32], errors| {
-            Comparison::of(&line(rates, errors), &line(&[10; 3], 0)).marks().map(|mark| mark.reached())
+            Comparison::of(&line(rates, errors), &line(&[10; 3], 0))
+                .marks()
+                .map(|mark| mark.reached())
         };
         assert_eq!(reached(&[5, 30, 30], 0), [true; 2]);
         assert_eq!(reached(&[15, 15, 900], 0), [false; 2]);

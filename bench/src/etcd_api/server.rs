@@ -28,7 +28,9 @@ pub enum Server {
 impl Server {
     /// Starts Calamus, or etcd if there is no binary.
     pub async fn start(binary: Option<&Path>, dir: &Path, nodes: usize) -> anyhow::Result<Server> {
-        let Some(binary) = binary else { return Ok(Server::Etcd(Etcd::start(dir, nodes, None).await?)) };
+        let Some(binary) = binary else {
+            return Ok(Server::Etcd(Etcd::start(dir, nodes, None).await?));
+        };
         let mut plan = calamus::plan(binary, dir);
         (plan.nodes, plan.flags) = (nodes, vec!["--etcd".to_owned()]);
         let mut cluster = Cluster::new(plan)?;
@@ -59,24 +61,52 @@ impl Server {
         let leases = LeaseClient::new(self.connect().await?.leader.remove(0));
         let grant = |id| {
             let mut leases = leases.clone();
-            async move { leases.lease_grant(LeaseGrantRequest { id, ttl: LEASE_TTL }).await.map(drop) }
+            async move {
+                leases
+                    .lease_grant(LeaseGrantRequest { id, ttl: LEASE_TTL })
+                    .await
+                    .map(drop)
+            }
         };
-        Ok(stream::iter(1..=count as i64).map(grant).buffer_unordered(FILLING_CLIENTS).try_collect().await?)
+        Ok(stream::iter(1..=count as i64)
+            .map(grant)
+            .buffer_unordered(FILLING_CLIENTS)
+            .try_collect()
+            .await?)
     }
 
     /// Writes `count` numbered keys by large transactions. The first `leased` keys get one lease each.
-    pub async fn fill(&self, prefix: &str, count: u64, values: &[Bytes], leased: u64) -> anyhow::Result<()> {
+    pub async fn fill(
+        &self,
+        prefix: &str,
+        count: u64,
+        values: &[Bytes],
+        leased: u64,
+    ) -> anyhow::Result<()> {
         let channels = self.connect().await?.leader;
         let put = |number: u64| {
-            let lease = if number < leased { number as i64 + 1 } else { 0 };
-            PutRequest { lease, ..etcd::put(key(prefix, number), values[number as usize % values.len()].clone()) }
+            let lease = if number < leased {
+                number as i64 + 1
+            } else {
+                0
+            };
+            PutRequest {
+                lease,
+                ..etcd::put(
+                    key(prefix, number),
+                    values[number as usize % values.len()].clone(),
+                )
+            }
         };
         let write = |nth: u64| {
             let numbers = nth * PUTS_A_TRANSACTION..count.min((nth + 1) * PUTS_A_TRANSACTION);
             let mut kv = KvClient::new(channels[nth as usize % channels.len()].clone());
             let txn = etcd::all_of(numbers.map(put));
             async move {
-                ensure!(kv.txn(txn).await?.get_ref().succeeded, "the puts did not run");
+                ensure!(
+                    kv.txn(txn).await?.get_ref().succeeded,
+                    "the puts did not run"
+                );
                 Ok(())
             }
         };

@@ -14,13 +14,21 @@ impl MemoryCgroup {
     /// Creates a cgroup whose memory, including the page cache, is limited to `bytes`.
     pub fn create(parent: Option<&Path>, bytes: u64) -> Result<MemoryCgroup> {
         let own = || own_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?);
-        let parent = parent.map(Path::to_owned).or_else(own).context("this process is in no memory cgroup")?;
+        let parent = parent
+            .map(Path::to_owned)
+            .or_else(own)
+            .context("this process is in no memory cgroup")?;
         let path = parent.join(format!("calamus-bench-{}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let cgroup = MemoryCgroup { path };
         let limits = ["memory.max", "memory.limit_in_bytes"].map(|name| cgroup.path.join(name));
         let limit = limits.iter().find(|limit| limit.exists());
-        let limit = limit.with_context(|| format!("{} gives its children no memory controller", parent.display()))?;
+        let limit = limit.with_context(|| {
+            format!(
+                "{} gives its children no memory controller",
+                parent.display()
+            )
+        })?;
         fs::write(limit, bytes.to_string())?;
         Ok(cgroup)
     }
@@ -36,12 +44,16 @@ impl Drop for MemoryCgroup {
 
 /// Moves the calling process into a cgroup.
 pub fn enter(cgroup: &Path) -> Result<()> {
-    fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string()).context("cannot enter the cgroup")
+    fs::write(cgroup.join("cgroup.procs"), std::process::id().to_string())
+        .context("cannot enter the cgroup")
 }
 
 /// Finds the memory cgroup in the text of /proc/self/cgroup: that of version 1, or else that of version 2.
 fn own_cgroup(text: &str) -> Option<PathBuf> {
-    let find = |marker, root| text.lines().find_map(|line| Some(Path::new(root).join(line.split_once(marker)?.1)));
+    let find = |marker, root| {
+        text.lines()
+            .find_map(|line| Some(Path::new(root).join(line.split_once(marker)?.1)))
+    };
     find(":memory:/", "/sys/fs/cgroup/memory").or_else(|| find("0::/", "/sys/fs/cgroup"))
 }
 
@@ -51,7 +63,10 @@ mod tests {
 
     #[test]
     fn finds_the_cgroup_of_either_version() {
-        assert_eq!(own_cgroup("0::/c\n4:memory:/a/b\n"), Some("/sys/fs/cgroup/memory/a/b".into()));
+        assert_eq!(
+            own_cgroup("0::/c\n4:memory:/a/b\n"),
+            Some("/sys/fs/cgroup/memory/a/b".into())
+        );
         assert_eq!(own_cgroup("0::/c\n"), Some("/sys/fs/cgroup/c".into()));
         assert_eq!(own_cgroup("1:cpu:/\n"), None);
     }

@@ -40,18 +40,26 @@ type Progress = (f64, f64);
 
 /// Loads the documents, and prints the rate by tenths, the bytes written and the other client's latency.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
-    let (binary, file) = (calamus::binary(args.common.binary.as_deref())?, dir.join("documents.jsonl"));
+    let (binary, file) = (
+        calamus::binary(args.common.binary.as_deref())?,
+        dir.join("documents.jsonl"),
+    );
     write_documents(&file, args.documents)?;
     let calamus = Calamus::start(&binary, dir, 3).await?;
     let (client, nodes) = (&calamus.client, calamus.cluster.nodes());
     let device = DeviceCounter::for_dir(dir)?;
     // GB so far, as the mean of the nodes: by the counters of their processes, and by that of the device.
     let written = || -> Result<[f64; 2]> {
-        let own = nodes.iter().map(|node| Ok(usage(node.running()?.id())?.written_bytes)).sum::<Result<u64>>()?;
+        let own = nodes
+            .iter()
+            .map(|node| Ok(usage(node.running()?.id())?.written_bytes))
+            .sum::<Result<u64>>()?;
         Ok([own, device.bytes()?].map(|bytes| bytes as f64 / 1e9 / nodes.len() as f64))
     };
     let mut load = clean_command(&binary);
-    load.arg("load").arg(&file).args(["--endpoints", &calamus.cluster.addresses().join(",")]);
+    load.arg("load")
+        .arg(&file)
+        .args(["--endpoints", &calamus.cluster.addresses().join(",")]);
 
     let (before, began) = (written()?, Instant::now());
     let (mut progress, mut other) = (vec![(0.0, 0.0)], WorkloadResult::new());
@@ -61,8 +69,15 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         failed = keep_putting(client, &mut other) => failed,
     }?;
     let (seconds, documents) = sample(client, began).await?;
-    ensure!(documents == args.documents as f64, "the tree has {documents} of {} documents", args.documents);
-    ensure!(!other.latency.is_empty(), "no put of the other client was answered during the load");
+    ensure!(
+        documents == args.documents as f64,
+        "the tree has {documents} of {} documents",
+        args.documents
+    );
+    ensure!(
+        !other.latency.is_empty(),
+        "no put of the other client was answered during the load"
+    );
     progress.push((seconds, documents));
     let after = written()?;
 
@@ -82,27 +97,56 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         "written_gb": written_gb, "device_gb": device_gb, "p50_ms": p50, "p99_ms": p99, "max_ms": longest,
     });
     print_line(args.json, &text, &value);
-    let mut marks = vec![Mark::at_most("another client's put, p99 in ms", p99, OTHER_P99_MARK_MS)];
+    let mut marks = vec![Mark::at_most(
+        "another client's put, p99 in ms",
+        p99,
+        OTHER_P99_MARK_MS,
+    )];
     if args.documents == MARKED_DOCUMENTS {
-        marks.push(Mark::at_most("GB that a node wrote", written_gb, WRITTEN_MARK));
-        marks.push(Mark::at_most("fall of the rate from the first tenth to the last", fall, FALL_MARK));
+        marks.push(Mark::at_most(
+            "GB that a node wrote",
+            written_gb,
+            WRITTEN_MARK,
+        ));
+        marks.push(Mark::at_most(
+            "fall of the rate from the first tenth to the last",
+            fall,
+            FALL_MARK,
+        ));
     }
     print_marks(args.json, &marks);
     Ok(())
 }
 
 fn write_documents(path: &Path, count: u64) -> Result<()> {
-    let (mut file, mut rng) = (BufWriter::new(File::create(path)?), SmallRng::seed_from_u64(1));
+    let (mut file, mut rng) = (
+        BufWriter::new(File::create(path)?),
+        SmallRng::seed_from_u64(1),
+    );
     for _ in 0..count {
-        let text = Alphanumeric.sample_string(&mut rng, DOCUMENT_BYTES - KEY_BYTES - r#"{"id":"","text":""}"#.len());
-        writeln!(file, r#"{{"id":"{:0KEY_BYTES$x}","text":"{text}"}}"#, rng.random::<u64>())?;
+        let text = Alphanumeric.sample_string(
+            &mut rng,
+            DOCUMENT_BYTES - KEY_BYTES - r#"{"id":"","text":""}"#.len(),
+        );
+        writeln!(
+            file,
+            r#"{{"id":"{:0KEY_BYTES$x}","text":"{text}"}}"#,
+            rng.random::<u64>()
+        )?;
     }
     Ok(file.flush()?)
 }
 
 async fn sample(client: &Client, began: Instant) -> Result<Progress> {
-    let tree = client.list_trees().await?.into_iter().find(|tree| tree.name == LOADED_TREE);
-    Ok((began.elapsed().as_secs_f64(), tree.map_or(0.0, |tree| tree.entries as f64)))
+    let tree = client
+        .list_trees()
+        .await?
+        .into_iter()
+        .find(|tree| tree.name == LOADED_TREE);
+    Ok((
+        began.elapsed().as_secs_f64(),
+        tree.map_or(0.0, |tree| tree.entries as f64),
+    ))
 }
 
 async fn follow(client: &Client, began: Instant, progress: &mut Vec<Progress>) -> Result<()> {
@@ -116,7 +160,8 @@ async fn keep_putting(client: &Client, measured: &mut WorkloadResult) -> Result<
     let tree = client.tree("other");
     loop {
         let sent = Instant::now();
-        tree.put("key", rand::random::<[u8; DOCUMENT_BYTES]>()).await?;
+        tree.put("key", rand::random::<[u8; DOCUMENT_BYTES]>())
+            .await?;
         measured.record(sent.elapsed());
         tokio::time::sleep(PAUSE).await;
     }
@@ -135,6 +180,16 @@ fn rates_by_tenth(progress: &[Progress], documents: f64) -> [f64; 10] {
 
 #[test]
 fn rates_include_stalls_but_not_the_start_and_the_end() {
-    let progress = [(0.0, 0.0), (1.0, 0.0), (6.0, 50.0), (9.0, 50.0), (19.0, 100.0), (30.0, 100.0)];
-    assert_eq!(rates_by_tenth(&progress, 100.0), [10.0, 10.0, 10.0, 10.0, 10.0, 2.0, 5.0, 5.0, 5.0, 5.0]);
+    let progress = [
+        (0.0, 0.0),
+        (1.0, 0.0),
+        (6.0, 50.0),
+        (9.0, 50.0),
+        (19.0, 100.0),
+        (30.0, 100.0),
+    ];
+    assert_eq!(
+        rates_by_tenth(&progress, 100.0),
+        [10.0, 10.0, 10.0, 10.0, 10.0, 2.0, 5.0, 5.0, 5.0, 5.0]
+    );
 }

@@ -42,18 +42,31 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         ("puts beside 50 slow readers", all, 50, Some(PAUSE)),
     ] {
         let memory = Peak::of(calamus.leader().await?.process_id.try_into()?)?;
-        let (counts, mut scans, began) = (Arc::new(ScanCounts::default()), JoinSet::new(), Instant::now());
+        let (counts, mut scans, began) = (
+            Arc::new(ScanCounts::default()),
+            JoinSet::new(),
+            Instant::now(),
+        );
         for _ in 0..readers {
             let tree = calamus.cluster.client(Options::default()).await?.tree(TREE);
             scans.spawn(keep_scanning(tree, all, pause, counts.clone()));
         }
-        let measured = Workload { keys, ..PUTS }.run(&writers, Duration::from_secs(args.seconds), 1).await?;
+        let measured = Workload { keys, ..PUTS }
+            .run(&writers, Duration::from_secs(args.seconds), 1)
+            .await?;
         if let Some(failed) = scans.try_join_next() {
             failed??;
         }
-        let (rate, errors, memory) = (measured.operations_a_second(), measured.errors, mib(memory.most()));
-        let (share, p99, longest) =
-            (rate / *alone.get_or_insert(rate), measured.quantile(0.99), measured.quantile(1.0));
+        let (rate, errors, memory) = (
+            measured.operations_a_second(),
+            measured.errors,
+            mib(memory.most()),
+        );
+        let (share, p99, longest) = (
+            rate / *alone.get_or_insert(rate),
+            measured.quantile(0.99),
+            measured.quantile(1.0),
+        );
         let read = counts.entries.load(Relaxed) as f64 / began.elapsed().as_secs_f64();
         let (complete, broken) = (counts.complete.load(Relaxed), counts.broken.load(Relaxed));
         let mut text = format!(
@@ -61,9 +74,15 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
              leader's RssAnon {memory:.0} MiB"
         );
         if readers > 0 {
-            text += &format!("\n  {read:.0} entries read a second, {complete} scans complete, {broken} broken");
+            text += &format!(
+                "\n  {read:.0} entries read a second, {complete} scans complete, {broken} broken"
+            );
         }
-        text.extend(measured.first_error.map(|error| format!("\n  {errors} ERRORS, the first: {error}")));
+        text.extend(
+            measured
+                .first_error
+                .map(|error| format!("\n  {errors} ERRORS, the first: {error}")),
+        );
         let value = json!({
             "workload": name, "operations_a_second": rate, "share": share, "p99_ms": p99, "max_ms": longest,
             "errors": errors, "rss_anon_mib": memory, "read_a_second": read, "scans": complete, "broken_scans": broken,
@@ -74,14 +93,22 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
 }
 
 /// Scans the tree again and again. Fails if a scan cannot start, or completes without `expected` entries.
-async fn keep_scanning(tree: Tree, expected: u64, pause: Option<Duration>, counts: Arc<ScanCounts>) -> Result<()> {
+async fn keep_scanning(
+    tree: Tree,
+    expected: u64,
+    pause: Option<Duration>,
+    counts: Arc<ScanCounts>,
+) -> Result<()> {
     loop {
         let (mut scan, mut found) = (tree.scan(..).await?, 0_u64);
         let outcome = loop {
             match scan.next_entry().await {
                 Ok(Some(_)) => found += 1,
                 Ok(None) => {
-                    ensure!(found == expected, "a scan found {found} of {expected} entries");
+                    ensure!(
+                        found == expected,
+                        "a scan found {found} of {expected} entries"
+                    );
                     break &counts.complete;
                 }
                 Err(_) => break &counts.broken,

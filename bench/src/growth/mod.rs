@@ -34,7 +34,11 @@ pub struct GrowthArgs {
     #[arg(long, value_delimiter = ',', default_value = "sizes,load,mixed")]
     only: Vec<GrowthPart>,
     /// sizes: the numbers of entries. A million take about 0.3 GB of disk.
-    #[arg(long, value_delimiter = ',', default_value = "1000000,10000000,100000000")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "1000000,10000000,100000000"
+    )]
     #[arg(value_parser = value_parser!(u64).range(1..=200_000_000))]
     sizes: Vec<u64>,
     /// sizes: the engines to measure.

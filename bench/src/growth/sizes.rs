@@ -27,7 +27,10 @@ const VALUE_BYTES: usize = 256;
 const ENTRY_BYTES: u64 = 350;
 /// Entries per commit while loading.
 const LOAD_BATCH: u64 = 2000;
-const OPTIONS: OpenOptions = OpenOptions { checkpoint_bytes: None, little_memory: true };
+const OPTIONS: OpenOptions = OpenOptions {
+    checkpoint_bytes: None,
+    little_memory: true,
+};
 
 /// Options of the child process.
 #[derive(Clone, Debug, clap::Args)]
@@ -47,23 +50,51 @@ pub struct StepArgs {
 
 /// Measures each size on each engine. Only one database exists at a time.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
-    let (disk, needed) = (rustix::fs::statvfs(dir)?, args.sizes.iter().max().unwrap_or(&0) * ENTRY_BYTES);
-    ensure!(disk.f_bavail * disk.f_frsize > needed, "{} GiB of disk must be free; pass smaller --sizes", needed >> 30);
-    let limit = || MemoryCgroup::create(args.cgroup_parent.as_deref(), u64::from(args.memory_mib) << 20);
+    let (disk, needed) = (
+        rustix::fs::statvfs(dir)?,
+        args.sizes.iter().max().unwrap_or(&0) * ENTRY_BYTES,
+    );
+    ensure!(
+        disk.f_bavail * disk.f_frsize > needed,
+        "{} GiB of disk must be free; pass smaller --sizes",
+        needed >> 30
+    );
+    let limit = || {
+        MemoryCgroup::create(
+            args.cgroup_parent.as_deref(),
+            u64::from(args.memory_mib) << 20,
+        )
+    };
     let hint = "cannot limit the memory; pass a cgroup that you own with --cgroup-parent, or --memory-mib 0";
-    let cgroup = (args.memory_mib > 0).then(limit).transpose().context(hint)?;
+    let cgroup = (args.memory_mib > 0)
+        .then(limit)
+        .transpose()
+        .context(hint)?;
     for entries in &args.sizes {
         for rival in args.rivals.iter().map(|rival| rival.name()) {
             let database = tempfile::tempdir_in(dir)?;
             for restart in [None, Some("--restart")] {
                 let mut step = Command::new(std::env::current_exe()?);
-                step.args(["growth-step", rival, &entries.to_string(), &args.seconds.to_string()]);
-                step.arg(database.path()).args(restart).args(args.json.then_some("--json"));
+                step.args([
+                    "growth-step",
+                    rival,
+                    &entries.to_string(),
+                    &args.seconds.to_string(),
+                ]);
+                step.arg(database.path())
+                    .args(restart)
+                    .args(args.json.then_some("--json"));
                 if let Some(cgroup) = &cgroup {
                     step.arg("--cgroup").arg(&cgroup.path);
                 }
-                let status = Process::spawn_redirected(step, Path::new("/dev/null"))?.end(Duration::MAX).await?;
-                ensure!(status.success(), "{rival} with {entries} entries and {} MiB: {status}", args.memory_mib);
+                let status = Process::spawn_redirected(step, Path::new("/dev/null"))?
+                    .end(Duration::MAX)
+                    .await?;
+                ensure!(
+                    status.success(),
+                    "{rival} with {entries} entries and {} MiB: {status}",
+                    args.memory_mib
+                );
             }
         }
     }
@@ -73,7 +104,11 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
 /// The entry point of the child process.
 pub fn run_step(args: &StepArgs) -> Result<()> {
     args.cgroup.as_deref().map_or(Ok(()), cgroup::enter)?;
-    if args.restart { args.time_restart() } else { args.load_and_measure() }
+    if args.restart {
+        args.time_restart()
+    } else {
+        args.load_and_measure()
+    }
 }
 
 impl StepArgs {
@@ -84,17 +119,34 @@ impl StepArgs {
         let began = Instant::now();
         for first in (0..self.entries).step_by(LOAD_BATCH as usize) {
             let numbers = first..(first + LOAD_BATCH).min(self.entries);
-            let batch: Vec<Entry<'_>> = numbers.map(|number| (ascending_key(number), values.any(&mut rng))).collect();
+            let batch: Vec<Entry<'_>> = numbers
+                .map(|number| (ascending_key(number), values.any(&mut rng)))
+                .collect();
             store.append(&batch)?;
         }
         store.settle()?;
         let rate = self.entries as f64 / began.elapsed().as_secs_f64();
-        self.print("load in key order", &[("a_second", rate), ("file_mib", mib(self.rival.data_bytes(&self.dir)))]);
+        self.print(
+            "load in key order",
+            &[
+                ("a_second", rate),
+                ("file_mib", mib(self.rival.data_bytes(&self.dir))),
+            ],
+        );
 
-        store.read(&mut |snapshot| self.repeat("get", 1, &mut || get(snapshot, rng.random_range(0..self.entries))))?;
+        store.read(&mut |snapshot| {
+            self.repeat("get", 1, &mut || {
+                get(snapshot, rng.random_range(0..self.entries))
+            })
+        })?;
         for (work, puts) in [("put", 1), ("put, 1,000 a commit", 1000)] {
             self.repeat(work, puts, &mut || {
-                let entry = |_| (ascending_key(rng.random_range(0..self.entries)), values.any(&mut rng));
+                let entry = |_| {
+                    (
+                        ascending_key(rng.random_range(0..self.entries)),
+                        values.any(&mut rng),
+                    )
+                };
                 store.put(&(0..puts).map(entry).collect::<Vec<_>>())
             })?;
         }
@@ -107,32 +159,55 @@ impl StepArgs {
         let began = Instant::now();
         let store = self.rival.open(&self.dir, OPTIONS)?;
         store.read(&mut |snapshot| get(snapshot, self.entries - 1))?;
-        self.print("restart after a crash", &[("ms", began.elapsed().as_secs_f64() * 1e3)]);
+        self.print(
+            "restart after a crash",
+            &[("ms", began.elapsed().as_secs_f64() * 1e3)],
+        );
         Ok(())
     }
 
     /// Repeats a step of `operations` operations. After a warm-up, measures their rate and the latency of a step.
-    fn repeat(&self, work: &str, operations: u64, step: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+    fn repeat(
+        &self,
+        work: &str,
+        operations: u64,
+        step: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
         let (length, warming) = (Duration::from_secs(self.seconds), Instant::now());
         while warming.elapsed() < length / 5 {
             step()?;
         }
-        let (mut nanos, began, mut passed) = (Histogram::<u64>::new(3)?, Instant::now(), Duration::ZERO);
+        let (mut nanos, began, mut passed) =
+            (Histogram::<u64>::new(3)?, Instant::now(), Duration::ZERO);
         while passed < length {
             step()?;
             let before = std::mem::replace(&mut passed, began.elapsed());
             nanos.record((passed - before).as_nanos() as u64)?;
         }
         let rate = (nanos.len() * operations) as f64 / passed.as_secs_f64();
-        self.print(work, &[("a_second", rate), ("p99_us", nanos.value_at_quantile(0.99) as f64 / 1e3)]);
+        self.print(
+            work,
+            &[
+                ("a_second", rate),
+                ("p99_us", nanos.value_at_quantile(0.99) as f64 / 1e3),
+            ],
+        );
         Ok(())
     }
 
     fn print(&self, work: &str, figures: &[(&str, f64)]) {
-        let mut text = format!("{:<8} {:>9} entries   {work:<21}", self.rival.name(), self.entries);
-        let mut value = json!({ "engine": self.rival.name(), "entries": self.entries, "work": work });
+        let mut text = format!(
+            "{:<8} {:>9} entries   {work:<21}",
+            self.rival.name(),
+            self.entries
+        );
+        let mut value =
+            json!({ "engine": self.rival.name(), "entries": self.entries, "work": work });
         for &(name, figure) in figures {
-            text += &format!(" {figure:>11.1} {}", name.replace('_', " ").replace("mib", "MiB"));
+            text += &format!(
+                " {figure:>11.1} {}",
+                name.replace('_', " ").replace("mib", "MiB")
+            );
             value[name] = figure.into();
         }
         print_line(self.json, &text, &value);
@@ -141,6 +216,9 @@ impl StepArgs {
 
 fn get(snapshot: &mut dyn Snapshot, number: u64) -> Result<()> {
     let found = std::hint::black_box(snapshot.get(&ascending_key(number))?);
-    ensure!(matches!(found, Some((VALUE_BYTES, _))), "entry {number} is missing or has another length");
+    ensure!(
+        matches!(found, Some((VALUE_BYTES, _))),
+        "entry {number} is missing or has another length"
+    );
     Ok(())
 }

@@ -23,14 +23,19 @@ use crate::workload::Target;
 use wire::Backend;
 
 /// The buffers equal Calamus's memory for page versions. The larger log spares PostgreSQL checkpoints.
-const SETTINGS: [&str; 4] =
-    ["synchronous_standby_names=ANY 1 (a, b)", "shared_buffers=256MB", "max_wal_size=4GB", "unix_socket_directories="];
+const SETTINGS: [&str; 4] = [
+    "synchronous_standby_names=ANY 1 (a, b)",
+    "shared_buffers=256MB",
+    "max_wal_size=4GB",
+    "unix_socket_directories=",
+];
 /// The values are incompressible, and `EXTERNAL` spares PostgreSQL the attempt.
 const SCHEMA: &str = "CREATE TABLE bench (key bytea PRIMARY KEY, value bytea NOT NULL);
     ALTER TABLE bench ALTER value SET STORAGE EXTERNAL";
 const STATEMENTS: &str = "PREPARE get AS SELECT value FROM bench WHERE key = $1;
     PREPARE put AS INSERT INTO bench VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-const BOTH_STANDBYS_COUNT: &str = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum' HAVING count(*) = 2";
+const BOTH_STANDBYS_COUNT: &str =
+    "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum' HAVING count(*) = 2";
 
 /// The running servers. Dropping it stops them.
 pub struct Postgres {
@@ -51,20 +56,45 @@ struct Installation {
 impl Installation {
     async fn new(home: PathBuf) -> Result<Installation> {
         let missing = "PostgreSQL must be installed (Debian: apt install postgresql)";
-        let programs = output(Command::new("pg_config"), &["--bindir"]).await.context(missing)?.trim().into();
-        let id = async |flag| anyhow::Ok(output(Command::new("id"), &[flag, "postgres"]).await?.trim().parse()?);
-        let owner = if rustix::process::geteuid().is_root() { Some((id("-u").await?, id("-g").await?)) } else { None };
+        let programs = output(Command::new("pg_config"), &["--bindir"])
+            .await
+            .context(missing)?
+            .trim()
+            .into();
+        let id = async |flag| {
+            anyhow::Ok(
+                output(Command::new("id"), &[flag, "postgres"])
+                    .await?
+                    .trim()
+                    .parse()?,
+            )
+        };
+        let owner = if rustix::process::geteuid().is_root() {
+            Some((id("-u").await?, id("-g").await?))
+        } else {
+            None
+        };
         let (password, (user, group)) = (format!("{:x}", rand::random::<u128>()), owner.unzip());
         fs::create_dir(&home)?;
         fs::set_permissions(&home, Permissions::from_mode(0o700))?;
         fs::write(home.join("password"), &password)?;
         chown(&home, user, group)?;
-        Ok(Installation { programs, home, owner, password })
+        Ok(Installation {
+            programs,
+            home,
+            owner,
+            password,
+        })
     }
 
     fn command(&self, program: &str, node: &Node) -> Command {
         let mut command = Command::new(self.programs.join(program));
-        command.env_clear().env("PGPASSWORD", &self.password).current_dir(&self.home).arg("-D").arg(node.directory());
+        command
+            .env_clear()
+            .env("PGPASSWORD", &self.password)
+            .current_dir(&self.home)
+            .arg("-D")
+            .arg(node.directory());
         if let Some((user, group)) = self.owner {
             command.uid(user).gid(group);
         }
@@ -74,19 +104,40 @@ impl Installation {
     /// Creates a node's database: a copy of `primary` if one is given, and an empty one otherwise.
     async fn create(&self, node: &Node, primary: Option<&Node>) -> Result<String> {
         let Some(primary) = primary else {
-            let flags = ["--username=postgres", "--auth=password", "--pwfile=password"];
-            let hint = "cannot create a database; as root, pass a --dir that the user postgres can reach";
-            return output(self.command("initdb", node), &flags).await.context(hint);
+            let flags = [
+                "--username=postgres",
+                "--auth=password",
+                "--pwfile=password",
+            ];
+            let hint =
+                "cannot create a database; as root, pass a --dir that the user postgres can reach";
+            return output(self.command("initdb", node), &flags)
+                .await
+                .context(hint);
         };
-        let source = format!("--dbname=postgresql://postgres@{}?application_name={}", primary.address(), node.name());
+        let source = format!(
+            "--dbname=postgresql://postgres@{}?application_name={}",
+            primary.address(),
+            node.name()
+        );
         // The slot keeps the log for a standby that lags.
-        let flags = [&source, "--write-recovery-conf", "--checkpoint=fast", "--create-slot", "--slot", node.name()];
+        let flags = [
+            &source,
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--create-slot",
+            "--slot",
+            node.name(),
+        ];
         output(self.command("pg_basebackup", node), &flags).await
     }
 
     /// Starts a server with room for `clients`, and waits until it accepts connections.
     async fn serve(&self, node: &mut Node, clients: usize) -> Result<()> {
-        let (host, port) = node.address().split_once(':').context("the address has no port")?;
+        let (host, port) = node
+            .address()
+            .split_once(':')
+            .context("the address has no port")?;
         let mut command = self.command("postgres", node);
         command.args(["-h", host, "-p", port, "-N", &(clients + 10).to_string()]);
         command.args(SETTINGS.map(|setting| format!("--{setting}")));
@@ -104,7 +155,10 @@ impl Postgres {
     /// Starts the servers under `dir`, waits for both standbys, and connects `clients` clients.
     pub async fn start(dir: &Path, clients: usize) -> Result<Postgres> {
         let installation = Installation::new(dir.canonicalize()?.join("postgres")).await?;
-        let mut postgres = Postgres { nodes: Vec::new(), backends: Vec::new() };
+        let mut postgres = Postgres {
+            nodes: Vec::new(),
+            backends: Vec::new(),
+        };
         for name in ["primary", "a", "b"] {
             let mut node = Node::new(&installation.home, name)?;
             installation.create(&node, postgres.nodes.first()).await?;
@@ -112,7 +166,10 @@ impl Postgres {
             postgres.nodes.push(node);
         }
         let connect = || Backend::connect(postgres.nodes[0].address(), &installation.password);
-        let (mut admin, wait) = (connect().await?, Wait::until("both standbys are synchronous"));
+        let (mut admin, wait) = (
+            connect().await?,
+            Wait::until("both standbys are synchronous"),
+        );
         while admin.query(BOTH_STANDBYS_COUNT).await?.is_none() {
             wait.pause().await?;
         }
@@ -146,7 +203,8 @@ impl Target for Postgres {
         // Locking rows in key order avoids deadlocks.
         puts.sort_unstable();
         let mut backend = self.backends[client].lock().await;
-        puts.iter().for_each(|(key, value)| backend.execute("put", &[key, value]));
+        puts.iter()
+            .for_each(|(key, value)| backend.execute("put", &[key, value]));
         backend.commit().await.map(drop)
     }
 
@@ -159,5 +217,10 @@ impl Target for Postgres {
 
 /// Classifies a file as write-ahead log or data.
 pub fn file_kind(path: &Path) -> String {
-    if path.starts_with("pg_wal") { "wal" } else { "data" }.to_owned()
+    if path.starts_with("pg_wal") {
+        "wal"
+    } else {
+        "data"
+    }
+    .to_owned()
 }

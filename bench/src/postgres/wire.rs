@@ -20,7 +20,10 @@ impl Backend {
     pub async fn connect(address: &str, password: &str) -> Result<Backend> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        let mut backend = Backend { socket: BufReader::new(socket), queued: Vec::new() };
+        let mut backend = Backend {
+            socket: BufReader::new(socket),
+            queued: Vec::new(),
+        };
         backend.queue(b"", &[&PROTOCOL_3.to_be_bytes(), b"user\0postgres\0\0"]);
         backend.queue(b"p", &[password.as_bytes(), b"\0"]);
         backend.exchange().await?;
@@ -36,9 +39,17 @@ impl Backend {
     /// Queues one execution of a prepared statement.
     pub fn execute(&mut self, statement: &str, parameters: &[&[u8]]) {
         let count = (parameters.len() as u16).to_be_bytes();
-        let lengths: Vec<_> = parameters.iter().map(|bytes| (bytes.len() as u32).to_be_bytes()).collect();
+        let lengths: Vec<_> = parameters
+            .iter()
+            .map(|bytes| (bytes.len() as u32).to_be_bytes())
+            .collect();
         let mut bind = vec![b"\0", statement.as_bytes(), b"\0", &ALL_BINARY, &count];
-        bind.extend(lengths.iter().zip(parameters).flat_map(|(length, bytes)| [&length[..], bytes]));
+        bind.extend(
+            lengths
+                .iter()
+                .zip(parameters)
+                .flat_map(|(length, bytes)| [&length[..], bytes]),
+        );
         bind.push(&ALL_BINARY);
         self.queue(b"B", &bind);
         // The unnamed portal, without a limit on rows.
@@ -54,7 +65,8 @@ impl Backend {
 
     fn queue(&mut self, kind: &[u8], parts: &[&[u8]]) {
         self.queued.put_slice(kind);
-        self.queued.put_u32(4 + parts.iter().map(|part| part.len() as u32).sum::<u32>());
+        self.queued
+            .put_u32(4 + parts.iter().map(|part| part.len() as u32).sum::<u32>());
         parts.iter().for_each(|part| self.queued.put_slice(part));
     }
 
@@ -68,7 +80,12 @@ impl Backend {
             self.socket.read_exact(&mut body).await?;
             match kind {
                 b'D' => result = Ok(usize::try_from((&body[2..]).get_i32()).ok()),
-                b'E' => result = Err(anyhow!("PostgreSQL: {}", String::from_utf8_lossy(&body).replace('\0', " "))),
+                b'E' => {
+                    result = Err(anyhow!(
+                        "PostgreSQL: {}",
+                        String::from_utf8_lossy(&body).replace('\0', " ")
+                    ))
+                }
                 b'Z' => return result,
                 _ => {}
             }

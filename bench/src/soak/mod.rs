@@ -67,11 +67,18 @@ pub async fn run(args: SoakArgs) -> Result<()> {
     let marks = soak.run(&args).await.inspect_err(|_| soak.print_logs());
     let outcome = marks.and_then(|marks| {
         print_marks(args.json, &marks);
-        ensure!(marks.iter().all(Mark::reached), "the data is intact, but a mark was missed");
+        ensure!(
+            marks.iter().all(Mark::reached),
+            "the data is intact, but a mark was missed"
+        );
         Ok(())
     });
     let verdict = if outcome.is_ok() { "passed" } else { "FAILED" };
-    print_line(args.json, &format!("\nVerdict: {verdict}"), &json!({ "passed": outcome.is_ok() }));
+    print_line(
+        args.json,
+        &format!("\nVerdict: {verdict}"),
+        &json!({ "passed": outcome.is_ok() }),
+    );
     outcome
 }
 
@@ -85,19 +92,40 @@ struct Soak {
 
 impl Soak {
     async fn start(mut plan: Plan, dir: &Path) -> Result<Soak> {
-        let (config, backups) = (dir.join("config.toml"), format!("file://{}/backups", dir.canonicalize()?.display()));
-        std::fs::write(&config, format!("[backup.targets.soak]\nurl = {backups:?}\n"))?;
+        let (config, backups) = (
+            dir.join("config.toml"),
+            format!("file://{}/backups", dir.canonicalize()?.display()),
+        );
+        std::fs::write(
+            &config,
+            format!("[backup.targets.soak]\nurl = {backups:?}\n"),
+        )?;
         plan.flags.push(format!("--config={}", config.display()));
         let binary = plan.program.clone();
         let mut cluster = Cluster::new(plan)?;
         cluster.form().await?;
-        Ok(Soak { cluster, binary, backups, intervals: Vec::new() })
+        Ok(Soak {
+            cluster,
+            binary,
+            backups,
+            intervals: Vec::new(),
+        })
     }
 
     /// Returns the marks, which depend on the machine's timing. Anything else that goes wrong is an error.
     async fn run(&mut self, args: &SoakArgs) -> Result<Vec<Mark>> {
-        let client = self.cluster.client(Options { deadline: LIMIT, ..Options::default() }).await?;
-        let workload = Workload { clients: args.clients.into(), keys: args.keys, ..PUTS };
+        let client = self
+            .cluster
+            .client(Options {
+                deadline: LIMIT,
+                ..Options::default()
+            })
+            .await?;
+        let workload = Workload {
+            clients: args.clients.into(),
+            keys: args.keys,
+            ..PUTS
+        };
         calamus::fill(&client, &workload).await?;
         let mut traffic = Traffic::start(client, workload).await?;
         traffic.take_measured()?;
@@ -108,26 +136,49 @@ impl Soak {
         }
         let rate = full * SHARE_OF_FULL_RATE;
         let text = format!("the full rate is {full:.0} op/s; soaking at {rate:.0}");
-        print_line(args.json, &text, &json!({ "full_rate": full, "planned_rate": rate }));
+        print_line(
+            args.json,
+            &text,
+            &json!({ "full_rate": full, "planned_rate": rate }),
+        );
         traffic.pace(rate);
 
         for number in 0..args.intervals {
             let mut interval = self.interval(number, args).await?;
             let measured = traffic.take_measured()?;
-            (interval.rate, interval.p99_ms) = (measured.operations_a_second(), measured.quantile(0.99));
+            (interval.rate, interval.p99_ms) =
+                (measured.operations_a_second(), measured.quantile(0.99));
             interval.print(number + 1, args.json);
             self.intervals.push(interval);
         }
 
         let puts = traffic.verify().await?;
-        let checkpoints = self.cluster.statuses().await.iter().flatten().map(|status| status.checkpoints).min();
-        self.backup_command(&["verify", "--deep", "--at", &self.backups]).await?;
+        let checkpoints = self
+            .cluster
+            .statuses()
+            .await
+            .iter()
+            .flatten()
+            .map(|status| status.checkpoints)
+            .min();
+        self.backup_command(&["verify", "--deep", "--at", &self.backups])
+            .await?;
         self.cluster.settle().await?;
         let replicas = self.cluster.end().await?;
-        let text = format!("{puts} puts watched and none lost; the backups restore; {replicas} replicas are identical");
-        print_line(args.json, &text, &json!({ "puts": puts, "identical_replicas": replicas }));
+        let text = format!(
+            "{puts} puts watched and none lost; the backups restore; {replicas} replicas are identical"
+        );
+        print_line(
+            args.json,
+            &text,
+            &json!({ "puts": puts, "identical_replicas": replicas }),
+        );
         let mut marks = verdict::marks(&self.intervals, rate);
-        marks.push(Mark::at_least("checkpoints of each node since its start", checkpoints.unwrap_or(0) as f64, 1.0));
+        marks.push(Mark::at_least(
+            "checkpoints of each node since its start",
+            checkpoints.unwrap_or(0) as f64,
+            1.0,
+        ));
         Ok(marks)
     }
 
@@ -137,13 +188,24 @@ impl Soak {
         let mut interval = Interval::default();
         self.back_up().await?;
         let faults = args.kills + 1;
-        for fault in (0..faults).filter(|fault| (2 * fault + 1) * (args.intervals / 2) / (2 * faults) == number) {
-            interval.events.push(if fault == faults / 2 { self.seed().await? } else { self.kill_leader().await? });
+        for fault in (0..faults)
+            .filter(|fault| (2 * fault + 1) * (args.intervals / 2) / (2 * faults) == number)
+        {
+            interval.events.push(if fault == faults / 2 {
+                self.seed().await?
+            } else {
+                self.kill_leader().await?
+            });
         }
         loop {
             self.cluster.check_running()?;
-            self.cluster.nodes().iter().try_for_each(|node| interval.observe(node))?;
-            let Some(left) = length.checked_sub(began.elapsed()) else { return Ok(interval) };
+            self.cluster
+                .nodes()
+                .iter()
+                .try_for_each(|node| interval.observe(node))?;
+            let Some(left) = length.checked_sub(began.elapsed()) else {
+                return Ok(interval);
+            };
             tokio::time::sleep(left.min(length / READINGS)).await;
         }
     }
@@ -156,14 +218,27 @@ impl Soak {
     /// Extends the backups from a follower, which makes a full one when that is due, and removes old ones.
     async fn back_up(&mut self) -> Result<()> {
         let follower = self.follower().await?;
-        let (kind, node) =
-            (if self.intervals.is_empty() { "full" } else { "incremental" }, &self.cluster.nodes()[follower]);
-        self.backup_command(&[kind, "--target", "soak", "--node", node.address()]).await?;
-        self.backup_command(&["expire", "--keep-chains", "2", "--at", &self.backups]).await
+        let (kind, node) = (
+            if self.intervals.is_empty() {
+                "full"
+            } else {
+                "incremental"
+            },
+            &self.cluster.nodes()[follower],
+        );
+        self.backup_command(&[kind, "--target", "soak", "--node", node.address()])
+            .await?;
+        self.backup_command(&["expire", "--keep-chains", "2", "--at", &self.backups])
+            .await
     }
 
     async fn backup_command(&self, arguments: &[&str]) -> Result<()> {
-        output(clean_command(&self.binary), &[&["backup"], arguments].concat()).await.map(drop)
+        output(
+            clean_command(&self.binary),
+            &[&["backup"], arguments].concat(),
+        )
+        .await
+        .map(drop)
     }
 
     async fn kill_leader(&mut self) -> Result<&'static str> {
@@ -178,8 +253,17 @@ impl Soak {
     /// Removes a follower's directory and lets it join again.
     async fn seed(&mut self) -> Result<&'static str> {
         // A leader that still has its whole log would send that instead. Only a short run has to wait here.
-        let wait = Wait::until("all nodes have purged their first entries; lower CALAMUS_RETENTION_MIB").every_ms(50);
-        while self.cluster.statuses().await.iter().flatten().any(|status| status.purged.is_none()) {
+        let wait =
+            Wait::until("all nodes have purged their first entries; lower CALAMUS_RETENTION_MIB")
+                .every_ms(50);
+        while self
+            .cluster
+            .statuses()
+            .await
+            .iter()
+            .flatten()
+            .any(|status| status.purged.is_none())
+        {
             wait.pause().await?;
         }
         let follower = self.follower().await?;
@@ -188,13 +272,20 @@ impl Soak {
         self.cluster.rejoin(follower, leader)?;
         self.cluster.redundant().await?;
         let status = self.cluster.admitted(follower).await?;
-        ensure!(status.seedings_begun > 0, "{} caught up without a seeding", status.name);
+        ensure!(
+            status.seedings_begun > 0,
+            "{} caught up without a seeding",
+            status.name
+        );
         Ok("node seeded")
     }
 
     /// The logs are deleted with the temporary directory.
     fn print_logs(&self) {
-        self.cluster.log_tails().iter().for_each(|(name, log)| eprintln!("--- {name} ---\n{log}"));
+        self.cluster
+            .log_tails()
+            .iter()
+            .for_each(|(name, log)| eprintln!("--- {name} ---\n{log}"));
     }
 }
 
@@ -206,14 +297,51 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_short_soak_loses_nothing_and_ends_with_identical_replicas() {
-        let binary = std::env::current_exe().unwrap().with_file_name("../calamus");
-        assert!(binary.is_file(), "{} is missing; run `cargo build` first, or use tests/run", binary.display());
-        let flags = ["--checkpoint-mib=1", "--retention-mib=4"].map(String::from).into();
-        let (dir, common) = (tempfile::tempdir().unwrap(), Common { dir: None, binary: None });
-        let args = SoakArgs { intervals: 4, seconds: 1, kills: 1, clients: 8, keys: 20_000, json: false, common };
-        let mut soak = Soak::start(Plan { flags, ..Plan::new(binary, SERVE) }, dir.path()).await.unwrap();
-        soak.run(&args).await.inspect_err(|_| soak.print_logs()).unwrap();
-        let events: Vec<_> = soak.intervals.iter().map(|interval| interval.events.concat()).collect();
+        let binary = std::env::current_exe()
+            .unwrap()
+            .with_file_name("../calamus");
+        assert!(
+            binary.is_file(),
+            "{} is missing; run `cargo build` first, or use tests/run",
+            binary.display()
+        );
+        let flags = ["--checkpoint-mib=1", "--retention-mib=4"]
+            .map(String::from)
+            .into();
+        let (dir, common) = (
+            tempfile::tempdir().unwrap(),
+            Common {
+                dir: None,
+                binary: None,
+            },
+        );
+        let args = SoakArgs {
+            intervals: 4,
+            seconds: 1,
+            kills: 1,
+            clients: 8,
+            keys: 20_000,
+            json: false,
+            common,
+        };
+        let mut soak = Soak::start(
+            Plan {
+                flags,
+                ..Plan::new(binary, SERVE)
+            },
+            dir.path(),
+        )
+        .await
+        .unwrap();
+        soak.run(&args)
+            .await
+            .inspect_err(|_| soak.print_logs())
+            .unwrap();
+        let events: Vec<_> = soak
+            .intervals
+            .iter()
+            .map(|interval| interval.events.concat())
+            .collect();
         assert_eq!(events, ["leader killed", "node seeded", "", ""]);
     }
 }

@@ -50,17 +50,34 @@ impl Traffic {
         watch.next_event().await?;
         let watcher = JoinSet::from_iter([follow(watch, workload.clients)]);
         let measured = Mutex::new(WorkloadResult::new());
-        let controls = Arc::new(Controls { period: OnceLock::new(), stop: AtomicBool::new(false), measured });
+        let controls = Arc::new(Controls {
+            period: OnceLock::new(),
+            stop: AtomicBool::new(false),
+            measured,
+        });
         let mut writers = JoinSet::new();
         for writer in 0..workload.clients as u64 {
-            writers.spawn(write(client.session().await?, writer, workload, controls.clone()));
+            writers.spawn(write(
+                client.session().await?,
+                writer,
+                workload,
+                controls.clone(),
+            ));
         }
-        Ok(Traffic { client, controls, writers, watcher, measured_since: Instant::now() })
+        Ok(Traffic {
+            client,
+            controls,
+            writers,
+            watcher,
+            measured_since: Instant::now(),
+        })
     }
 
     /// Sets the puts a second, once. From then on a latency counts from when its put was due, so a stall shows in full.
     pub fn pace(&self, rate: f64) {
-        self.controls.period.get_or_init(|| Duration::from_secs_f64(self.writers.len() as f64 / rate));
+        self.controls
+            .period
+            .get_or_init(|| Duration::from_secs_f64(self.writers.len() as f64 / rate));
     }
 
     /// The latencies since the last call. Fails if a writer or the watcher has failed.
@@ -71,9 +88,18 @@ impl Traffic {
         if let Some(ended) = self.watcher.try_join_next() {
             ended?.context("the watcher failed")?;
         }
-        let seconds = std::mem::replace(&mut self.measured_since, Instant::now()).elapsed().as_secs_f64();
-        let mut measured = self.controls.measured.lock().expect("the lock is not poisoned");
-        Ok(WorkloadResult { seconds, ..std::mem::replace(&mut *measured, WorkloadResult::new()) })
+        let seconds = std::mem::replace(&mut self.measured_since, Instant::now())
+            .elapsed()
+            .as_secs_f64();
+        let mut measured = self
+            .controls
+            .measured
+            .lock()
+            .expect("the lock is not poisoned");
+        Ok(WorkloadResult {
+            seconds,
+            ..std::mem::replace(&mut *measured, WorkloadResult::new())
+        })
     }
 
     /// Stops the writers, and compares what they wrote with what is watched and stored. Returns the number of puts.
@@ -85,34 +111,64 @@ impl Traffic {
             puts += count;
             expected.extend(last);
         }
-        self.client.txn(Txn::new().put(TREE, LAST_KEY, "").idempotent()).await?;
-        let ended = tokio::time::timeout(LIMIT, self.watcher.join_next()).await.ok().flatten();
+        self.client
+            .txn(Txn::new().put(TREE, LAST_KEY, "").idempotent())
+            .await?;
+        let ended = tokio::time::timeout(LIMIT, self.watcher.join_next())
+            .await
+            .ok()
+            .flatten();
         let watched = ended.context("the watcher has not caught up")???;
         ensure!(watched == puts, "the watcher saw {watched} of {puts} puts");
 
         let mut stored = self.client.tree(TREE).scan(..).await?;
         while let Some(entry) = stored.next_entry().await? {
             let last = expected.remove(&entry.key);
-            ensure!(last.is_none_or(|value| value == entry.value), "{:?} has lost its last put", entry.key);
+            ensure!(
+                last.is_none_or(|value| value == entry.value),
+                "{:?} has lost its last put",
+                entry.key
+            );
         }
         ensure!(expected.is_empty(), "{} keys are lost", expected.len());
         Ok(puts)
     }
 }
 
-async fn write(session: Session, writer: u64, workload: Workload, controls: Arc<Controls>) -> Result<Ledger> {
-    let (prefix, values, writers) = (workload.prefix(), values(workload.value_bytes), workload.clients as u64);
+async fn write(
+    session: Session,
+    writer: u64,
+    workload: Workload,
+    controls: Arc<Controls>,
+) -> Result<Ledger> {
+    let (prefix, values, writers) = (
+        workload.prefix(),
+        values(workload.value_bytes),
+        workload.clients as u64,
+    );
     let ((mut number, mut last), mut due) = (Ledger::default(), Instant::now());
     while !controls.stop.load(Relaxed) {
-        due = controls.period.get().map_or_else(Instant::now, |period| due + *period);
+        due = controls
+            .period
+            .get()
+            .map_or_else(Instant::now, |period| due + *period);
         if due > Instant::now() {
             tokio::time::sleep_until(due.into()).await;
         }
-        let key = key(&prefix, rand::random_range(0..workload.keys / writers) * writers + writer);
+        let key = key(
+            &prefix,
+            rand::random_range(0..workload.keys / writers) * writers + writer,
+        );
         let filling = &values[rand::random_range(0..values.len())][HEAD_BYTES..];
         let value = Bytes::from([&writer.to_be_bytes(), &number.to_be_bytes(), filling].concat());
-        session.txn(Txn::new().put(TREE, key.clone(), value.clone())).await?;
-        controls.measured.lock().expect("the lock is not poisoned").record(due.elapsed());
+        session
+            .txn(Txn::new().put(TREE, key.clone(), value.clone()))
+            .await?;
+        controls
+            .measured
+            .lock()
+            .expect("the lock is not poisoned")
+            .record(due.elapsed());
         last.insert(key, value);
         number += 1;
     }
@@ -123,12 +179,18 @@ async fn follow(mut watch: Watch, writers: usize) -> Result<u64> {
     let mut next = vec![0; writers];
     loop {
         for (_, change) in watch.next().await?.changes() {
-            let Change::Put { key, mut value } = change else { continue };
+            let Change::Put { key, mut value } = change else {
+                continue;
+            };
             if key == LAST_KEY {
                 return Ok(next.iter().sum());
             }
             let (writer, number) = (value.get_u64() as usize, value.get_u64());
-            ensure!(number == next[writer], "put {number} of writer {writer} came instead of put {}", next[writer]);
+            ensure!(
+                number == next[writer],
+                "put {number} of writer {writer} came instead of put {}",
+                next[writer]
+            );
             next[writer] += 1;
         }
     }

@@ -26,17 +26,30 @@ pub struct Interval {
 impl Interval {
     /// Takes a reading of a running node.
     pub fn observe(&mut self, node: &Node) -> Result<()> {
-        let (pid, files) = (node.running()?.id(), disk_usage(node.directory(), file_kind));
+        let (pid, files) = (
+            node.running()?.id(),
+            disk_usage(node.directory(), file_kind),
+        );
         let size = |kind| mib(files.get(kind).copied().unwrap_or(0));
         self.memory_mib = self.memory_mib.max(mib(rss_anon(pid)?));
         self.data_mib = self.data_mib.max(size("data"));
         self.journal_mib = self.journal_mib.max(size("journal"));
-        self.descriptors = self.descriptors.max(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64);
+        self.descriptors = self
+            .descriptors
+            .max(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count() as f64);
         Ok(())
     }
 
     pub fn print(&self, number: u32, json: bool) {
-        let Interval { rate, p99_ms, events, memory_mib, data_mib, journal_mib, descriptors } = self;
+        let Interval {
+            rate,
+            p99_ms,
+            events,
+            memory_mib,
+            data_mib,
+            journal_mib,
+            descriptors,
+        } = self;
         let text = format!(
             "{number:>3} {rate:>7.0} op/s   p99 {p99_ms:>7.1} ms   MiB: RssAnon {memory_mib:>4.0}, data {data_mib:>4.0}, \
              journal {journal_mib:>5.0}   descriptors {descriptors:>3}   {}",
@@ -53,11 +66,20 @@ impl Interval {
 /// Judges at least four intervals of a load of `rate` puts a second.
 pub fn marks(intervals: &[Interval], rate: f64) -> Vec<Mark> {
     let quarter = |nth: usize, figure: fn(&Interval) -> f64| {
-        median(intervals[(nth - 1) * intervals.len() / 4..nth * intervals.len() / 4].iter().map(figure).collect())
+        median(
+            intervals[(nth - 1) * intervals.len() / 4..nth * intervals.len() / 4]
+                .iter()
+                .map(figure)
+                .collect(),
+        )
     };
     let flat = |what: &str, figure: fn(&Interval) -> f64, bound| {
         let growth = quarter(4, figure) / quarter(1, figure).min(quarter(3, figure));
-        Mark::at_most(format!("{what}, last quarter against earlier"), growth, bound)
+        Mark::at_most(
+            format!("{what}, last quarter against earlier"),
+            growth,
+            bound,
+        )
     };
     vec![
         flat("memory", |interval| interval.memory_mib, 1.25),
@@ -65,7 +87,11 @@ pub fn marks(intervals: &[Interval], rate: f64) -> Vec<Mark> {
         flat("data file", |interval| interval.data_mib, 1.1),
         flat("journal", |interval| interval.journal_mib, 1.25),
         flat("descriptors", |interval| interval.descriptors, 1.25),
-        Mark::at_least("rate, last quarter against the plan", quarter(4, |interval| interval.rate) / rate, 0.95),
+        Mark::at_least(
+            "rate, last quarter against the plan",
+            quarter(4, |interval| interval.rate) / rate,
+            0.95,
+        ),
     ]
 }
 
@@ -81,9 +107,20 @@ fn growth_misses_the_marks_but_a_spike_does_not() {
             journal_mib: level,
             descriptors: level,
         };
-        marks(&levels.map(f64::from).map(interval), 100.0).iter().filter(|mark| !mark.reached()).count()
+        marks(&levels.map(f64::from).map(interval), 100.0)
+            .iter()
+            .filter(|mark| !mark.reached())
+            .count()
     };
     assert_eq!(missed([1, 9, 1, 9, 9, 1, 1, 1, 1, 1, 9, 1]), 0);
-    assert_eq!(missed([1, 1, 1, 2, 2, 2, 2, 2, 2, 2, 2, 2]), 6, "left behind by a fault");
-    assert_eq!(missed([4, 5, 6, 7, 8, 9, 1, 2, 3, 4, 5, 6]), 6, "hidden by a restart");
+    assert_eq!(
+        missed([1, 1, 1, 2, 2, 2, 2, 2, 2, 2, 2, 2]),
+        6,
+        "left behind by a fault"
+    );
+    assert_eq!(
+        missed([4, 5, 6, 7, 8, 9, 1, 2, 3, 4, 5, 6]),
+        6,
+        "hidden by a restart"
+    );
 }

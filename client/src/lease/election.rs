@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::lock::{Contender, Joining, Lock, Queue, key_gone, value_key};
-use crate::{Failure, FailureKind, KeyRange, ReadError, Tree, Txn, TxnError, Watch, WatchError, WatchFrom};
+use crate::{
+    Failure, FailureKind, KeyRange, ReadError, Tree, Txn, TxnError, Watch, WatchError, WatchFrom,
+};
 
 /// A named election. Created by [`Tree::election`].
 #[derive(Clone, Debug)]
@@ -53,8 +55,15 @@ impl Election {
     ///
     /// # Errors
     /// As [`Tree::lock`].
-    pub async fn campaign(&self, value: impl AsRef<[u8]>, ttl: Duration) -> Result<Leadership, TxnError> {
-        self.0.acquire(ttl, Some(value.as_ref())).await.map(Leadership)
+    pub async fn campaign(
+        &self,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Leadership, TxnError> {
+        self.0
+            .acquire(ttl, Some(value.as_ref()))
+            .await
+            .map(Leadership)
     }
 
     /// As [`Election::campaign`], with the description, the notice and the patience of [`Tree::lock_as`]. Returns `None`
@@ -70,8 +79,14 @@ impl Election {
         on_wait: impl FnMut(&[Contender]),
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Leadership>, TxnError> {
-        let joining = Joining { description, value: Some(value.as_ref()) };
-        let lock = self.0.acquire_unless(ttl, joining, on_wait, give_up).await?;
+        let joining = Joining {
+            description,
+            value: Some(value.as_ref()),
+        };
+        let lock = self
+            .0
+            .acquire_unless(ttl, joining, on_wait, give_up)
+            .await?;
         Ok(lock.map(Leadership))
     }
 
@@ -86,15 +101,27 @@ impl Election {
         };
         Ok(self.0.contenders(&entries).first().map(|first| {
             let key = value_key(&first.key);
-            let value = entries.iter().find(|entry| entry.key == key).map(|entry| entry.value.clone());
-            Leader { key: first.key.clone(), fence: first.fence, value: value.unwrap_or_default() }
+            let value = entries
+                .iter()
+                .find(|entry| entry.key == key)
+                .map(|entry| entry.value.clone());
+            Leader {
+                key: first.key.clone(),
+                fence: first.fence,
+                value: value.unwrap_or_default(),
+            }
         }))
     }
 
     /// Follows the leader and its value.
     #[must_use]
     pub fn observe(&self) -> Observer {
-        Observer { election: self.clone(), watch: None, stale: true, reported: None }
+        Observer {
+            election: self.clone(),
+            watch: None,
+            stale: true,
+            reported: None,
+        }
     }
 }
 
@@ -115,8 +142,17 @@ impl Leadership {
     /// With the reason `lock_lost` if this client no longer leads; otherwise as [`crate::Client::txn`].
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), TxnError> {
         let (lock, tree) = (&self.0, &self.0.tree);
-        let txn = Txn::new().when(lock.guard()).put_leased(&tree.name, value_key(lock.key()), value, lock.lease());
-        if tree.client.txn(txn).await?.guards_held { Ok(()) } else { Err(TxnError::NotCommitted(key_gone())) }
+        let txn = Txn::new().when(lock.guard()).put_leased(
+            &tree.name,
+            value_key(lock.key()),
+            value,
+            lock.lease(),
+        );
+        if tree.client.txn(txn).await?.guards_held {
+            Ok(())
+        } else {
+            Err(TxnError::NotCommitted(key_gone()))
+        }
     }
 
     /// Lets the next contender lead.
@@ -139,7 +175,10 @@ impl Observer {
             let watched = match &mut self.watch {
                 None => {
                     let queue = &self.election.0;
-                    let mut watch = queue.tree.watch(KeyRange::prefix(&queue.prefix), WatchFrom::Now).keys_only();
+                    let mut watch = queue
+                        .tree
+                        .watch(KeyRange::prefix(&queue.prefix), WatchFrom::Now)
+                        .keys_only();
                     watch.next_event().await.map(|_| self.watch = Some(watch))
                 }
                 Some(watch) if !self.stale => watch.next().await.map(drop),
@@ -165,6 +204,8 @@ impl Observer {
 fn lasting(error: WatchError) -> Option<Failure> {
     match error {
         WatchError::Refused(failure) | WatchError::Unavailable(failure) => Some(failure),
-        WatchError::NotHeld { .. } | WatchError::OtherTimeline { .. } | WatchError::OutOfOrder { .. } => None,
+        WatchError::NotHeld { .. }
+        | WatchError::OtherTimeline { .. }
+        | WatchError::OutOfOrder { .. } => None,
     }
 }

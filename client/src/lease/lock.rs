@@ -18,8 +18,8 @@ use tonic::Code;
 
 use super::{Lease, RETRY_DELAY};
 use crate::{
-    Compare, Failure, FailureKind, Guard, KeyRange, KeyValue, Position, ReadError, Tree, Txn, TxnError, WatchError,
-    WatchFrom,
+    Compare, Failure, FailureKind, Guard, KeyRange, KeyValue, Position, ReadError, Tree, Txn,
+    TxnError, WatchError, WatchFrom,
 };
 
 /// A lock that this client holds. Created by [`Tree::lock`]. Dropping it releases the lock in the background.
@@ -102,8 +102,13 @@ impl Tree {
         on_wait: impl FnMut(&[Contender]),
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, TxnError> {
-        let joining = Joining { description, value: None };
-        Queue::new(self, name).acquire_unless(ttl, joining, on_wait, give_up).await
+        let joining = Joining {
+            description,
+            value: None,
+        };
+        Queue::new(self, name)
+            .acquire_unless(ttl, joining, on_wait, give_up)
+            .await
     }
 
     /// The holder of the lock `name`, followed by those that wait for it. Empty if the lock is free.
@@ -131,13 +136,19 @@ pub(super) fn key_gone() -> Failure {
 }
 
 fn is_permanent(failure: &Failure) -> bool {
-    matches!(failure.kind(), FailureKind::InvalidRequest | FailureKind::NotFound | FailureKind::Conflict)
+    matches!(
+        failure.kind(),
+        FailureKind::InvalidRequest | FailureKind::NotFound | FailureKind::Conflict
+    )
 }
 
 impl Queue {
     pub(super) fn new(tree: &Tree, name: impl AsRef<[u8]>) -> Queue {
         // The given handle may read locally.
-        Queue { tree: tree.client.tree(&tree.name), prefix: [name.as_ref(), b"/"].concat().into() }
+        Queue {
+            tree: tree.client.tree(&tree.name),
+            prefix: [name.as_ref(), b"/"].concat().into(),
+        }
     }
 
     /// All entries under the prefix, from one snapshot.
@@ -149,7 +160,10 @@ impl Queue {
 
     /// The contenders among `entries`, the holder first. Keys of a lock `NAME/OTHER` share the prefix, but are longer.
     pub(super) fn contenders(&self, entries: &[KeyValue]) -> Vec<Contender> {
-        let mut contenders: Vec<_> = entries.iter().filter_map(|entry| self.contender(entry)).collect();
+        let mut contenders: Vec<_> = entries
+            .iter()
+            .filter_map(|entry| self.contender(entry))
+            .collect();
         contenders.sort_by_key(|contender| contender.fence);
         contenders
     }
@@ -167,9 +181,18 @@ impl Queue {
         })
     }
 
-    pub(super) async fn acquire(&self, ttl: Duration, value: Option<&[u8]>) -> Result<Lock, TxnError> {
-        let joining = Joining { value, ..Joining::default() };
-        let lock = self.acquire_unless(ttl, joining, |_| {}, std::future::pending()).await?;
+    pub(super) async fn acquire(
+        &self,
+        ttl: Duration,
+        value: Option<&[u8]>,
+    ) -> Result<Lock, TxnError> {
+        let joining = Joining {
+            value,
+            ..Joining::default()
+        };
+        let lock = self
+            .acquire_unless(ttl, joining, |_| {}, std::future::pending())
+            .await?;
         Ok(lock.expect("it never gives up"))
     }
 
@@ -181,9 +204,17 @@ impl Queue {
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, TxnError> {
         let lease = self.tree.client.lease(ttl).await?;
-        let key = [&self.prefix[..], format!("{:016x}", lease.id()).as_bytes()].concat().into();
+        let key = [&self.prefix[..], format!("{:016x}", lease.id()).as_bytes()]
+            .concat()
+            .into();
         // From here on, a drop leaves the queue.
-        let mut lock = Lock { tree: self.tree.clone(), key, fence: 0, lease, released: false };
+        let mut lock = Lock {
+            tree: self.tree.clone(),
+            key,
+            fence: 0,
+            lease,
+            released: false,
+        };
         let waited = tokio::select! {
             biased;
             failure = lock.lease.lost() => return Err(TxnError::NotCommitted(failure)),
@@ -207,8 +238,10 @@ impl Queue {
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<u64>, TxnError> {
         let (tree, key) = (&self.tree.name, &lock.key);
-        let mut join =
-            Txn::new().when(Guard::missing(tree, key)).put_leased(tree, key, description, &lock.lease).idempotent();
+        let mut join = Txn::new()
+            .when(Guard::missing(tree, key))
+            .put_leased(tree, key, description, &lock.lease)
+            .idempotent();
         if let Some(value) = value {
             join = join.put_leased(tree, value_key(key), value, &lock.lease);
         }
@@ -231,7 +264,9 @@ impl Queue {
                         }
                     }
                 }
-                Err(ReadError(failure)) if is_permanent(&failure) => return Err(TxnError::NotCommitted(failure)),
+                Err(ReadError(failure)) if is_permanent(&failure) => {
+                    return Err(TxnError::NotCommitted(failure));
+                }
                 Err(_) => None,
             };
             tokio::select! {
@@ -246,7 +281,12 @@ impl Queue {
 /// Waits for a change to a key after a position. Without them, or if the watch breaks, waits briefly.
 async fn may_have_changed(tree: &Tree, since: Option<(Bytes, Position)>) -> Result<(), Failure> {
     if let Some((key, position)) = since {
-        match tree.watch(&key..=&key, WatchFrom::After(position)).keys_only().next().await {
+        match tree
+            .watch(&key..=&key, WatchFrom::After(position))
+            .keys_only()
+            .next()
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(WatchError::Refused(failure)) => return Err(failure),
             Err(_) => {}
@@ -287,9 +327,13 @@ impl Lock {
         let gone = async {
             loop {
                 let since = match self.tree.get_with_info(&self.key).await {
-                    Ok((Some(entry), info)) if entry.version == self.fence => Some((entry.key, info.position)),
+                    Ok((Some(entry), info)) if entry.version == self.fence => {
+                        Some((entry.key, info.position))
+                    }
                     Ok(_) => return key_gone(),
-                    Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => return key_gone(),
+                    Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => {
+                        return key_gone();
+                    }
                     Err(_) => None,
                 };
                 if may_have_changed(&self.tree, since).await.is_err() {

@@ -62,7 +62,10 @@ struct State {
 
 impl State {
     fn end(&mut self, failure: Failure) {
-        *self = State { deadline: self.deadline.min(Instant::now()), failure: Some(failure) };
+        *self = State {
+            deadline: self.deadline.min(Instant::now()),
+            failure: Some(failure),
+        };
     }
 }
 
@@ -81,9 +84,22 @@ pub struct LeaseInfo {
 impl Op {
     /// As [`Op::put`], with the same result. The key is deleted when the lease with this [id](Lease::id) ends, unless a
     /// later transaction has written it. Fails the transaction if the lease has ended.
-    pub fn put_leased(tree: impl Into<String>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease_id: u64) -> Op {
-        let put = v1::Put { tree: tree.into(), key: copy(key), value: copy(value), tree_must_exist: false };
-        Op(Kind::PutLeased(v1::PutLeased { put: Some(put), lease_id }))
+    pub fn put_leased(
+        tree: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        lease_id: u64,
+    ) -> Op {
+        let put = v1::Put {
+            tree: tree.into(),
+            key: copy(key),
+            value: copy(value),
+            tree_must_exist: false,
+        };
+        Op(Kind::PutLeased(v1::PutLeased {
+            put: Some(put),
+            lease_id,
+        }))
     }
 }
 
@@ -107,20 +123,43 @@ impl Client {
     /// # Errors
     /// If `ttl` is out of range, or no node grants the lease within the deadline.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, TxnError> {
-        let request = GrantLeaseRequest { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        let request = GrantLeaseRequest {
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
         let grant = |node: Connection, _| async move {
             let sent = Instant::now();
-            Ok((sent, node.leases().grant(node.request(request)).await?.into_inner()))
+            Ok((
+                sent,
+                node.leases()
+                    .grant(node.request(request))
+                    .await?
+                    .into_inner(),
+            ))
         };
         // If a response is lost, the lease that it granted just expires.
         let (sent, granted) = self.write(IfUnknown::Repeat, grant).await?;
         let (id, ttl) = (granted.lease_id, Duration::from_millis(granted.ttl_ms));
-        let state = watch::Sender::new(State { deadline: deadline(sent, ttl), failure: None });
+        let state = watch::Sender::new(State {
+            deadline: deadline(sent, ttl),
+            failure: None,
+        });
         // A node that hangs must leave time to ask another.
-        let options = Options { attempt_timeout: self.options.attempt_timeout.min(ttl / 5), ..(*self.options).clone() };
-        let impatient = Client { options: Arc::new(options), ..self.clone() };
+        let options = Options {
+            attempt_timeout: self.options.attempt_timeout.min(ttl / 5),
+            ..(*self.options).clone()
+        };
+        let impatient = Client {
+            options: Arc::new(options),
+            ..self.clone()
+        };
         let renewals = tokio::spawn(keep_alive(impatient, id, ttl, sent, state.clone()));
-        Ok(Lease(Arc::new(Inner { client: self.clone(), id, ttl, state, renewals })))
+        Ok(Lease(Arc::new(Inner {
+            client: self.clone(),
+            id,
+            ttl,
+            state,
+            renewals,
+        })))
     }
 
     /// Describes a lease; `None` if it has ended.
@@ -128,11 +167,18 @@ impl Client {
     /// # Errors
     /// If the lease is another user's, or no node responds within the deadline.
     pub async fn describe_lease(&self, lease_id: u64) -> Result<Option<LeaseInfo>, ReadError> {
-        match self.read(rpc!(leases.describe, LeaseRequest { lease_id })).await {
+        match self
+            .read(rpc!(leases.describe, LeaseRequest { lease_id }))
+            .await
+        {
             Ok(state) => Ok(Some(LeaseInfo {
                 ttl: Duration::from_millis(state.ttl_ms),
                 remaining: Duration::from_millis(state.remaining_ms),
-                keys: state.keys.into_iter().map(|leased| (leased.tree, leased.key)).collect(),
+                keys: state
+                    .keys
+                    .into_iter()
+                    .map(|leased| (leased.tree, leased.key))
+                    .collect(),
             })),
             Err(ReadError(failure)) if failure.reason == ENDED => Ok(None),
             Err(error) => Err(error),
@@ -144,7 +190,12 @@ impl Client {
     /// # Errors
     /// If the lease is another user's, or no node responds within the deadline.
     pub async fn revoke_lease(&self, lease_id: u64) -> Result<(), TxnError> {
-        self.write(IfUnknown::Repeat, rpc!(leases.revoke, LeaseRequest { lease_id })).await.map(drop)
+        self.write(
+            IfUnknown::Repeat,
+            rpc!(leases.revoke, LeaseRequest { lease_id }),
+        )
+        .await
+        .map(drop)
     }
 }
 
@@ -153,21 +204,36 @@ fn deadline(sent: Instant, ttl: Duration) -> Instant {
     sent + (ttl - ttl / 100)
 }
 
-async fn keep_alive(client: Client, lease_id: u64, ttl: Duration, granted: Instant, state: watch::Sender<State>) {
+async fn keep_alive(
+    client: Client,
+    lease_id: u64,
+    ttl: Duration,
+    granted: Instant,
+    state: watch::Sender<State>,
+) {
     let renew = |node: Connection, _| async move {
         let sent = Instant::now();
-        node.leases().renew(node.request(LeaseRequest { lease_id })).await.map(|_| sent)
+        node.leases()
+            .renew(node.request(LeaseRequest { lease_id }))
+            .await
+            .map(|_| sent)
     };
     sleep_until(granted + ttl / 4).await;
     loop {
         let end = state.borrow().deadline;
-        let Ok(renewed) = timeout_at(end, client.run(IfUnknown::Repeat, ttl / 2, &renew)).await else { return };
+        let Ok(renewed) = timeout_at(end, client.run(IfUnknown::Repeat, ttl / 2, &renew)).await
+        else {
+            return;
+        };
         match renewed {
             Ok((sent, _)) => {
                 let extended = state.send_if_modified(|state| {
                     let lives = Instant::now() < state.deadline;
                     if lives {
-                        *state = State { deadline: deadline(sent, ttl), failure: None };
+                        *state = State {
+                            deadline: deadline(sent, ttl),
+                            failure: None,
+                        };
                     }
                     lives
                 });
@@ -214,7 +280,11 @@ impl Lease {
     /// On Linux, the time in which this machine is suspended is not counted.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.0.state.borrow().deadline.saturating_duration_since(Instant::now())
+        self.0
+            .state
+            .borrow()
+            .deadline
+            .saturating_duration_since(Instant::now())
     }
 
     /// Waits until the lease has ended or may have ended, and returns why. Cancel safe.
@@ -229,7 +299,11 @@ impl Lease {
     /// succeed, about three quarters of the time to live remain. Cancel safe.
     pub async fn ends_within(&self, margin: Duration) {
         let mut changes = self.0.state.subscribe();
-        while let Some(wait) = self.remaining().checked_sub(margin).filter(|wait| !wait.is_zero()) {
+        while let Some(wait) = self
+            .remaining()
+            .checked_sub(margin)
+            .filter(|wait| !wait.is_zero())
+        {
             let _ = tokio::time::timeout(wait, changes.changed()).await;
         }
     }
@@ -246,7 +320,11 @@ impl Lease {
     /// Stops the renewals, and reports the loss.
     fn give_up(&self) {
         self.0.renewals.abort();
-        let revoked = Failure::new(ENDED, "this client has revoked the lease; take a new one", Code::NotFound);
+        let revoked = Failure::new(
+            ENDED,
+            "this client has revoked the lease; take a new one",
+            Code::NotFound,
+        );
         self.0.state.send_modify(|state| state.end(revoked));
     }
 }

@@ -96,11 +96,23 @@ impl Client {
     /// # Errors
     /// If there are too many sessions, or no node opens one within the deadline.
     pub async fn session_with(&self, ttl: Duration) -> Result<Session, TxnError> {
-        let request = OpenSessionRequest { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        let request = OpenSessionRequest {
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
         // If a response is lost, the session that it opened just expires.
-        let opened = self.write(IfUnknown::Repeat, rpc!(kv.open_session, request)).await?;
-        let sequences = Sequences { next: 1, unanswered: BTreeMap::new() };
-        Ok(Session::new(self.clone(), opened.session_id, Duration::from_millis(opened.ttl_ms), sequences))
+        let opened = self
+            .write(IfUnknown::Repeat, rpc!(kv.open_session, request))
+            .await?;
+        let sequences = Sequences {
+            next: 1,
+            unanswered: BTreeMap::new(),
+        };
+        Ok(Session::new(
+            self.clone(),
+            opened.session_id,
+            Duration::from_millis(opened.ttl_ms),
+            sequences,
+        ))
     }
 
     /// Resumes a session from a saved [`Session::state`].
@@ -109,22 +121,42 @@ impl Client {
     /// If the state is malformed or belongs to another cluster.
     pub fn resume(&self, state: &SessionState) -> Result<Session, ResumeError> {
         let sequences = state.sequences(&self.topology().cluster_id)?;
-        Ok(Session::new(self.clone(), state.session_id, Duration::from_millis(state.ttl_ms), sequences))
+        Ok(Session::new(
+            self.clone(),
+            state.session_id,
+            Duration::from_millis(state.ttl_ms),
+            sequences,
+        ))
     }
 }
 
 impl Session {
     fn new(client: Client, id: u64, ttl: Duration, sequences: Sequences) -> Session {
         let (sequences, answered) = (Mutex::new(sequences), Notify::new());
-        Session { inner: Arc::new(Inner { client, id, ttl, sequences, answered }) }
+        Session {
+            inner: Arc::new(Inner {
+                client,
+                id,
+                ttl,
+                sequences,
+                answered,
+            }),
+        }
     }
 
     fn sequences(&self) -> MutexGuard<'_, Sequences> {
-        self.inner.sequences.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .sequences
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn tag(&self, sequence: u64) -> TxnSession {
-        TxnSession { id: self.inner.id, sequence, lowest_unanswered: self.sequences().lowest().min(sequence) }
+        TxnSession {
+            id: self.inner.id,
+            sequence,
+            lowest_unanswered: self.sequences().lowest().min(sequence),
+        }
     }
 
     /// The session's id. Ids are never reused.
@@ -197,7 +229,11 @@ impl Session {
             );
             TxnError::NotCommitted(Failure::new("session_full", message, Code::ResourceExhausted))
         })?;
-        Ok(Pending { session: self.clone(), sequence, deadline })
+        Ok(Pending {
+            session: self.clone(),
+            sequence,
+            deadline,
+        })
     }
 
     fn take(&self, request: &TxnRequest) -> Option<u64> {
@@ -207,7 +243,14 @@ impl Session {
             return None;
         }
         sequences.next += 1;
-        sequences.unanswered.insert(sequence, Unanswered { request: request.clone(), lost: false, runs: 0 });
+        sequences.unanswered.insert(
+            sequence,
+            Unanswered {
+                request: request.clone(),
+                lost: false,
+                runs: 0,
+            },
+        );
         Some(sequence)
     }
 
@@ -216,7 +259,15 @@ impl Session {
     pub fn unanswered(&self) -> Vec<Pending> {
         let deadline = self.inner.client.options.deadline;
         let sequences = self.sequences();
-        sequences.unanswered.keys().map(|&sequence| Pending { session: self.clone(), sequence, deadline }).collect()
+        sequences
+            .unanswered
+            .keys()
+            .map(|&sequence| Pending {
+                session: self.clone(),
+                sequence,
+                deadline,
+            })
+            .collect()
     }
 
     /// Marks a transaction's result as received, which allows the cluster to drop its stored response.
@@ -237,7 +288,14 @@ impl Session {
     /// # Errors
     /// As [`Session::txn`]. The session then expires by itself.
     pub async fn close(&self) -> Result<bool, TxnError> {
-        let request = CloseSessionRequest { session_id: self.inner.id };
-        Ok(self.inner.client.write(IfUnknown::Repeat, rpc!(kv.close_session, request)).await?.closed)
+        let request = CloseSessionRequest {
+            session_id: self.inner.id,
+        };
+        Ok(self
+            .inner
+            .client
+            .write(IfUnknown::Repeat, rpc!(kv.close_session, request))
+            .await?
+            .closed)
     }
 }

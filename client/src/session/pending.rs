@@ -45,7 +45,10 @@ impl Pending {
     #[must_use]
     pub fn request(&self) -> Option<TxnRequest> {
         let sequences = self.session.sequences();
-        sequences.unanswered.get(&self.sequence).map(|unanswered| unanswered.request.clone())
+        sequences
+            .unanswered
+            .get(&self.sequence)
+            .map(|unanswered| unanswered.request.clone())
     }
 
     /// Sends the transaction, and retries until its outcome is known or the deadline expires.
@@ -55,8 +58,16 @@ impl Pending {
     pub async fn run(&self) -> Result<Committed, TxnError> {
         let end = Instant::now() + self.deadline.min(MAX_TIMEOUT);
         let Some((request, earlier)) = self.begin_run() else {
-            let message = format!("sequence {} of session {} is marked as answered", self.sequence, self.session.id());
-            return Err(TxnError::Unknown(Failure::new("sequence_answered", message, Code::FailedPrecondition)));
+            let message = format!(
+                "sequence {} of session {} is marked as answered",
+                self.sequence,
+                self.session.id()
+            );
+            return Err(TxnError::Unknown(Failure::new(
+                "sequence_answered",
+                message,
+                Code::FailedPrecondition,
+            )));
         };
         let client = &self.session.inner.client;
         let call = |node: Connection, budget: Duration| {
@@ -67,7 +78,9 @@ impl Pending {
         let result = client.run(IfUnknown::Repeat, self.deadline, call).await;
         let (Ok((_, tries)) | Err((_, tries))) = result;
         let lost = self.end_run(tries.unknown > 0) || earlier;
-        let AttemptError { retryable, failure, .. } = match result {
+        let AttemptError {
+            retryable, failure, ..
+        } = match result {
             Ok((response, _)) => {
                 let done = committed(response, tries)?;
                 if done.txn_id != 0 || !lost {
@@ -86,12 +99,18 @@ impl Pending {
             // The deadline expired. A temporarily rejected copy may have been delivered twice between nodes, and still
             // run.
             let never_sent = tries.sent == 0 && !earlier;
-            return Err(if never_sent { TxnError::NotCommitted(failure) } else { TxnError::Unknown(failure) });
+            return Err(if never_sent {
+                TxnError::NotCommitted(failure)
+            } else {
+                TxnError::Unknown(failure)
+            });
         }
         if !lost || reason == RESOLVED {
             return Err(TxnError::NotCommitted(failure));
         }
-        self.resolve_by(end, tries).await?.ok_or(TxnError::NotCommitted(failure))
+        self.resolve_by(end, tries)
+            .await?
+            .ok_or(TxnError::NotCommitted(failure))
     }
 
     /// Makes the outcome final without sending the transaction. Returns `None` if it did not commit; then it never
@@ -100,15 +119,27 @@ impl Pending {
     /// # Errors
     /// [`TxnError::Unknown`] if the deadline expires or the session is gone.
     pub async fn resolve(&self) -> Result<Option<Committed>, TxnError> {
-        self.resolve_by(Instant::now() + self.deadline.min(MAX_TIMEOUT), Tries::default()).await
+        self.resolve_by(
+            Instant::now() + self.deadline.min(MAX_TIMEOUT),
+            Tries::default(),
+        )
+        .await
     }
 
     async fn resolve_by(&self, end: Instant, tries: Tries) -> Result<Option<Committed>, TxnError> {
-        let call = rpc!(kv.resolve, ResolveRequest { transaction: Some(self.session.tag(self.sequence)) });
+        let call = rpc!(
+            kv.resolve,
+            ResolveRequest {
+                transaction: Some(self.session.tag(self.sequence))
+            }
+        );
         let left = end.saturating_duration_since(Instant::now());
         let client = &self.session.inner.client;
         match client.run(IfUnknown::Repeat, left, call).await {
-            Ok((resolved, _)) => resolved.committed.map(|response| committed(response, tries)).transpose(),
+            Ok((resolved, _)) => resolved
+                .committed
+                .map(|response| committed(response, tries))
+                .transpose(),
             Err((error, _)) => Err(TxnError::Unknown(error.failure)),
         }
     }
@@ -126,7 +157,9 @@ impl Pending {
     /// Ends a run; `lost` means that one of its copies is unanswered. Returns whether any copy may still be in flight.
     fn end_run(&self, lost: bool) -> bool {
         let mut sequences = self.session.sequences();
-        let Some(unanswered) = sequences.unanswered.get_mut(&self.sequence) else { return lost };
+        let Some(unanswered) = sequences.unanswered.get_mut(&self.sequence) else {
+            return lost;
+        };
         unanswered.runs -= 1;
         unanswered.lost |= lost;
         unanswered.lost || unanswered.runs > 0

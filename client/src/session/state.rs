@@ -58,10 +58,14 @@ pub enum ResumeError {
 impl SessionState {
     pub(super) fn of(session: &Session) -> SessionState {
         let sequences = session.sequences();
-        let unanswered = sequences.unanswered.iter().map(|(sequence, unanswered)| UnansweredState {
-            sequence: *sequence,
-            request: hex::encode(unanswered.request.encode_to_vec()),
-        });
+        let unanswered =
+            sequences
+                .unanswered
+                .iter()
+                .map(|(sequence, unanswered)| UnansweredState {
+                    sequence: *sequence,
+                    request: hex::encode(unanswered.request.encode_to_vec()),
+                });
         SessionState {
             format: FORMAT,
             cluster_id: session.inner.client.topology().cluster_id,
@@ -74,26 +78,48 @@ impl SessionState {
 
     pub(super) fn sequences(&self, cluster_id: &str) -> Result<Sequences, ResumeError> {
         if self.format != FORMAT {
-            let what = format!("it has format {}, but this program supports {FORMAT}", self.format);
+            let what = format!(
+                "it has format {}, but this program supports {FORMAT}",
+                self.format
+            );
             return Err(ResumeError::Malformed(what));
         }
-        let other = !self.cluster_id.is_empty() && !cluster_id.is_empty() && self.cluster_id != cluster_id;
+        let other =
+            !self.cluster_id.is_empty() && !cluster_id.is_empty() && self.cluster_id != cluster_id;
         if other {
-            return Err(ResumeError::OtherCluster { session: self.cluster_id.clone(), found: cluster_id.to_owned() });
+            return Err(ResumeError::OtherCluster {
+                session: self.cluster_id.clone(),
+                found: cluster_id.to_owned(),
+            });
         }
         let mut unanswered = BTreeMap::new();
         for UnansweredState { sequence, request } in &self.unanswered {
-            let malformed = |what: String| ResumeError::Malformed(format!("sequence {sequence}: {what}"));
+            let malformed =
+                |what: String| ResumeError::Malformed(format!("sequence {sequence}: {what}"));
             if *sequence == 0 || *sequence >= self.next_sequence {
-                return Err(malformed(format!("it is not below {}, the next one", self.next_sequence)));
+                return Err(malformed(format!(
+                    "it is not below {}, the next one",
+                    self.next_sequence
+                )));
             }
             let bytes = hex::decode(request).map_err(|error| malformed(error.to_string()))?;
-            let request = TxnRequest::decode(&bytes[..]).map_err(|error| malformed(error.to_string()))?;
-            unanswered.insert(*sequence, Unanswered { request, lost: true, runs: 0 });
+            let request =
+                TxnRequest::decode(&bytes[..]).map_err(|error| malformed(error.to_string()))?;
+            unanswered.insert(
+                *sequence,
+                Unanswered {
+                    request,
+                    lost: true,
+                    runs: 0,
+                },
+            );
         }
         if self.next_sequence == 0 {
             return Err(ResumeError::Malformed("the first sequence is 1".to_owned()));
         }
-        Ok(Sequences { next: self.next_sequence, unanswered })
+        Ok(Sequences {
+            next: self.next_sequence,
+            unanswered,
+        })
     }
 }

@@ -37,7 +37,9 @@ impl Unpacker {
     pub(super) fn next(&mut self) -> Result<Option<(u64, WatchedTxn)>, OrderViolation> {
         let malformed = || OrderViolation("a malformed batch".to_owned());
         while self.read.txns == self.batch.txn_ids.len() {
-            let Some(encoded) = self.waiting.next() else { return Ok(None) };
+            let Some(encoded) = self.waiting.next() else {
+                return Ok(None);
+            };
             self.batch.clear();
             self.read = RowsRead::default();
             // Decoding a slice copies it, so a value that the application keeps does not pin the whole message.
@@ -45,14 +47,28 @@ impl Unpacker {
                 return Err(malformed());
             }
         }
-        let (txn_id, count) = (self.batch.txn_ids[self.read.txns], self.batch.change_counts[self.read.txns]);
+        let (txn_id, count) = (
+            self.batch.txn_ids[self.read.txns],
+            self.batch.change_counts[self.read.txns],
+        );
         self.read.txns += 1;
         let mut changes = Vec::with_capacity(count as usize);
         for _ in 0..count {
             let change = self.next_change();
-            changes.push((self.batch.trees.get(change.tree as usize).ok_or_else(malformed)?.clone(), change));
+            changes.push((
+                self.batch
+                    .trees
+                    .get(change.tree as usize)
+                    .ok_or_else(malformed)?
+                    .clone(),
+                change,
+            ));
         }
-        let txn = WatchedTxn { txn_id, wall_time_micros: self.batch.wall_time_micros, changes };
+        let txn = WatchedTxn {
+            txn_id,
+            wall_time_micros: self.batch.wall_time_micros,
+            changes,
+        };
         Ok(Some((std::mem::replace(&mut self.follows, txn_id), txn)))
     }
 
@@ -63,9 +79,16 @@ impl Unpacker {
             return std::mem::take(&mut batch.other_changes[row - put]);
         };
         self.read.puts += 1;
-        let key = batch.keys_and_values.split_to(batch.key_lengths[put] as usize);
-        let value = batch.keys_and_values.split_to(batch.value_lengths[put] as usize);
-        WatchChange { tree, kind: Some(Kind::Put(PutChange { key, value })) }
+        let key = batch
+            .keys_and_values
+            .split_to(batch.key_lengths[put] as usize);
+        let value = batch
+            .keys_and_values
+            .split_to(batch.value_lengths[put] as usize);
+        WatchChange {
+            tree,
+            kind: Some(Kind::Put(PutChange { key, value })),
+        }
     }
 }
 

@@ -63,12 +63,17 @@ pub enum Previous {
 impl WatchedTxn {
     /// The matching changes in execution order, each with the name of its tree.
     pub fn changes(&self) -> impl ExactSizeIterator<Item = (&str, Change)> {
-        self.changes_with_previous().map(|(tree, change, _)| (tree, change))
+        self.changes_with_previous()
+            .map(|(tree, change, _)| (tree, change))
     }
 
     /// As [`Self::changes`], with what each key held before.
     pub fn changes_with_previous(&self) -> impl ExactSizeIterator<Item = (&str, Change, Previous)> {
-        let count = self.changes.iter().filter(|(_, message)| !matches!(message.kind, Some(Kind::Previous(_)))).count();
+        let count = self
+            .changes
+            .iter()
+            .filter(|(_, message)| !matches!(message.kind, Some(Kind::Previous(_))))
+            .count();
         let mut messages = self.changes.iter();
         (0..count).map(move |_| {
             let mut previous = Previous::Unknown;
@@ -76,7 +81,9 @@ impl WatchedTxn {
                 let (tree, message) = messages.next().expect("the changes were counted");
                 previous = match message.kind.clone() {
                     Some(Kind::Previous(PreviousValue { version: 0, .. })) => Previous::Missing,
-                    Some(Kind::Previous(PreviousValue { version, value })) => Previous::Value { value, version },
+                    Some(Kind::Previous(PreviousValue { version, value })) => {
+                        Previous::Value { value, version }
+                    }
                     kind => return (tree.as_str(), change(kind), previous),
                 };
             }
@@ -85,22 +92,49 @@ impl WatchedTxn {
 }
 
 fn range(bounds: Option<KeyBounds>) -> KeyRange {
-    let KeyBounds { start, start_excluded, end, end_included } = bounds.unwrap_or_default();
-    let start = if start_excluded { Excluded(start) } else { Included(start) };
-    (start, end.map_or(Unbounded, if end_included { Included } else { Excluded })).into()
+    let KeyBounds {
+        start,
+        start_excluded,
+        end,
+        end_included,
+    } = bounds.unwrap_or_default();
+    let start = if start_excluded {
+        Excluded(start)
+    } else {
+        Included(start)
+    };
+    (
+        start,
+        end.map_or(Unbounded, if end_included { Included } else { Excluded }),
+    )
+        .into()
 }
 
 fn change(kind: Option<Kind>) -> Change {
     match kind {
-        Some(Kind::Put(put)) => Change::Put { key: put.key, value: put.value },
+        Some(Kind::Put(put)) => Change::Put {
+            key: put.key,
+            value: put.value,
+        },
         Some(Kind::Delete(delete)) => Change::Delete { key: delete.key },
         Some(Kind::DeleteRange(delete)) => Change::DeleteRange(range(delete.range)),
         Some(Kind::TreeCreated(_)) => Change::TreeCreated,
         Some(Kind::TreeDropped(_)) => Change::TreeDropped,
-        Some(Kind::TreeRenamed(renamed)) => Change::TreeRenamed { new_name: renamed.new_name },
-        Some(Kind::ValueAdded(added)) => Change::ValueAdded { key: added.key, value: added.value },
-        Some(Kind::ValueRemoved(removed)) => Change::ValueRemoved { key: removed.key, value: removed.value },
-        Some(Kind::ValuesRemoved(removed)) => Change::ValuesRemoved { key: removed.key, values: range(removed.range) },
+        Some(Kind::TreeRenamed(renamed)) => Change::TreeRenamed {
+            new_name: renamed.new_name,
+        },
+        Some(Kind::ValueAdded(added)) => Change::ValueAdded {
+            key: added.key,
+            value: added.value,
+        },
+        Some(Kind::ValueRemoved(removed)) => Change::ValueRemoved {
+            key: removed.key,
+            value: removed.value,
+        },
+        Some(Kind::ValuesRemoved(removed)) => Change::ValuesRemoved {
+            key: removed.key,
+            values: range(removed.range),
+        },
         Some(Kind::Previous(_)) | None => Change::Other,
     }
 }

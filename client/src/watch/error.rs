@@ -43,7 +43,9 @@ pub enum WatchError {
         forked_at_txn: Option<u64>,
     },
     /// A node repeated, reordered or skipped a transaction.
-    #[error("node {node} broke the order of the watch at {position}: {what}; this is a defect: report it")]
+    #[error(
+        "node {node} broke the order of the watch at {position}: {what}; this is a defect: report it"
+    )]
     OutOfOrder {
         /// The position of the watch.
         position: Position,
@@ -64,8 +66,14 @@ fn unasked_text(unasked: &[(String, String)]) -> String {
     if unasked.is_empty() {
         return String::new();
     }
-    let names: Vec<String> = unasked.iter().map(|(name, address)| format!("{name} ({address})")).collect();
-    format!("; these nodes were not asked and may still have them: {}", names.join(", "))
+    let names: Vec<String> = unasked
+        .iter()
+        .map(|(name, address)| format!("{name} ({address})"))
+        .collect();
+    format!(
+        "; these nodes were not asked and may still have them: {}",
+        names.join(", ")
+    )
 }
 
 fn forked_text(position: &Position, forked: Option<u64>) -> String {
@@ -74,7 +82,9 @@ fn forked_text(position: &Position, forked: Option<u64>) -> String {
             "; it was forked at txn {txn_id} and includes everything seen so far: check the transactions in between, then \
              continue after txn {txn_id}"
         ),
-        Some(txn_id) => format!("; it was forked at txn {txn_id} and lacks the later changes; begin from a scan"),
+        Some(txn_id) => format!(
+            "; it was forked at txn {txn_id} and lacks the later changes; begin from a scan"
+        ),
         None => "; begin from a scan".to_owned(),
     }
 }
@@ -94,7 +104,11 @@ impl NotHeldBy {
         if !self.asked.contains(&address) {
             self.asked.push(address);
         }
-        if self.oldest.as_ref().is_none_or(|before| oldest.txn_id < before.txn_id) {
+        if self
+            .oldest
+            .as_ref()
+            .is_none_or(|before| oldest.txn_id < before.txn_id)
+        {
             self.oldest = Some(oldest);
         }
         self.members = members;
@@ -102,12 +116,17 @@ impl NotHeldBy {
 
     /// The combined error; `None` if no node has reported.
     pub(super) fn error(&self, position: Position) -> Option<WatchError> {
-        let unasked = self.members.iter().filter(|member| !self.asked.contains(&member.address));
+        let unasked = self
+            .members
+            .iter()
+            .filter(|member| !self.asked.contains(&member.address));
         Some(WatchError::NotHeld {
             position,
             oldest: Box::new(self.oldest.clone()?),
             asked: self.asked.clone(),
-            unasked: unasked.map(|member| (member.name.clone(), member.address.clone())).collect(),
+            unasked: unasked
+                .map(|member| (member.name.clone(), member.address.clone()))
+                .collect(),
         })
     }
 }

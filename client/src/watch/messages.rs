@@ -22,11 +22,15 @@ impl WatchMessages {
         previous: bool,
     ) -> Result<Self, AttemptError> {
         let mut node = pool.for_watch(address).await?;
-        let batches = WatchBatchesRequest { watch: Some(request.clone()), previous };
+        let batches = WatchBatchesRequest {
+            watch: Some(request.clone()),
+            previous,
+        };
         let opened = match node.watch_batches(pool.request(batches)).await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                node.watch(pool.request(request)).await.map(|response| Self::Single(response.into_inner()))
-            }
+            Err(status) if status.code() == Code::Unimplemented => node
+                .watch(pool.request(request))
+                .await
+                .map(|response| Self::Single(response.into_inner())),
             answered => answered.map(|response| Self::Batched(response.into_inner())),
         };
         opened.map_err(|status| pool.forget_bad_token(AttemptError::of(&status, address)))
@@ -36,10 +40,11 @@ impl WatchMessages {
     pub(super) async fn message(&mut self) -> Result<Option<WatchBatchesResponse>, Status> {
         match self {
             Self::Batched(stream) => stream.message().await,
-            Self::Single(stream) => Ok(stream
-                .message()
-                .await?
-                .map(|single| WatchBatchesResponse { content: Some(Content::Single(single)) })),
+            Self::Single(stream) => {
+                Ok(stream.message().await?.map(|single| WatchBatchesResponse {
+                    content: Some(Content::Single(single)),
+                }))
+            }
         }
     }
 }

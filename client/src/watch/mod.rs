@@ -22,7 +22,9 @@ use std::time::Duration;
 use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
-use calamus_proto::v1::{Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, watch_end};
+use calamus_proto::v1::{
+    Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, watch_end,
+};
 use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -114,7 +116,10 @@ pub struct Watch {
 
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("tree", &self.tree).field("position", &self.position()).finish_non_exhaustive()
+        f.debug_struct("Watch")
+            .field("tree", &self.tree)
+            .field("position", &self.position())
+            .finish_non_exhaustive()
     }
 }
 
@@ -132,7 +137,13 @@ enum StreamEnd {
 impl Client {
     /// Watches the committed changes to all trees.
     pub fn watch_all(&self, from: WatchFrom) -> Watch {
-        self.watch("", WatchOptions { from, ..WatchOptions::default() })
+        self.watch(
+            "",
+            WatchOptions {
+                from,
+                ..WatchOptions::default()
+            },
+        )
     }
 
     #[doc(hidden)]
@@ -145,7 +156,11 @@ impl Client {
             client: self.clone(),
             tree: tree.into(),
             cursor: Cursor::at(position),
-            begin: if options.from == WatchFrom::Now { StartTask::now(self) } else { None },
+            begin: if options.from == WatchFrom::Now {
+                StartTask::now(self)
+            } else {
+                None
+            },
             options,
             previous: false,
             connected: None,
@@ -159,19 +174,34 @@ impl Watch {
     /// Omits the values.
     #[must_use]
     pub fn keys_only(self) -> Watch {
-        Watch { options: WatchOptions { keys_only: true, ..self.options }, ..self }
+        Watch {
+            options: WatchOptions {
+                keys_only: true,
+                ..self.options
+            },
+            ..self
+        }
     }
 
     /// Asks for the values that puts and deletes replace: see [`WatchedTxn::changes_with_previous`].
     #[must_use]
     pub fn with_previous(self) -> Watch {
-        Watch { previous: true, ..self }
+        Watch {
+            previous: true,
+            ..self
+        }
     }
 
     /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by default.
     #[must_use]
     pub fn heartbeat(self, heartbeat: Duration) -> Watch {
-        Watch { options: WatchOptions { heartbeat, ..self.options }, ..self }
+        Watch {
+            options: WatchOptions {
+                heartbeat,
+                ..self.options
+            },
+            ..self
+        }
     }
 
     /// The position up to which everything has been delivered; `None` until the start position is known.
@@ -183,7 +213,9 @@ impl Watch {
     /// The address of the node that currently serves the watch.
     #[must_use]
     pub fn node(&self) -> Option<&str> {
-        self.connected.as_ref().map(|connected| connected.address.as_str())
+        self.connected
+            .as_ref()
+            .map(|connected| connected.address.as_str())
     }
 
     /// Waits for the next transaction. Cancel safe.
@@ -216,9 +248,14 @@ impl Watch {
 
     /// Takes a transaction from the batches already received.
     fn next_unpacked(&mut self) -> Result<Option<WatchEvent>, WatchError> {
-        let Some(connected) = &mut self.connected else { return Ok(None) };
+        let Some(connected) = &mut self.connected else {
+            return Ok(None);
+        };
         let next = connected.unpacker.next();
-        let taken = next.and_then(|next| next.map(|(follows, txn)| self.cursor.batched(follows, txn)).transpose());
+        let taken = next.and_then(|next| {
+            next.map(|(follows, txn)| self.cursor.batched(follows, txn))
+                .transpose()
+        });
         taken.map_err(|violation| self.out_of_order(violation))
     }
 
@@ -241,7 +278,9 @@ impl Watch {
                     }
                     failed = Some(address);
                 }
-                StreamEnd::AttemptError(error) if !error.retryable => return Err(WatchError::Refused(error.failure)),
+                StreamEnd::AttemptError(error) if !error.retryable => {
+                    return Err(WatchError::Refused(error.failure));
+                }
                 StreamEnd::AttemptError(error) => {
                     // The deadline counts from the first failure, not from the start of the wait.
                     if failures == 0 {
@@ -250,7 +289,9 @@ impl Watch {
                     failed = error.failure.node.clone();
                     let discovery = &self.client.discovery;
                     match failed.as_deref() {
-                        Some(node) if error.broken => discovery.failed(node, error.failure.reason == UNREACHABLE),
+                        Some(node) if error.broken => {
+                            discovery.failed(node, error.failure.reason == UNREACHABLE)
+                        }
                         Some(node) if error.failure.reason == OTHER_CLUSTER => {
                             discovery.routing().mark_foreign(node, "");
                         }
@@ -260,7 +301,10 @@ impl Watch {
                     let wait = self.client.options.backoff.wait(failures, &mut self.rng);
                     if since.elapsed() + wait >= self.client.options.deadline {
                         let failure = self.client.explained(error, since).failure;
-                        let failure = Failure { attempts: failures, ..failure };
+                        let failure = Failure {
+                            attempts: failures,
+                            ..failure
+                        };
                         let not_held = self.not_held.error(self.cursor.position_or_start());
                         return Err(not_held.unwrap_or(WatchError::Unavailable(failure)));
                     }
@@ -292,8 +336,16 @@ impl Watch {
         }
         if let Some(connected) = self.connected.as_mut().filter(|connected| connected.lags) {
             // Without a quorum, no other node has anything newer.
-            if self.client.discovery.other_serves_reads(&connected.address).await {
-                return Err(lost(&connected.address, "it has lost contact with the cluster"));
+            if self
+                .client
+                .discovery
+                .other_serves_reads(&connected.address)
+                .await
+            {
+                return Err(lost(
+                    &connected.address,
+                    "it has lost contact with the cluster",
+                ));
             }
             connected.lags = false;
         }
@@ -302,7 +354,11 @@ impl Watch {
         }
         let connected = self.connected.as_mut().expect("connected just now");
         // On a slow machine, two heartbeats may be late.
-        let heartbeat = if self.options.heartbeat.is_zero() { Duration::from_secs(2) } else { self.options.heartbeat };
+        let heartbeat = if self.options.heartbeat.is_zero() {
+            Duration::from_secs(2)
+        } else {
+            self.options.heartbeat
+        };
         let gap = heartbeat.min(MAX_TIMEOUT) * 2 + self.client.options.attempt_timeout;
         let discovery = &self.client.discovery;
         let start_diagnosis = || {
@@ -325,8 +381,18 @@ impl Watch {
         let message = match message {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended unexpectedly")),
-            Ok(Err(status)) => return Err(StreamEnd::AttemptError(AttemptError::of(&status, &connected.address))),
-            Err(_) => return Err(StreamEnd::AttemptError(AttemptError::silent(&connected.address, gap))),
+            Ok(Err(status)) => {
+                return Err(StreamEnd::AttemptError(AttemptError::of(
+                    &status,
+                    &connected.address,
+                )));
+            }
+            Err(_) => {
+                return Err(StreamEnd::AttemptError(AttemptError::silent(
+                    &connected.address,
+                    gap,
+                )));
+            }
         };
         let event = match message.content {
             Some(Content::List(list)) => {
@@ -339,19 +405,32 @@ impl Watch {
         let taken = match event {
             Some(Event::Begin(begin)) => {
                 self.not_held = NotHeldBy::default();
-                self.cursor.begin(begin.position.unwrap_or_default()).map(Some)
+                self.cursor
+                    .begin(begin.position.unwrap_or_default())
+                    .map(Some)
             }
             Some(Event::Transaction(part)) => self.cursor.transaction(part),
             Some(Event::Progress(progress)) => {
-                if progress.read_point.as_ref().is_some_and(|point| Duration::from_micros(point.age_micros) > STALE) {
+                if progress
+                    .read_point
+                    .as_ref()
+                    .is_some_and(|point| Duration::from_micros(point.age_micros) > STALE)
+                {
                     start_diagnosis();
                 }
-                connected.lags = self.client.avoid_if_lagging(&connected.address, progress.read_point.as_ref());
+                connected.lags = self
+                    .client
+                    .avoid_if_lagging(&connected.address, progress.read_point.as_ref());
                 self.cursor.progress(progress).map(Some)
             }
             Some(Event::End(end)) => return Err(self.ended(end)),
             // An event from a newer version. Skipping it could lose changes.
-            None => return Err(lost(&connected.address, "it sent an event unknown to this version")),
+            None => {
+                return Err(lost(
+                    &connected.address,
+                    "it sent an event unknown to this version",
+                ));
+            }
         };
         taken.map_err(|violation| StreamEnd::Fatal(self.out_of_order(violation)))
     }
@@ -359,7 +438,11 @@ impl Watch {
     /// Leaves the node that broke the order.
     fn out_of_order(&mut self, OrderViolation(what): OrderViolation) -> WatchError {
         let node = self.disconnect().unwrap_or_default();
-        WatchError::OutOfOrder { position: self.cursor.position_or_start(), node, what }
+        WatchError::OutOfOrder {
+            position: self.cursor.position_or_start(),
+            node,
+            what,
+        }
     }
 
     /// Drops the stream with all that is not yet delivered. Returns the node's address.
@@ -375,7 +458,9 @@ impl Watch {
         let unasked = discovery.routing().pick_except(&self.not_held.asked);
         let address = match unasked {
             Some(address) => address,
-            None => discovery.pick(options.read_from, failed, Purpose::Read).map_err(StreamEnd::AttemptError)?,
+            None => discovery
+                .pick(options.read_from, failed, Purpose::Read)
+                .map_err(StreamEnd::AttemptError)?,
         };
         let heartbeat_ms = u32::try_from(self.options.heartbeat.as_millis()).unwrap_or(u32::MAX);
         let start = match (self.position(), &self.options.from) {
@@ -400,29 +485,50 @@ impl Watch {
         let messages = answered.map_err(StreamEnd::AttemptError)?;
         tracing::debug!(address, "watching");
         let term = discovery.elections.term();
-        self.connected = Some(Connected { address, messages, unpacker: Unpacker::default(), term, lags: false });
+        self.connected = Some(Connected {
+            address,
+            messages,
+            unpacker: Unpacker::default(),
+            term,
+            lags: false,
+        });
         Ok(())
     }
 
     fn ended(&self, end: WatchEnd) -> StreamEnd {
         match end.why {
-            Some(watch_end::Why::NotHeld(not_held)) => {
-                StreamEnd::NotHeld { oldest: not_held.oldest.unwrap_or_default().into(), members: not_held.members }
+            Some(watch_end::Why::NotHeld(not_held)) => StreamEnd::NotHeld {
+                oldest: not_held.oldest.unwrap_or_default().into(),
+                members: not_held.members,
+            },
+            Some(watch_end::Why::OtherTimeline(other)) => {
+                StreamEnd::Fatal(WatchError::OtherTimeline {
+                    position: self.cursor.position_or_start(),
+                    database_id: other.database_id,
+                    timeline: other.timeline,
+                    forked_at_txn: other.forked_at_txn,
+                })
             }
-            Some(watch_end::Why::OtherTimeline(other)) => StreamEnd::Fatal(WatchError::OtherTimeline {
-                position: self.cursor.position_or_start(),
-                database_id: other.database_id,
-                timeline: other.timeline,
-                forked_at_txn: other.forked_at_txn,
-            }),
-            None => lost(self.node().unwrap_or_default(), "it ended the stream for an unknown reason"),
+            None => lost(
+                self.node().unwrap_or_default(),
+                "it ended the stream for an unknown reason",
+            ),
         }
     }
 
     /// Returns the error once every known member has reported that it purged the position.
     fn purged_everywhere(&self) -> Option<WatchError> {
-        let more = self.client.discovery.routing().pick_except(&self.not_held.asked).is_some();
-        if more { None } else { self.not_held.error(self.cursor.position_or_start()) }
+        let more = self
+            .client
+            .discovery
+            .routing()
+            .pick_except(&self.not_held.asked)
+            .is_some();
+        if more {
+            None
+        } else {
+            self.not_held.error(self.cursor.position_or_start())
+        }
     }
 }
 

@@ -18,7 +18,10 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) fn at(position: Option<Position>) -> Cursor {
-        Cursor { position, parts: None }
+        Cursor {
+            position,
+            parts: None,
+        }
     }
 
     pub(super) fn position(&self) -> Option<&Position> {
@@ -27,7 +30,9 @@ impl Cursor {
 
     /// The position for error messages: txn 0 if it is unknown.
     pub(super) fn position_or_start(&self) -> Position {
-        self.position.clone().unwrap_or_else(|| Position::after_txn(0))
+        self.position
+            .clone()
+            .unwrap_or_else(|| Position::after_txn(0))
     }
 
     /// Discards an incomplete transaction when its stream ends. The next stream sends it again.
@@ -41,19 +46,30 @@ impl Cursor {
         if let Some(position) = &self.position
             && position.txn_id != begun.txn_id
         {
-            return Err(OrderViolation(format!("it begins after txn {}", begun.txn_id)));
+            return Err(OrderViolation(format!(
+                "it begins after txn {}",
+                begun.txn_id
+            )));
         }
         self.position = Some(begun.clone());
         Ok(WatchEvent::Began(begun))
     }
 
-    pub(super) fn progress(&mut self, progress: WatchProgress) -> Result<WatchEvent, OrderViolation> {
+    pub(super) fn progress(
+        &mut self,
+        progress: WatchProgress,
+    ) -> Result<WatchEvent, OrderViolation> {
         self.advance(progress.txn_id, true)?;
-        Ok(WatchEvent::Progress(progress.read_point.unwrap_or_default()))
+        Ok(WatchEvent::Progress(
+            progress.read_point.unwrap_or_default(),
+        ))
     }
 
     /// Accepts a transaction or a part of one. Returns `None` until the transaction is complete.
-    pub(super) fn transaction(&mut self, part: WatchTransaction) -> Result<Option<WatchEvent>, OrderViolation> {
+    pub(super) fn transaction(
+        &mut self,
+        part: WatchTransaction,
+    ) -> Result<Option<WatchEvent>, OrderViolation> {
         self.check_next(part.follows, part.txn_id)?;
         let more = part.more;
         let whole = match self.parts.take() {
@@ -64,23 +80,44 @@ impl Cursor {
                 whole.changes.extend(part.changes);
                 whole
             }
-            Some(whole) => return Err(OrderViolation(format!("txn {} within txn {}", part.txn_id, whole.txn_id))),
+            Some(whole) => {
+                return Err(OrderViolation(format!(
+                    "txn {} within txn {}",
+                    part.txn_id, whole.txn_id
+                )));
+            }
         };
         if more {
             self.parts = Some(whole);
             return Ok(None);
         }
-        let WatchTransaction { txn_id, wall_time_micros, trees, changes, .. } = whole;
+        let WatchTransaction {
+            txn_id,
+            wall_time_micros,
+            trees,
+            changes,
+            ..
+        } = whole;
         let named = |change: WatchChange| Some((trees.get(change.tree as usize)?.clone(), change));
         let Some(changes) = changes.into_iter().map(named).collect() else {
-            return Err(OrderViolation("a change of a tree without a name".to_owned()));
+            return Err(OrderViolation(
+                "a change of a tree without a name".to_owned(),
+            ));
         };
         self.advance(txn_id, false)?;
-        Ok(Some(WatchEvent::Txn(WatchedTxn { txn_id, wall_time_micros, changes })))
+        Ok(Some(WatchEvent::Txn(WatchedTxn {
+            txn_id,
+            wall_time_micros,
+            changes,
+        })))
     }
 
     /// Accepts a transaction from a batch.
-    pub(super) fn batched(&mut self, follows: u64, txn: WatchedTxn) -> Result<WatchEvent, OrderViolation> {
+    pub(super) fn batched(
+        &mut self,
+        follows: u64,
+        txn: WatchedTxn,
+    ) -> Result<WatchEvent, OrderViolation> {
         self.check_next(follows, txn.txn_id)?;
         self.advance(txn.txn_id, false)?;
         Ok(WatchEvent::Txn(txn))
@@ -97,10 +134,15 @@ impl Cursor {
     /// Moves the position forward. With `may_stay`, `txn_id` may equal the current position.
     fn advance(&mut self, txn_id: u64, may_stay: bool) -> Result<(), OrderViolation> {
         if let Some(part) = &self.parts {
-            return Err(OrderViolation(format!("it is at txn {txn_id} within txn {}", part.txn_id)));
+            return Err(OrderViolation(format!(
+                "it is at txn {txn_id} within txn {}",
+                part.txn_id
+            )));
         }
         match &mut self.position {
-            Some(position) if txn_id > position.txn_id || (may_stay && txn_id == position.txn_id) => {
+            Some(position)
+                if txn_id > position.txn_id || (may_stay && txn_id == position.txn_id) =>
+            {
                 position.txn_id = txn_id;
                 Ok(())
             }

@@ -21,19 +21,43 @@ impl Position {
     /// The position after this transaction, in the cluster's current database and timeline.
     #[must_use]
     pub fn after_txn(txn_id: u64) -> Position {
-        Position { database_id: String::new(), timeline: 0, txn_id }
+        Position {
+            database_id: String::new(),
+            timeline: 0,
+            txn_id,
+        }
     }
 }
 
 impl From<WatchPosition> for Position {
-    fn from(WatchPosition { database_id, timeline, txn_id }: WatchPosition) -> Position {
-        Position { database_id, timeline, txn_id }
+    fn from(
+        WatchPosition {
+            database_id,
+            timeline,
+            txn_id,
+        }: WatchPosition,
+    ) -> Position {
+        Position {
+            database_id,
+            timeline,
+            txn_id,
+        }
     }
 }
 
 impl From<Position> for WatchPosition {
-    fn from(Position { database_id, timeline, txn_id }: Position) -> WatchPosition {
-        WatchPosition { database_id, timeline, txn_id }
+    fn from(
+        Position {
+            database_id,
+            timeline,
+            txn_id,
+        }: Position,
+    ) -> WatchPosition {
+        WatchPosition {
+            database_id,
+            timeline,
+            txn_id,
+        }
     }
 }
 
@@ -48,11 +72,17 @@ impl FromStr for Position {
 
     fn from_str(text: &str) -> Result<Position, PositionError> {
         let parts: Vec<&str> = text.trim().split('/').collect();
-        let [database_id, timeline, txn_id] = parts[..] else { return Err(PositionError) };
-        let hex =
-            database_id.is_empty() || database_id.len() == 32 && database_id.bytes().all(|b| b.is_ascii_hexdigit());
+        let [database_id, timeline, txn_id] = parts[..] else {
+            return Err(PositionError);
+        };
+        let hex = database_id.is_empty()
+            || database_id.len() == 32 && database_id.bytes().all(|b| b.is_ascii_hexdigit());
         match (hex, timeline.parse(), txn_id.parse()) {
-            (true, Ok(timeline), Ok(txn_id)) => Ok(Position { database_id: database_id.to_owned(), timeline, txn_id }),
+            (true, Ok(timeline), Ok(txn_id)) => Ok(Position {
+                database_id: database_id.to_owned(),
+                timeline,
+                txn_id,
+            }),
             _ => Err(PositionError),
         }
     }

@@ -125,13 +125,22 @@ impl StartTask {
             Ok(Ok(position)) => Ok(position),
             Ok(Err(_)) => {
                 let message = "the runtime in which the watch was created has ended";
-                Err(StartError::RuntimeEnded(Failure::new("stopping", message, Code::Cancelled)))
+                Err(StartError::RuntimeEnded(Failure::new(
+                    "stopping",
+                    message,
+                    Code::Cancelled,
+                )))
             }
             Err(_) => {
-                let last = self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let last = self
+                    .failure
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone();
                 Err(StartError::NotYet(last.unwrap_or_else(|| {
                     let waited = deadline.as_millis();
-                    let message = format!("no node reported the cluster's position within {waited} ms");
+                    let message =
+                        format!("no node reported the cluster's position within {waited} ms");
                     Failure::new(TIMEOUT, message, Code::DeadlineExceeded)
                 })))
             }
@@ -140,7 +149,11 @@ impl StartTask {
 }
 
 async fn newest(client: &Client) -> Result<Position, ReadError> {
-    let point = client.trees(ReadAs::linearizable(), false).await?.read_point.unwrap_or_default();
+    let point = client
+        .trees(ReadAs::linearizable(), false)
+        .await?
+        .read_point
+        .unwrap_or_default();
     Ok(crate::ReadInfo::from(point).position)
 }
 
@@ -155,20 +168,38 @@ fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Posit
     };
     let credentials = client.discovery.pool.credentials().clone();
     let ask = async move {
-        let own = Client::connect_as(addresses, Options { deadline: MAX_WAIT, ..Options::default() }, credentials)
-            .await
-            .ok()?;
-        sender.send(newest(&own).await.ok().filter(|_| own.topology().cluster_id == cluster)?).ok()
+        let own = Client::connect_as(
+            addresses,
+            Options {
+                deadline: MAX_WAIT,
+                ..Options::default()
+            },
+            credentials,
+        )
+        .await
+        .ok()?;
+        sender
+            .send(
+                newest(&own)
+                    .await
+                    .ok()
+                    .filter(|_| own.topology().cluster_id == cluster)?,
+            )
+            .ok()
     };
     if let Ok(permit) = FALLBACK_THREADS.try_acquire() {
-        let _ = std::thread::Builder::new().name("calamus-watch".to_owned()).spawn(move || {
-            if runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout)
-                && let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build()
-            {
-                runtime.block_on(ask);
-            }
-            drop(permit);
-        });
+        let _ = std::thread::Builder::new()
+            .name("calamus-watch".to_owned())
+            .spawn(move || {
+                if runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout)
+                    && let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
+                        .enable_all()
+                        .build()
+                {
+                    runtime.block_on(ask);
+                }
+                drop(permit);
+            });
     }
     (not_running, found)
 }

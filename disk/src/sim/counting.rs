@@ -31,7 +31,10 @@ impl FileClass {
     /// The class of a path.
     #[must_use]
     pub fn of(path: &Path) -> Self {
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
         match name {
             "node.meta" => Self::Meta,
             "vote" => Self::Vote,
@@ -57,7 +60,11 @@ pub struct Count {
 impl std::ops::Sub for Count {
     type Output = Self;
     fn sub(self, before: Self) -> Self {
-        Self { writes: self.writes - before.writes, syncs: self.syncs - before.syncs, bytes: self.bytes - before.bytes }
+        Self {
+            writes: self.writes - before.writes,
+            syncs: self.syncs - before.syncs,
+            bytes: self.bytes - before.bytes,
+        }
     }
 }
 
@@ -111,7 +118,10 @@ impl CountingDisk {
     /// Wraps a disk.
     #[must_use]
     pub fn new(inner: Arc<dyn Disk>) -> Self {
-        Self { inner, counters: Arc::default() }
+        Self {
+            inner,
+            counters: Arc::default(),
+        }
     }
 
     /// The current counts. Only successful operations count.
@@ -120,7 +130,11 @@ impl CountingDisk {
         let of = |class: FileClass| {
             let counters = &self.counters[class as usize];
             let read = |counter: &AtomicU64| counter.load(Ordering::SeqCst);
-            Count { writes: read(&counters.writes), syncs: read(&counters.syncs), bytes: read(&counters.bytes) }
+            Count {
+                writes: read(&counters.writes),
+                syncs: read(&counters.syncs),
+                bytes: read(&counters.bytes),
+            }
         };
         DiskCounts {
             journal: of(FileClass::Journal),
@@ -139,7 +153,11 @@ impl DiskInFront for CountingDisk {
     }
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
         let inner = self.inner.open(path, mode)?;
-        Ok(Arc::new(CountingFile { inner, class: FileClass::of(path), counters: self.counters.clone() }))
+        Ok(Arc::new(CountingFile {
+            inner,
+            class: FileClass::of(path),
+            counters: self.counters.clone(),
+        }))
     }
 }
 
@@ -165,10 +183,14 @@ impl FileInFront for CountingFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.inner.write_at(parts, offset).map(|()| self.count_write(parts.iter().map(|part| part.len() as u64).sum()))
+        self.inner
+            .write_at(parts, offset)
+            .map(|()| self.count_write(parts.iter().map(|part| part.len() as u64).sum()))
     }
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        self.inner.write_past_cache(bytes, offset).map(|()| self.count_write(bytes.len() as u64))
+        self.inner
+            .write_past_cache(bytes, offset)
+            .map(|()| self.count_write(bytes.len() as u64))
     }
     fn sync_data(&self) -> Result<(), StorageError> {
         self.inner.sync_data()?;
@@ -176,7 +198,9 @@ impl FileInFront for CountingFile {
         Ok(())
     }
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        self.inner.write_zeros(offset, length).map(|()| self.count_write(length))
+        self.inner
+            .write_zeros(offset, length)
+            .map(|()| self.count_write(length))
     }
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         self.inner.allocate(offset, length)
@@ -196,7 +220,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = CountingDisk::new(Arc::new(RealDisk::new()));
         let path = |parts: &[&str]| join(folder.path(), parts);
-        disk.create_dir_all(&path(&["g1", "journal"])).expect("created");
+        disk.create_dir_all(&path(&["g1", "journal"]))
+            .expect("created");
         let files = [
             vec!["vote"],
             vec!["node.meta"],
@@ -208,11 +233,16 @@ mod tests {
         for (count, parts) in files.iter().enumerate() {
             let file = disk.open(&path(parts), OpenMode::CreateNew).expect("open");
             for _ in 0..=count {
-                file.write_at(&[IoSlice::new(b"abc"), IoSlice::new(b"de")], 0).expect("write");
+                file.write_at(&[IoSlice::new(b"abc"), IoSlice::new(b"de")], 0)
+                    .expect("write");
             }
             file.sync_data().expect("sync");
         }
-        let counted = |count: u64| Count { writes: count, syncs: 1, bytes: 5 * count };
+        let counted = |count: u64| Count {
+            writes: count,
+            syncs: 1,
+            bytes: 5 * count,
+        };
         let expected = DiskCounts {
             vote: counted(1),
             meta: counted(2),
@@ -223,7 +253,10 @@ mod tests {
         };
         assert_eq!(disk.snapshot(), expected);
         let read_only = disk.open(&path(&["vote"]), OpenMode::Read).expect("open");
-        assert!(read_only.write_at(&[IoSlice::new(b"x")], 0).is_err(), "opened to be read");
+        assert!(
+            read_only.write_at(&[IoSlice::new(b"x")], 0).is_err(),
+            "opened to be read"
+        );
         assert_eq!(disk.snapshot() - expected, DiskCounts::default());
     }
 }

@@ -64,25 +64,40 @@ impl Trouble {
     /// Fires `fault` at the next call that it applies to.
     #[must_use]
     pub fn new(fault: Fault) -> Self {
-        Self { fault: Some(fault), ..Self::too_many_open_files() }
+        Self {
+            fault: Some(fault),
+            ..Self::too_many_open_files()
+        }
     }
 
     /// Fails the next `open`, or the open at the start of `sync_dir`, with `EMFILE`.
     #[must_use]
     pub fn too_many_open_files() -> Self {
-        Self { fault: None, place: None, after: 0, times: 1, one_in: 1 }
+        Self {
+            fault: None,
+            place: None,
+            after: 0,
+            times: 1,
+            one_in: 1,
+        }
     }
 
     /// Matches only paths with this component: `data`, `journal`, `node.meta`, `vote`, ...
     #[must_use]
     pub fn of(self, part: &str) -> Self {
-        Self { place: Some(part.into()), ..self }
+        Self {
+            place: Some(part.into()),
+            ..self
+        }
     }
 
     /// Skips this many matching calls first.
     #[must_use]
     pub fn after(self, calls: u64) -> Self {
-        Self { after: calls, ..self }
+        Self {
+            after: calls,
+            ..self
+        }
     }
 
     /// Fires this many times.
@@ -98,12 +113,20 @@ impl Trouble {
     #[must_use]
     pub fn one_in(self, calls: u64) -> Self {
         assert!(calls > 0, "one in 0 calls");
-        Self { one_in: calls, ..self }
+        Self {
+            one_in: calls,
+            ..self
+        }
     }
 
     /// Counts a call of the matching kind. Returns whether the fault fires.
     fn fires(&mut self, path: &Path, random: &mut SplitMix) -> bool {
-        if self.times == 0 || self.place.as_ref().is_some_and(|part| path.iter().all(|found| found != part)) {
+        if self.times == 0
+            || self
+                .place
+                .as_ref()
+                .is_some_and(|part| path.iter().all(|found| found != part))
+        {
             return false;
         }
         if self.after > 0 {
@@ -134,25 +157,39 @@ pub(super) struct FaultPlan {
 
 impl FaultPlan {
     pub fn new(seed: u64, short: bool) -> Self {
-        Self { random: SplitMix(seed ^ 0x7472_6F75_626C_6573), short, ..Self::default() }
+        Self {
+            random: SplitMix(seed ^ 0x7472_6F75_626C_6573),
+            short,
+            ..Self::default()
+        }
     }
 
     /// The fault to inject into this call, if any.
     pub fn fire(&mut self, call: Call, path: &Path) -> Option<Fault> {
-        self.fire_first(path, |fault| fault.is_some_and(|fault| fault.applies_to(call)))?.fault
+        self.fire_first(path, |fault| {
+            fault.is_some_and(|fault| fault.applies_to(call))
+        })?
+        .fault
     }
 
     /// Fires the first planned fault that `applies` and is due.
-    pub fn fire_first(&mut self, path: &Path, applies: impl Fn(Option<Fault>) -> bool) -> Option<&Trouble> {
+    pub fn fire_first(
+        &mut self,
+        path: &Path,
+        applies: impl Fn(Option<Fault>) -> bool,
+    ) -> Option<&Trouble> {
         self.planned.retain(|trouble| trouble.times > 0);
-        let fires = |trouble: &mut Trouble| applies(trouble.fault) && trouble.fires(path, &mut self.random);
+        let fires =
+            |trouble: &mut Trouble| applies(trouble.fault) && trouble.fires(path, &mut self.random);
         let index = self.planned.iter_mut().position(fires)?;
         self.fired += 1;
         self.planned.get(index)
     }
 
     pub fn blocks(&self, call: Call, path: &Path) -> bool {
-        self.stalls.iter().any(|(_, stalled, part)| *stalled == call && path.iter().any(|found| found == part))
+        self.stalls
+            .iter()
+            .any(|(_, stalled, part)| *stalled == call && path.iter().any(|found| found == part))
     }
 
     /// How many of `length` bytes the next call transfers.

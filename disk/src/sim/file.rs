@@ -34,7 +34,11 @@ fn full() -> Error {
 
 impl SimFile {
     fn place(&self, offset: u64) -> Result<usize, StorageError> {
-        let fits = if offset <= MAX_FILE_BYTES { usize::try_from(offset).ok() } else { None };
+        let fits = if offset <= MAX_FILE_BYTES {
+            usize::try_from(offset).ok()
+        } else {
+            None
+        };
         fits.ok_or_else(|| failed(&self.path, "access", ErrorKind::FileTooLarge))
     }
 
@@ -43,7 +47,11 @@ impl SimFile {
     }
 
     fn may_write(&self) -> Result<(), StorageError> {
-        if self.writable { Ok(()) } else { Err(failed(&self.path, "write", ErrorKind::PermissionDenied)) }
+        if self.writable {
+            Ok(())
+        } else {
+            Err(failed(&self.path, "write", ErrorKind::PermissionDenied))
+        }
     }
 
     /// Changes the length or punches a hole, as one operation.
@@ -57,8 +65,12 @@ impl SimFile {
         let mut state = self.enter(Call::Change);
         let number = state.operate(&self.path)?;
         match state.faults.fire(Call::Change, &self.path) {
-            Some(Fault::FailWrite) => return Err(StorageError::io(&self.path, 0, operation, &injected())),
-            Some(Fault::NoSpace) => return Err(StorageError::io(&self.path, 0, operation, &full())),
+            Some(Fault::FailWrite) => {
+                return Err(StorageError::io(&self.path, 0, operation, &injected()));
+            }
+            Some(Fault::NoSpace) => {
+                return Err(StorageError::io(&self.path, 0, operation, &full()));
+            }
             _ => {}
         }
         if !state.has_space(self.inode, length) {
@@ -81,42 +93,66 @@ impl SimFile {
         let from = usize::try_from(offset).unwrap_or(usize::MAX).min(length);
         let most = buffer.len().min(length - from);
         let got = state.faults.piece(most);
-        state.inodes[&self.inode].current.read(from, &mut buffer[..got]);
+        state.inodes[&self.inode]
+            .current
+            .read(from, &mut buffer[..got]);
         Ok(got)
     }
 
     /// One write call, which may stop short at a unit boundary. Counts as one operation.
     fn write_some(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<usize, Error> {
         let mut state = self.enter(Call::Write);
-        let Some(number) = state.count() else { return Err(SimState::gone()) };
-        let bytes: Vec<u8> = parts.iter().map(|part| &part[..]).collect::<Vec<_>>().concat();
+        let Some(number) = state.count() else {
+            return Err(SimState::gone());
+        };
+        let bytes: Vec<u8> = parts
+            .iter()
+            .map(|part| &part[..])
+            .collect::<Vec<_>>()
+            .concat();
         let at = usize::try_from(offset).expect("checked before");
         let fault = state.faults.fire(Call::Write, &self.path);
         let unit = state.unit_bytes;
         // Rounds a length down to a unit boundary of the file.
         let whole = |taken: usize| ((at + taken) / unit * unit).saturating_sub(at);
         let piece = state.faults.piece(bytes.len());
-        let taken = if piece < bytes.len() && whole(piece) > 0 { whole(piece) } else { bytes.len() };
+        let taken = if piece < bytes.len() && whole(piece) > 0 {
+            whole(piece)
+        } else {
+            bytes.len()
+        };
         let no_space = !state.has_space(self.inode, offset + taken as u64);
         match fault {
             Some(Fault::FailWrite | Fault::NoSpace) => {
                 let part = state.faults.random.below(bytes.len() + 1);
                 if whole(part) > 0 && !no_space {
-                    state.inode_mut(self.inode).write(number, at, &bytes[..whole(part)]);
+                    state
+                        .inode_mut(self.inode)
+                        .write(number, at, &bytes[..whole(part)]);
                 }
-                Err(if fault == Some(Fault::NoSpace) { full() } else { injected() })
+                Err(if fault == Some(Fault::NoSpace) {
+                    full()
+                } else {
+                    injected()
+                })
             }
             _ if no_space => Err(full()),
             Some(Fault::LostWrite) => Ok(bytes.len()),
             Some(Fault::MisdirectedWrite(by)) => {
                 let length = state.inodes[&self.inode].current.len();
-                let place = at.saturating_add(usize::try_from(by).expect("within memory")).min(length);
+                let place = at
+                    .saturating_add(usize::try_from(by).expect("within memory"))
+                    .min(length);
                 let fits = bytes.len().min(length - place);
-                state.inode_mut(self.inode).write(number, place, &bytes[..fits]);
+                state
+                    .inode_mut(self.inode)
+                    .write(number, place, &bytes[..fits]);
                 Ok(bytes.len())
             }
             _ => {
-                state.inode_mut(self.inode).write(number, at, &bytes[..taken]);
+                state
+                    .inode_mut(self.inode)
+                    .write(number, at, &bytes[..taken]);
                 Ok(taken)
             }
         }
@@ -129,16 +165,20 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        read_fully(buffer, offset, |buffer, offset| self.read_some(buffer, offset))
-            .map_err(|(at, error)| StorageError::io(&self.path, at, "read", &error))
+        read_fully(buffer, offset, |buffer, offset| {
+            self.read_some(buffer, offset)
+        })
+        .map_err(|(at, error)| StorageError::io(&self.path, at, "read", &error))
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.place(offset.saturating_add(length as u64))?;
         self.may_write()?;
-        write_fully(parts, offset, |parts, offset| self.write_some(parts, offset))
-            .map_err(|(at, error)| StorageError::io(&self.path, at, "write", &error))
+        write_fully(parts, offset, |parts, offset| {
+            self.write_some(parts, offset)
+        })
+        .map_err(|(at, error)| StorageError::io(&self.path, at, "write", &error))
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
@@ -162,7 +202,9 @@ impl DiskFile for SimFile {
 
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
         let at = self.place(length)?;
-        self.change("set length", length, |inode, number| inode.set_len(number, at))
+        self.change("set length", length, |inode, number| {
+            inode.set_len(number, at)
+        })
     }
 
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError> {

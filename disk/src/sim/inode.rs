@@ -26,7 +26,11 @@ pub(super) enum Change {
 
 impl Unsynced {
     fn unit(&self) -> Option<usize> {
-        if let Change::Unit { number, .. } = self.change { Some(number) } else { None }
+        if let Change::Unit { number, .. } = self.change {
+            Some(number)
+        } else {
+            None
+        }
     }
 }
 
@@ -44,22 +48,34 @@ pub(super) struct Inode {
 
 impl Inode {
     pub fn new(unit_bytes: usize) -> Self {
-        assert!(BLOCK_BYTES.is_multiple_of(unit_bytes), "units of {unit_bytes} bytes");
-        Self { unit_bytes, ..Self::default() }
+        assert!(
+            BLOCK_BYTES.is_multiple_of(unit_bytes),
+            "units of {unit_bytes} bytes"
+        );
+        Self {
+            unit_bytes,
+            ..Self::default()
+        }
     }
 
     /// Records the units that cover `from..to` as unsynced.
     fn note_units(&mut self, operation: u64, from: usize, to: usize) {
         for number in from / self.unit_bytes..to.div_ceil(self.unit_bytes) {
             let block = self.current.block(number * self.unit_bytes / BLOCK_BYTES);
-            self.unsynced.push(Unsynced { operation, change: Change::Unit { number, block } });
+            self.unsynced.push(Unsynced {
+                operation,
+                change: Change::Unit { number, block },
+            });
         }
     }
 
     pub fn set_len(&mut self, operation: u64, length: usize) {
         let before = self.current.len();
         self.current.set_len(length);
-        self.unsynced.push(Unsynced { operation, change: Change::Length(length) });
+        self.unsynced.push(Unsynced {
+            operation,
+            change: Change::Length(length),
+        });
         // Truncated bytes read as zeros if the file grows again.
         self.note_units(operation, length.min(before), length.max(before));
     }
@@ -87,14 +103,22 @@ impl Inode {
             self.durable = self.current.clone();
             return;
         }
-        apply(&mut self.durable, self.unit_bytes, unsynced.iter(), self.current.len());
+        apply(
+            &mut self.durable,
+            self.unit_bytes,
+            unsynced.iter(),
+            self.current.len(),
+        );
         let written: HashSet<usize> = unsynced.iter().filter_map(Unsynced::unit).collect();
-        self.abandoned.retain(|change| change.unit().is_some_and(|unit| !written.contains(&unit)));
+        self.abandoned
+            .retain(|change| change.unit().is_some_and(|unit| !written.contains(&unit)));
     }
 
     /// A failed sync marks the units clean without writing them. Length changes stay pending.
     pub fn fail_sync(&mut self) {
-        let (lengths, units) = std::mem::take(&mut self.unsynced).into_iter().partition(|it| it.unit().is_none());
+        let (lengths, units) = std::mem::take(&mut self.unsynced)
+            .into_iter()
+            .partition(|it| it.unit().is_none());
         self.unsynced = lengths;
         self.abandoned.extend::<Vec<Unsynced>>(units);
     }
@@ -114,7 +138,11 @@ impl Inode {
             }
         }
         apply(&mut image, self.unit_bytes, kept.into_iter(), length);
-        Self { current: image.clone(), durable: image, ..Self::new(self.unit_bytes) }
+        Self {
+            current: image.clone(),
+            durable: image,
+            ..Self::new(self.unit_bytes)
+        }
     }
 
     /// Flips a bit in the current, durable and unsynced copies of a byte.
@@ -134,7 +162,12 @@ impl Inode {
 }
 
 /// Applies `changes` to an image and sets its length.
-fn apply<'a>(image: &mut Content, unit_bytes: usize, changes: impl Iterator<Item = &'a Unsynced>, length: usize) {
+fn apply<'a>(
+    image: &mut Content,
+    unit_bytes: usize,
+    changes: impl Iterator<Item = &'a Unsynced>,
+    length: usize,
+) {
     // Temporarily extends the image to whole units.
     let longest = image.len().max(length).next_multiple_of(unit_bytes);
     image.set_len(longest);
@@ -144,7 +177,13 @@ fn apply<'a>(image: &mut Content, unit_bytes: usize, changes: impl Iterator<Item
         {
             let at = number * unit_bytes;
             let from = at % BLOCK_BYTES;
-            image.write(at, unit_bytes, block.as_ref().map(|block| &block.bytes[from..from + unit_bytes]));
+            image.write(
+                at,
+                unit_bytes,
+                block
+                    .as_ref()
+                    .map(|block| &block.bytes[from..from + unit_bytes]),
+            );
         }
     }
     image.set_len(length);
@@ -161,12 +200,21 @@ pub(super) struct Block {
 
 impl Block {
     fn zeroed() -> Self {
-        Self { bytes: vec![0; BLOCK_BYTES].into(), hash: OnceLock::new() }
+        Self {
+            bytes: vec![0; BLOCK_BYTES].into(),
+            hash: OnceLock::new(),
+        }
     }
 
     /// A block of zeros hashes to 0, like a missing block.
     fn hash(&self) -> u64 {
-        *self.hash.get_or_init(|| if self.bytes.iter().all(|byte| *byte == 0) { 0 } else { xxh3_64(&self.bytes) | 1 })
+        *self.hash.get_or_init(|| {
+            if self.bytes.iter().all(|byte| *byte == 0) {
+                0
+            } else {
+                xxh3_64(&self.bytes) | 1
+            }
+        })
     }
 }
 
@@ -236,7 +284,10 @@ impl Content {
 
     /// A fingerprint: the length, then the hash of each block.
     pub fn hashes(&self) -> impl Iterator<Item = u64> + '_ {
-        let blocks = self.blocks.iter().map(|block| block.as_ref().map_or(0, |block| block.hash()));
+        let blocks = self
+            .blocks
+            .iter()
+            .map(|block| block.as_ref().map_or(0, |block| block.hash()));
         std::iter::once(self.length as u64).chain(blocks)
     }
 }

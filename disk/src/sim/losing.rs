@@ -148,7 +148,12 @@ impl LosingState {
         }
         if let Some(left) = &mut self.injected.lock().space_left {
             let Some(rest) = left.checked_sub(to - from) else {
-                return Err(StorageError::io(path, from, "write", &ErrorKind::StorageFull.into()));
+                return Err(StorageError::io(
+                    path,
+                    from,
+                    "write",
+                    &ErrorKind::StorageFull.into(),
+                ));
             };
             *left = rest;
         }
@@ -157,13 +162,22 @@ impl LosingState {
 
     /// Injects read delays and hangs.
     fn before_read(&self, path: &Path) {
-        let delay =
-            self.injected.lock().read_delay.as_ref().filter(|(below, _)| path.starts_with(below)).map(|it| it.1);
+        let delay = self
+            .injected
+            .lock()
+            .read_delay
+            .as_ref()
+            .filter(|(below, _)| path.starts_with(below))
+            .map(|it| it.1);
         if let Some(delay) = delay {
             std::thread::sleep(delay);
         }
         let mut injected = self.injected.lock();
-        while injected.reads_hang.as_ref().is_some_and(|below| path.starts_with(below)) {
+        while injected
+            .reads_hang
+            .as_ref()
+            .is_some_and(|below| path.starts_with(below))
+        {
             injected.reads_hanging += 1;
             self.injected_changed.wait(&mut injected);
             injected.reads_hanging -= 1;
@@ -180,8 +194,15 @@ impl LosingState {
         while injected.syncs_hang {
             self.injected_changed.wait(&mut injected);
         }
-        if injected.syncs_fail || (injected.data_syncs_fail && FileClass::of(path) == FileClass::Data) {
-            return Err(StorageError::io(path, 0, "sync", &Error::other("injected sync failure")));
+        if injected.syncs_fail
+            || (injected.data_syncs_fail && FileClass::of(path) == FileClass::Data)
+        {
+            return Err(StorageError::io(
+                path,
+                0,
+                "sync",
+                &Error::other("injected sync failure"),
+            ));
         }
         Ok(())
     }
@@ -195,12 +216,23 @@ impl DiskInFront for LosingDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
         let real = RealDisk::open_file(path, mode)?;
         let identity = real.identity()?;
-        let fresh = Overlay { taken: taken_by(&real)?, ..Overlay::new(real.len()?) };
+        let fresh = Overlay {
+            taken: taken_by(&real)?,
+            ..Overlay::new(real.len()?)
+        };
         let mut overlays = self.shared.overlays.lock();
         // Drops the clean overlays of closed files.
         overlays.retain(|_, overlay| Arc::strong_count(overlay) > 1 || !overlay.lock().is_clean());
-        let overlay = overlays.entry(identity).or_insert_with(|| Arc::new(Mutex::new(fresh))).clone();
-        Ok(Arc::new(LosingFile { real, overlay, writable: mode != OpenMode::Read, shared: self.shared.clone() }))
+        let overlay = overlays
+            .entry(identity)
+            .or_insert_with(|| Arc::new(Mutex::new(fresh)))
+            .clone();
+        Ok(Arc::new(LosingFile {
+            real,
+            overlay,
+            writable: mode != OpenMode::Read,
+            shared: self.shared.clone(),
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
@@ -220,7 +252,12 @@ impl DiskInFront for LosingDisk {
 
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let real = self.real.free_bytes(path)?;
-        Ok(self.shared.injected.lock().space_left.map_or(real, |left| left.min(real)))
+        Ok(self
+            .shared
+            .injected
+            .lock()
+            .space_left
+            .map_or(real, |left| left.min(real)))
     }
 }
 
@@ -236,7 +273,12 @@ impl LosingFile {
         if self.writable {
             return Ok(());
         }
-        Err(StorageError::io(self.path(), 0, "write", &ErrorKind::PermissionDenied.into()))
+        Err(StorageError::io(
+            self.path(),
+            0,
+            "write",
+            &ErrorKind::PermissionDenied.into(),
+        ))
     }
 }
 
@@ -328,7 +370,14 @@ pub(super) struct Overlay {
 impl Overlay {
     pub fn new(real_length: u64) -> Self {
         let (blocks, abandoned) = (BTreeMap::new(), BTreeMap::new());
-        Self { blocks, abandoned, length: real_length, taken: real_length, real_length, real_valid: real_length }
+        Self {
+            blocks,
+            abandoned,
+            length: real_length,
+            taken: real_length,
+            real_length,
+            real_valid: real_length,
+        }
     }
 
     pub fn length(&self) -> u64 {
@@ -344,19 +393,36 @@ impl Overlay {
     }
 
     /// Reads from the real file. Truncated bytes read as zeros.
-    fn read_real(&self, real: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        let there = self.real_valid.saturating_sub(offset).min(buffer.len() as u64) as usize;
+    fn read_real(
+        &self,
+        real: &dyn DiskFile,
+        buffer: &mut [u8],
+        offset: u64,
+    ) -> Result<(), StorageError> {
+        let there = self
+            .real_valid
+            .saturating_sub(offset)
+            .min(buffer.len() as u64) as usize;
         let got = real.read_at(&mut buffer[..there], offset)?;
         buffer[got..].fill(0);
         Ok(())
     }
 
-    pub fn read(&self, real: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+    pub fn read(
+        &self,
+        real: &dyn DiskFile,
+        buffer: &mut [u8],
+        offset: u64,
+    ) -> Result<usize, StorageError> {
         let got = self.length.saturating_sub(offset).min(buffer.len() as u64);
         let buffer = &mut buffer[..got as usize];
         self.read_real(real, buffer, offset)?;
         for (block, within, at) in pieces(offset, got) {
-            match self.blocks.get(&block).or_else(|| self.abandoned.get(&block)) {
+            match self
+                .blocks
+                .get(&block)
+                .or_else(|| self.abandoned.get(&block))
+            {
                 Some(Some(content)) => buffer[at].copy_from_slice(&content[within]),
                 Some(None) => buffer[at].fill(0),
                 None => {}
@@ -379,7 +445,12 @@ impl Overlay {
         Ok(content.get_or_insert_with(|| Box::new([0; BLOCK_BYTES as usize])))
     }
 
-    pub fn write(&mut self, real: &dyn DiskFile, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
+    pub fn write(
+        &mut self,
+        real: &dyn DiskFile,
+        bytes: &[u8],
+        offset: u64,
+    ) -> Result<(), StorageError> {
         for (block, within, at) in pieces(offset, bytes.len() as u64) {
             self.block(real, block)?[within].copy_from_slice(&bytes[at]);
         }
@@ -388,10 +459,17 @@ impl Overlay {
     }
 
     /// Zeros a range, without changing the length.
-    pub fn zero(&mut self, real: &dyn DiskFile, offset: u64, length: u64) -> Result<(), StorageError> {
+    pub fn zero(
+        &mut self,
+        real: &dyn DiskFile,
+        offset: u64,
+        length: u64,
+    ) -> Result<(), StorageError> {
         let length = self.length.saturating_sub(offset).min(length);
         for (block, within, at) in pieces(offset, length) {
-            if within.start == 0 && (within.end as u64 == BLOCK_BYTES || offset + at.end as u64 == self.length) {
+            if within.start == 0
+                && (within.end as u64 == BLOCK_BYTES || offset + at.end as u64 == self.length)
+            {
                 self.abandoned.remove(&block);
                 self.blocks.insert(block, None);
             } else {
@@ -431,7 +509,9 @@ impl Overlay {
             let written = content.is_some();
             let mut run = vec![content];
             while let Some((_, content)) = blocks.next_if(|(block, content)| {
-                *block == first + run.len() as u64 && content.is_some() == written && run.len() < 1024
+                *block == first + run.len() as u64
+                    && content.is_some() == written
+                    && run.len() < 1024
             }) {
                 run.push(content);
             }
@@ -441,9 +521,16 @@ impl Overlay {
                 real.punch(offset, length)?;
                 continue;
             }
-            let mut parts: Vec<IoSlice<'_>> = run.iter().flatten().map(|content| IoSlice::new(&content[..])).collect();
+            let mut parts: Vec<IoSlice<'_>> = run
+                .iter()
+                .flatten()
+                .map(|content| IoSlice::new(&content[..]))
+                .collect();
             let tail = length as usize - (parts.len() - 1) * BLOCK_BYTES as usize;
-            let last = run.last().and_then(Option::as_ref).expect("a run of written blocks");
+            let last = run
+                .last()
+                .and_then(Option::as_ref)
+                .expect("a run of written blocks");
             *parts.last_mut().expect("not empty") = IoSlice::new(&last[..tail]);
             real.write_at(&parts, offset)?;
         }

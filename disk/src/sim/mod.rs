@@ -131,7 +131,12 @@ impl Stall {
 
 impl Drop for Stall {
     fn drop(&mut self) {
-        self.shared.state.lock().faults.stalls.retain(|(number, ..)| *number != self.number);
+        self.shared
+            .state
+            .lock()
+            .faults
+            .stalls
+            .retain(|(number, ..)| *number != self.number);
         self.shared.stalls.notify_all();
     }
 }
@@ -149,12 +154,20 @@ impl SimDisk {
     /// Unless `unit_bytes` is [`SECTOR_BYTES`] or [`LARGE_SECTOR_BYTES`].
     #[must_use]
     pub fn with_unit(seed: u64, unit_bytes: usize) -> Self {
-        assert!([SECTOR_BYTES, LARGE_SECTOR_BYTES].contains(&unit_bytes), "sectors of {unit_bytes} bytes");
+        assert!(
+            [SECTOR_BYTES, LARGE_SECTOR_BYTES].contains(&unit_bytes),
+            "sectors of {unit_bytes} bytes"
+        );
         Self::of(SimState::new(seed, unit_bytes))
     }
 
     fn of(state: SimState) -> Self {
-        Self { shared: Arc::new(SimShared { state: Mutex::new(state), stalls: Condvar::new() }) }
+        Self {
+            shared: Arc::new(SimShared {
+                state: Mutex::new(state),
+                stalls: Condvar::new(),
+            }),
+        }
     }
 
     /// A copy of the disk as a power cut would leave it now. Open files, planned faults and limits stay with the
@@ -168,7 +181,10 @@ impl SimDisk {
     #[must_use]
     pub fn pending(&self) -> Vec<PendingOperation> {
         let pending = self.shared.state.lock().pending();
-        pending.into_iter().map(|(operation, parts)| PendingOperation { operation, parts }).collect()
+        pending
+            .into_iter()
+            .map(|(operation, parts)| PendingOperation { operation, parts })
+            .collect()
     }
 
     /// Like [`Self::crash`], but `keeps(operation, part)` decides for each part of [`Self::pending`] whether it
@@ -232,7 +248,10 @@ impl SimDisk {
         let number = state.faults.next_stall;
         state.faults.next_stall += 1;
         state.faults.stalls.push((number, call, part.into()));
-        Stall { shared: self.shared.clone(), number }
+        Stall {
+            shared: self.shared.clone(),
+            number,
+        }
     }
 
     /// Fails the next `sync_data`. The unsynced data stays readable until a power cut, but later syncs skip it.
@@ -245,7 +264,10 @@ impl SimDisk {
     /// # Panics
     /// If `path` has no file name.
     pub fn fail_next_sync_of(&self, path: &Path) {
-        let name = path.file_name().and_then(|name| name.to_str()).expect("a file has a name");
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .expect("a file has a name");
         self.plan(Trouble::new(Fault::FailSync).of(name));
     }
 
@@ -269,7 +291,12 @@ impl Disk for SimDisk {
         state.fire_open(path, "open")?;
         let inode = state.open(path, mode)?;
         let writable = mode != OpenMode::Read;
-        Ok(Arc::new(SimFile { shared: self.shared.clone(), inode, path: path.to_path_buf(), writable }))
+        Ok(Arc::new(SimFile {
+            shared: self.shared.clone(),
+            inode,
+            path: path.to_path_buf(),
+            writable,
+        }))
     }
 
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
@@ -286,7 +313,10 @@ impl Disk for SimDisk {
         let state = self.shared.state.lock();
         state.powered(path)?;
         state.ensure_directory(path, "list")?;
-        let inside = state.names.keys().filter(|name| name.parent() == Some(path));
+        let inside = state
+            .names
+            .keys()
+            .filter(|name| name.parent() == Some(path));
         let names = inside.filter_map(|name| name.file_name()?.to_str().map(String::from));
         Ok(names.collect())
     }
@@ -315,13 +345,18 @@ impl Disk for SimDisk {
         if !state.locks.insert(path.to_path_buf()) {
             return Ok(None);
         }
-        Ok(Some(Box::new(SimLock { shared: self.shared.clone(), path: path.to_path_buf() })))
+        Ok(Some(Box::new(SimLock {
+            shared: self.shared.clone(),
+            path: path.to_path_buf(),
+        })))
     }
 
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let state = self.shared.state.lock();
         state.powered(path)?;
-        Ok(state.space_limit.map_or(1 << 50, |limit| limit.saturating_sub(state.used_bytes())))
+        Ok(state
+            .space_limit
+            .map_or(1 << 50, |limit| limit.saturating_sub(state.used_bytes())))
     }
 }
 
@@ -339,10 +374,16 @@ impl Drop for SimLock {
 /// Splits a byte range at block boundaries. Yields (block number, range in the block, range relative to `offset`).
 fn pieces(offset: u64, length: u64) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
     let end = offset + length;
-    let blocks = if length == 0 { 0..0 } else { offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) };
+    let blocks = if length == 0 {
+        0..0
+    } else {
+        offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)
+    };
     blocks.map(move |block| {
         let start = block * BLOCK_BYTES;
-        let relative_to = |base| (offset.max(start) - base) as usize..(end.min(start + BLOCK_BYTES) - base) as usize;
+        let relative_to = |base| {
+            (offset.max(start) - base) as usize..(end.min(start + BLOCK_BYTES) - base) as usize
+        };
         (block, relative_to(start), relative_to(offset))
     })
 }

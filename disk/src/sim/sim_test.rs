@@ -6,7 +6,9 @@ use super::*;
 const PATH: &str = "/file";
 
 fn new_file(disk: &SimDisk, bytes: &[u8]) -> Arc<dyn DiskFile> {
-    let file = disk.open(Path::new(PATH), OpenMode::CreateNew).expect("create");
+    let file = disk
+        .open(Path::new(PATH), OpenMode::CreateNew)
+        .expect("create");
     file.write_at(&[IoSlice::new(bytes)], 0).expect("write");
     file.sync_data().expect("sync");
     disk.sync_dir(Path::new("/")).expect("sync");
@@ -26,19 +28,27 @@ fn writes_tear_only_at_unit_boundaries() {
     for unit in [SECTOR_BYTES, LARGE_SECTOR_BYTES] {
         let disk = SimDisk::with_unit(1, unit);
         let file = new_file(&disk, &[1; 16_384]);
-        file.write_at(&[IoSlice::new(&[2; 9_000])], 1_000).expect("write");
+        file.write_at(&[IoSlice::new(&[2; 9_000])], 1_000)
+            .expect("write");
         let there = content(&disk);
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..200 {
             let left = content(&disk.crash(CrashChoice::Seeded(seed)));
             for (at, piece) in left.chunks(unit).enumerate() {
                 let new = &there[at * unit..(at + 1) * unit];
-                assert!(piece == new || piece == vec![1; unit], "unit {at} of {unit} bytes is torn");
+                assert!(
+                    piece == new || piece == vec![1; unit],
+                    "unit {at} of {unit} bytes is torn"
+                );
             }
             seen.insert(left);
         }
         // 3 units of 4 KiB are 8 mixtures at most.
-        assert!(seen.len() > if unit == SECTOR_BYTES { 50 } else { 4 }, "{} mixtures of {unit}", seen.len());
+        assert!(
+            seen.len() > if unit == SECTOR_BYTES { 50 } else { 4 },
+            "{} mixtures of {unit}",
+            seen.len()
+        );
     }
 }
 
@@ -47,19 +57,33 @@ fn pending_operations_are_kept_or_lost_independently() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 4096]);
     assert!(disk.pending().is_empty());
-    file.write_at(&[IoSlice::new(&[2; 1024])], 0).expect("write");
-    file.write_at(&[IoSlice::new(&[3; 512])], 512).expect("write");
+    file.write_at(&[IoSlice::new(&[2; 1024])], 0)
+        .expect("write");
+    file.write_at(&[IoSlice::new(&[3; 512])], 512)
+        .expect("write");
     file.set_len(4096 + 512).expect("length");
-    disk.open(Path::new("/other"), OpenMode::CreateNew).expect("create");
+    disk.open(Path::new("/other"), OpenMode::CreateNew)
+        .expect("create");
     let pending = disk.pending();
     let parts: Vec<usize> = pending.iter().map(|operation| operation.parts).collect();
-    assert_eq!(parts, [2, 1, 2, 1], "units, a unit, a length and a unit, a name");
+    assert_eq!(
+        parts,
+        [2, 1, 2, 1],
+        "units, a unit, a length and a unit, a name"
+    );
     let keep = |which: &[usize]| {
-        let kept: Vec<u64> = which.iter().map(|place| pending[*place].operation).collect();
+        let kept: Vec<u64> = which
+            .iter()
+            .map(|place| pending[*place].operation)
+            .collect();
         disk.crash_keeping(&mut |operation, _| kept.contains(&operation))
     };
     assert_eq!(content(&keep(&[]))[..1024], [1; 1024]);
-    assert_eq!(content(&keep(&[1]))[..1024], [[1; 512], [3; 512]].concat(), "the later one without the earlier");
+    assert_eq!(
+        content(&keep(&[1]))[..1024],
+        [[1; 512], [3; 512]].concat(),
+        "the later one without the earlier"
+    );
     assert_eq!(content(&keep(&[0]))[..1024], [2; 1024]);
     assert_eq!(content(&keep(&[2])).len(), 4096 + 512);
     assert!(keep(&[3]).exists(Path::new("/other")).expect("look"));
@@ -75,14 +99,18 @@ fn the_image_hash_depends_only_on_durable_content() {
     let before = disk.image_hash();
     file.write_at(&[IoSlice::new(&[2])], 5_000).expect("write");
     assert_eq!(disk.image_hash(), before, "nothing of it is durable");
-    let (lost, kept) = (disk.crash(CrashChoice::LoseAll), disk.crash(CrashChoice::KeepAll));
+    let (lost, kept) = (
+        disk.crash(CrashChoice::LoseAll),
+        disk.crash(CrashChoice::KeepAll),
+    );
     assert_eq!(lost.image_hash(), before);
     assert_ne!(kept.image_hash(), before);
     let file = kept.open(Path::new(PATH), OpenMode::Write).expect("open");
     file.write_at(&[IoSlice::new(&[1])], 5_000).expect("write");
     file.sync_data().expect("sync");
     assert_eq!(kept.image_hash(), before, "as it was");
-    kept.rename(Path::new(PATH), Path::new("/other")).expect("rename");
+    kept.rename(Path::new(PATH), Path::new("/other"))
+        .expect("rename");
     kept.sync_dir(Path::new("/")).expect("sync");
     assert_ne!(kept.image_hash(), before, "another name");
 }
@@ -93,23 +121,48 @@ fn faults_fire_as_planned() {
     let file = new_file(&disk, &[1; 4096]);
     disk.plan(Trouble::new(Fault::FailRead).of("file").after(2).times(2));
     disk.plan(Trouble::new(Fault::FailRead).of("elsewhere"));
-    let outcomes: Vec<bool> = (0..6).map(|_| file.read_at(&mut [0; 10], 0).is_ok()).collect();
+    let outcomes: Vec<bool> = (0..6)
+        .map(|_| file.read_at(&mut [0; 10], 0).is_ok())
+        .collect();
     assert_eq!(outcomes, [true, true, false, false, true, true]);
     assert_eq!(disk.faults_happened(), 2);
 
     disk.plan(Trouble::new(Fault::FailWrite));
-    let error = file.write_at(&[IoSlice::new(&[2; 2048])], 0).expect_err("injected failure");
-    assert!(matches!(error, StorageError::Io { operation: "write", .. }), "{error}");
+    let error = file
+        .write_at(&[IoSlice::new(&[2; 2048])], 0)
+        .expect_err("injected failure");
+    assert!(
+        matches!(
+            error,
+            StorageError::Io {
+                operation: "write",
+                ..
+            }
+        ),
+        "{error}"
+    );
     file.write_at(&[IoSlice::new(&[1; 2048])], 0).expect("once");
     disk.plan(Trouble::new(Fault::NoSpace));
-    assert!(file.set_len(10_000).expect_err("injected failure").is_no_space());
+    assert!(
+        file.set_len(10_000)
+            .expect_err("injected failure")
+            .is_no_space()
+    );
     disk.plan(Trouble::new(Fault::FailSyncDirectory));
-    disk.open(Path::new("/new"), OpenMode::CreateNew).expect("create");
+    disk.open(Path::new("/new"), OpenMode::CreateNew)
+        .expect("create");
     disk.sync_dir(Path::new("/")).expect_err("injected failure");
-    assert!(!disk.crash(CrashChoice::LoseAll).exists(Path::new("/new")).expect("look"));
+    assert!(
+        !disk
+            .crash(CrashChoice::LoseAll)
+            .exists(Path::new("/new"))
+            .expect("look")
+    );
 
     disk.plan(Trouble::new(Fault::FailRead).one_in(10).times(u64::MAX));
-    let failed = (0..1000).filter(|_| file.read_at(&mut [0; 10], 0).is_err()).count();
+    let failed = (0..1000)
+        .filter(|_| file.read_at(&mut [0; 10], 0).is_err())
+        .count();
     assert!((50..200).contains(&failed), "{failed} of 1000");
     disk.forget_troubles();
     assert!((0..100).all(|_| file.read_at(&mut [0; 10], 0).is_ok()));
@@ -120,9 +173,11 @@ fn lost_and_misdirected_writes_are_acknowledged() {
     let disk = SimDisk::new(1);
     let file = new_file(&disk, &[1; 4096]);
     disk.plan(Trouble::new(Fault::LostWrite));
-    file.write_at(&[IoSlice::new(&[2; 512])], 0).expect("acknowledged");
+    file.write_at(&[IoSlice::new(&[2; 512])], 0)
+        .expect("acknowledged");
     disk.plan(Trouble::new(Fault::MisdirectedWrite(1024)));
-    file.write_at(&[IoSlice::new(&[3; 512])], 512).expect("acknowledged");
+    file.write_at(&[IoSlice::new(&[3; 512])], 512)
+        .expect("acknowledged");
     file.sync_data().expect("sync");
     let mut expected = [1; 4096];
     expected[1536..2048].fill(3);
@@ -135,7 +190,11 @@ fn short_calls_are_continued_and_counted() {
     disk.set_short_io(true);
     let bytes: Vec<u8> = (0..60_000_u32).map(|at| (at % 251) as u8).collect();
     new_file(&disk, &bytes);
-    assert!(disk.operation_count() > 4, "create, sync, sync, and several writes: {}", disk.operation_count());
+    assert!(
+        disk.operation_count() > 4,
+        "create, sync, sync, and several writes: {}",
+        disk.operation_count()
+    );
     assert_eq!(content(&disk), bytes);
     assert_eq!(content(&disk.crash(CrashChoice::LoseAll)), bytes);
 }
@@ -148,8 +207,13 @@ fn a_stalled_call_blocks_until_released() {
     let hanging = file.clone();
     let thread = std::thread::spawn(move || hanging.sync_data());
     stall.wait_for_arrival();
-    file.write_at(&[IoSlice::new(&[2; 512])], 0).expect("writes do not hang");
-    assert_eq!(content(&disk.crash(CrashChoice::LoseAll)), [1; 512], "it has not happened");
+    file.write_at(&[IoSlice::new(&[2; 512])], 0)
+        .expect("writes do not hang");
+    assert_eq!(
+        content(&disk.crash(CrashChoice::LoseAll)),
+        [1; 512],
+        "it has not happened"
+    );
     drop(stall);
     thread.join().expect("no panic").expect("synced");
     assert_eq!(content(&disk.crash(CrashChoice::LoseAll)), [2; 512]);

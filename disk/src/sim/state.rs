@@ -24,7 +24,11 @@ pub(super) enum Node {
 pub(super) enum NameChange {
     Create(PathBuf, Node),
     Remove(PathBuf),
-    Rename { from: PathBuf, to: PathBuf, node: Node },
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+        node: Node,
+    },
 }
 
 impl NameChange {
@@ -76,14 +80,34 @@ pub(super) fn failed(path: &Path, operation: &'static str, kind: ErrorKind) -> S
 impl SimState {
     pub fn new(seed: u64, unit_bytes: usize) -> Self {
         let names = BTreeMap::from([(PathBuf::from("/"), Node::Directory)]);
-        Self { seed, unit_bytes, next_inode: 1, ..Self::default() }.restarted(BTreeMap::new(), names)
+        Self {
+            seed,
+            unit_bytes,
+            next_inode: 1,
+            ..Self::default()
+        }
+        .restarted(BTreeMap::new(), names)
     }
 
     /// A disk with the same settings and the given files and durable names. It has no locks, limits or planned faults.
     fn restarted(&self, inodes: BTreeMap<u64, Inode>, names: BTreeMap<PathBuf, Node>) -> Self {
-        let Self { seed, unit_bytes, next_inode, .. } = *self;
+        let Self {
+            seed,
+            unit_bytes,
+            next_inode,
+            ..
+        } = *self;
         let faults = FaultPlan::new(seed, self.faults.short);
-        Self { seed, unit_bytes, next_inode, faults, inodes, durable_names: names.clone(), names, ..Self::default() }
+        Self {
+            seed,
+            unit_bytes,
+            next_inode,
+            faults,
+            inodes,
+            durable_names: names.clone(),
+            names,
+            ..Self::default()
+        }
     }
 
     /// The disk as the next process finds it. Unsynced changes stay unsynced.
@@ -129,18 +153,31 @@ impl SimState {
     }
 
     pub fn inode_mut(&mut self, inode: u64) -> &mut Inode {
-        self.inodes.get_mut(&inode).expect("an open file has an inode")
+        self.inodes
+            .get_mut(&inode)
+            .expect("an open file has an inode")
     }
 
     pub fn used_bytes(&self) -> u64 {
-        let inode_of = |node: &Node| if let Node::File(inode) = node { Some(*inode) } else { None };
+        let inode_of = |node: &Node| {
+            if let Node::File(inode) = node {
+                Some(*inode)
+            } else {
+                None
+            }
+        };
         let named: BTreeSet<u64> = self.names.values().filter_map(inode_of).collect();
-        named.iter().map(|inode| self.inodes[inode].current.len() as u64).sum()
+        named
+            .iter()
+            .map(|inode| self.inodes[inode].current.len() as u64)
+            .sum()
     }
 
     /// Whether a file may grow to `length` within the limit on space.
     pub fn has_space(&self, inode: u64, length: u64) -> bool {
-        let Some(limit) = self.space_limit else { return true };
+        let Some(limit) = self.space_limit else {
+            return true;
+        };
         let grows = length.saturating_sub(self.inodes[&inode].current.len() as u64);
         grows == 0 || self.used_bytes() + grows <= limit
     }
@@ -150,20 +187,34 @@ impl SimState {
         self.name_changes.push((operation, change));
     }
 
-    pub fn ensure_directory(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
+    pub fn ensure_directory(
+        &self,
+        path: &Path,
+        operation: &'static str,
+    ) -> Result<(), StorageError> {
         let exists = self.names.get(path) == Some(&Node::Directory);
-        if exists { Ok(()) } else { Err(failed(path, operation, ErrorKind::NotFound)) }
+        if exists {
+            Ok(())
+        } else {
+            Err(failed(path, operation, ErrorKind::NotFound))
+        }
     }
 
     fn ensure_parent(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
         let parent = path.parent().and_then(|parent| self.names.get(parent));
-        if parent == Some(&Node::Directory) { Ok(()) } else { Err(failed(path, operation, ErrorKind::NotFound)) }
+        if parent == Some(&Node::Directory) {
+            Ok(())
+        } else {
+            Err(failed(path, operation, ErrorKind::NotFound))
+        }
     }
 
     pub fn open(&mut self, path: &Path, mode: OpenMode) -> Result<u64, StorageError> {
         self.powered(path)?;
         match (self.names.get(path).copied(), mode) {
-            (Some(Node::File(inode)), OpenMode::Read | OpenMode::Write | OpenMode::WriteBlocks) => Ok(inode),
+            (Some(Node::File(inode)), OpenMode::Read | OpenMode::Write | OpenMode::WriteBlocks) => {
+                Ok(inode)
+            }
             (Some(Node::Directory), _) => Err(failed(path, "open", ErrorKind::IsADirectory)),
             (Some(_), OpenMode::CreateNew) => Err(failed(path, "create", ErrorKind::AlreadyExists)),
             (None, OpenMode::CreateNew) => {
@@ -172,7 +223,10 @@ impl SimState {
                 let inode = self.next_inode;
                 self.next_inode += 1;
                 self.inodes.insert(inode, Inode::new(self.unit_bytes));
-                self.change_names(operation, NameChange::Create(path.to_path_buf(), Node::File(inode)));
+                self.change_names(
+                    operation,
+                    NameChange::Create(path.to_path_buf(), Node::File(inode)),
+                );
                 Ok(inode)
             }
             (None, _) => Err(failed(path, "open", ErrorKind::NotFound)),
@@ -181,19 +235,37 @@ impl SimState {
 
     /// Fails with `EMFILE` if that fault is planned for this call.
     pub fn fire_open(&mut self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
-        let fails = self.faults.fire_first(path, |fault| fault.is_none()).is_some();
-        if fails { Err(StorageError::io(path, 0, operation, &rustix::io::Errno::MFILE.into())) } else { Ok(()) }
+        let fails = self
+            .faults
+            .fire_first(path, |fault| fault.is_none())
+            .is_some();
+        if fails {
+            Err(StorageError::io(
+                path,
+                0,
+                operation,
+                &rustix::io::Errno::MFILE.into(),
+            ))
+        } else {
+            Ok(())
+        }
     }
 
     pub fn create_dir_all(&mut self, path: &Path) -> Result<(), StorageError> {
         self.powered(path)?;
-        let missing: Vec<&Path> = path.ancestors().take_while(|path| !self.names.contains_key(*path)).collect();
+        let missing: Vec<&Path> = path
+            .ancestors()
+            .take_while(|path| !self.names.contains_key(*path))
+            .collect();
         if !path.is_absolute() {
             return Err(failed(path, "create directory", ErrorKind::InvalidInput));
         }
         for directory in missing.into_iter().rev() {
             let operation = self.operate(directory)?;
-            self.change_names(operation, NameChange::Create(directory.to_path_buf(), Node::Directory));
+            self.change_names(
+                operation,
+                NameChange::Create(directory.to_path_buf(), Node::Directory),
+            );
         }
         match self.names.get(path) {
             Some(Node::Directory) => Ok(()),
@@ -207,7 +279,14 @@ impl SimState {
         };
         self.ensure_parent(to, "rename")?;
         let operation = self.operate(from)?;
-        self.change_names(operation, NameChange::Rename { from: from.to_path_buf(), to: to.to_path_buf(), node });
+        self.change_names(
+            operation,
+            NameChange::Rename {
+                from: from.to_path_buf(),
+                to: to.to_path_buf(),
+                node,
+            },
+        );
         Ok(())
     }
 
@@ -222,7 +301,12 @@ impl SimState {
 
     pub fn remove_dir_all(&mut self, path: &Path) -> Result<(), StorageError> {
         self.ensure_directory(path, "remove")?;
-        let inside: Vec<PathBuf> = self.names.keys().filter(|name| name.starts_with(path)).cloned().collect();
+        let inside: Vec<PathBuf> = self
+            .names
+            .keys()
+            .filter(|name| name.starts_with(path))
+            .cloned()
+            .collect();
         for name in inside.into_iter().rev() {
             let operation = self.operate(path)?;
             self.change_names(operation, NameChange::Remove(name));
@@ -234,19 +318,33 @@ impl SimState {
         self.ensure_directory(path, "sync directory")?;
         self.operate(path)?;
         if self.faults.fire(Call::SyncDirectory, path).is_some() {
-            return Err(StorageError::io(path, 0, "sync directory", &Error::other("injected")));
+            return Err(StorageError::io(
+                path,
+                0,
+                "sync directory",
+                &Error::other("injected"),
+            ));
         }
-        for (_, change) in self.name_changes.extract_if(.., |(_, change)| change.is_in(path)) {
+        for (_, change) in self
+            .name_changes
+            .extract_if(.., |(_, change)| change.is_in(path))
+        {
             change.apply(&mut self.durable_names);
         }
         Ok(())
     }
 
     pub fn flip_bit(&mut self, path: &Path, offset: u64, bit: u8) {
-        let Some(Node::File(inode)) = self.names.get(path).copied() else { panic!("no file {}", path.display()) };
+        let Some(Node::File(inode)) = self.names.get(path).copied() else {
+            panic!("no file {}", path.display())
+        };
         let inode = self.inode_mut(inode);
         let at = usize::try_from(offset).expect("within the file");
-        assert!(bit < 8 && at < inode.current.len(), "bit {bit} of byte {at} of {}", inode.current.len());
+        assert!(
+            bit < 8 && at < inode.current.len(),
+            "bit {bit} of byte {at} of {}",
+            inode.current.len()
+        );
         inode.flip_bit(at, bit);
     }
 
@@ -257,7 +355,10 @@ impl SimState {
             hasher.update(path.as_os_str().as_encoded_bytes());
             hasher.update(&[0]);
             if let Node::File(inode) = node {
-                self.inodes[inode].durable.hashes().for_each(|hash| hasher.update(&hash.to_le_bytes()));
+                self.inodes[inode]
+                    .durable
+                    .hashes()
+                    .for_each(|hash| hasher.update(&hash.to_le_bytes()));
             }
         }
         hasher.digest128()
@@ -301,8 +402,11 @@ impl SimState {
                 reachable.insert(path, node);
             }
         }
-        let inodes: BTreeMap<u64, Inode> =
-            self.inodes.iter().map(|(number, inode)| (*number, inode.after(&mut keeps))).collect();
+        let inodes: BTreeMap<u64, Inode> = self
+            .inodes
+            .iter()
+            .map(|(number, inode)| (*number, inode.after(&mut keeps)))
+            .collect();
         self.restarted(inodes, reachable)
     }
 

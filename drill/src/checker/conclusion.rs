@@ -37,13 +37,17 @@ impl<V: fmt::Display> fmt::Display for Conclusion<V> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecided {
     /// The search of a key ran out of time.
-    #[error("the search of {key} did not finish within {allowed:?}; allow more time, or check a shorter history")]
+    #[error(
+        "the search of {key} did not finish within {allowed:?}; allow more time, or check a shorter history"
+    )]
     Time { key: Key, allowed: Duration },
     /// The search of a key ran out of memory.
     #[error("the search of {key} needs more than {} MiB; allow more, or check a shorter history", .allowed_bytes >> 20)]
     Memory { key: Key, allowed_bytes: usize },
     /// Two transactions appended the same element to a key, so a list does not identify its writers.
-    #[error("the load appended {element} to {key} in two transactions; its elements must be unique")]
+    #[error(
+        "the load appended {element} to {key} in two transactions; its elements must be unique"
+    )]
     SameElementTwice { key: Key, element: u64 },
 }
 
@@ -59,6 +63,9 @@ pub struct Bounds {
 impl Default for Bounds {
     /// A minute and 1 GiB.
     fn default() -> Bounds {
-        Bounds { time: Duration::from_secs(60), memory_bytes: 1 << 30 }
+        Bounds {
+            time: Duration::from_secs(60),
+            memory_bytes: 1 << 30,
+        }
     }
 }

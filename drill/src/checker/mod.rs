@@ -26,7 +26,9 @@ mod stateright_test;
 
 pub use conclusion::{Bounds, Conclusion, Undecided};
 pub use keys::{KeyViolation, Stuck, linearizable};
-pub use transactions::{Anomaly, CycleEdge, CycleKind, Dependency, TransactionViolation, transactions};
+pub use transactions::{
+    Anomaly, CycleEdge, CycleKind, Dependency, TransactionViolation, transactions,
+};
 
 #[doc(hidden)]
 #[deprecated(note = "use `Conclusion`")]

@@ -5,8 +5,8 @@ use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::history::{
-    Call, ClientId, Element, Key, KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Step, TransactionCall,
-    TransactionResult, TxnId, Value,
+    Call, ClientId, Element, Key, KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Step,
+    TransactionCall, TransactionResult, TxnId, Value,
 };
 
 /// A sequential model of a database.
@@ -38,14 +38,21 @@ struct InFlight<C: Call> {
 }
 
 /// Generates the history of one seed. Its moments are step numbers.
-pub(super) fn simulate<D: Database>(seed: u64, mut database: D, shape: Shape) -> Vec<Operation<D::Call>> {
+pub(super) fn simulate<D: Database>(
+    seed: u64,
+    mut database: D,
+    shape: Shape,
+) -> Vec<Operation<D::Call>> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut in_flight: Vec<Option<InFlight<D::Call>>> = (0..shape.clients).map(|_| None).collect();
     let mut delayed: Vec<D::Call> = Vec::new();
     let mut done = Vec::new();
     let mut begun = 0;
     for moment in 1.. {
-        if let Some(place) = (0..delayed.len()).choose(&mut random).filter(|_| random.random_bool(shape.late)) {
+        if let Some(place) = (0..delayed.len())
+            .choose(&mut random)
+            .filter(|_| random.random_bool(shape.late))
+        {
             let call = delayed.swap_remove(place);
             database.take_effect(&call);
         }
@@ -55,12 +62,24 @@ pub(super) fn simulate<D: Database>(seed: u64, mut database: D, shape: Shape) ->
                 begun += 1;
                 let (client_id, call) = (ClientId(client as u32), database.draw(&mut random));
                 let (invoked, ended, outcome) = (Moment(moment), None, Outcome::Unknown);
-                let operation = Operation { client: client_id, invoked, ended, call, outcome };
-                in_flight[client] = Some(InFlight { operation, returned: None });
+                let operation = Operation {
+                    client: client_id,
+                    invoked,
+                    ended,
+                    call,
+                    outcome,
+                };
+                in_flight[client] = Some(InFlight {
+                    operation,
+                    returned: None,
+                });
             }
             None if in_flight.iter().all(Option::is_none) => break,
             None => {}
-            Some(InFlight { mut operation, returned: None }) => {
+            Some(InFlight {
+                mut operation,
+                returned: None,
+            }) => {
                 if random.random_bool(shape.unknown) {
                     delayed.push(operation.call.clone());
                     done.push(operation);
@@ -69,11 +88,18 @@ pub(super) fn simulate<D: Database>(seed: u64, mut database: D, shape: Shape) ->
                     done.push(operation);
                 } else {
                     let returned = Some(database.take_effect(&operation.call));
-                    in_flight[client] = Some(InFlight { operation, returned });
+                    in_flight[client] = Some(InFlight {
+                        operation,
+                        returned,
+                    });
                 }
             }
-            Some(InFlight { mut operation, returned: Some(returned) }) => {
-                (operation.ended, operation.outcome) = (Some(Moment(moment)), Outcome::Ok(returned));
+            Some(InFlight {
+                mut operation,
+                returned: Some(returned),
+            }) => {
+                (operation.ended, operation.outcome) =
+                    (Some(Moment(moment)), Outcome::Ok(returned));
                 done.push(operation);
             }
         }
@@ -91,12 +117,19 @@ pub(super) struct KeyModel {
 
 impl KeyModel {
     pub(super) fn new(keys: usize, few: Option<u64>) -> KeyModel {
-        KeyModel { values: vec![None; keys], few, next: 0 }
+        KeyModel {
+            values: vec![None; keys],
+            few,
+            next: 0,
+        }
     }
 
     fn draw_value(&mut self, random: &mut StdRng) -> Value {
         self.next += 1;
-        Value(self.few.map_or(self.next, |few| random.random_range(0..few)))
+        Value(
+            self.few
+                .map_or(self.next, |few| random.random_range(0..few)),
+        )
     }
 }
 
@@ -109,10 +142,16 @@ impl Database for KeyModel {
         let action = match random.random_range(0..10) {
             0..4 => KeyAction::Read,
             4..7 => KeyAction::Write(new),
-            7..9 => KeyAction::Cas { expected: self.values[key], new },
+            7..9 => KeyAction::Cas {
+                expected: self.values[key],
+                new,
+            },
             _ => KeyAction::Delete,
         };
-        KeyCall { key: Key(key as u64), action }
+        KeyCall {
+            key: Key(key as u64),
+            action,
+        }
     }
 
     fn take_effect(&mut self, call: &KeyCall) -> KeyResult {
@@ -173,7 +212,9 @@ impl Database for ListModel {
                 Step::Read(*key)
             }
         });
-        TransactionCall { steps: steps.collect() }
+        TransactionCall {
+            steps: steps.collect(),
+        }
     }
 
     fn take_effect(&mut self, call: &TransactionCall) -> TransactionResult {
@@ -185,6 +226,9 @@ impl Database for ListModel {
             }
         }
         self.txn_id += u64::from(call.appends().next().is_some());
-        TransactionResult { txn_id: Some(TxnId(self.txn_id)), lists }
+        TransactionResult {
+            txn_id: Some(TxnId(self.txn_id)),
+            lists,
+        }
     }
 }

@@ -14,8 +14,8 @@ use stateright::semantics::{ConsistencyTester, LinearizabilityTester, Sequential
 use super::simulation::{Database, KeyModel, ListModel, Shape, simulate};
 use super::{Bounds, Conclusion, linearizable, transactions};
 use crate::history::{
-    Call, Element, History, Key, KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Step, TransactionCall,
-    TransactionResult, Value,
+    Call, Element, History, Key, KeyAction, KeyCall, KeyResult, Moment, Operation, Outcome, Step,
+    TransactionCall, TransactionResult, Value,
 };
 
 /// The number of histories of each kind. The seeds start at 0.
@@ -34,7 +34,9 @@ impl SequentialSpec for KeysSpec {
             KeyAction::Read => (value, KeyResult::Value(value)),
             KeyAction::Write(new) => (Some(new), KeyResult::Done),
             KeyAction::Delete => (None, KeyResult::Done),
-            KeyAction::Cas { expected, new } if value == expected => (Some(new), KeyResult::Swapped(true)),
+            KeyAction::Cas { expected, new } if value == expected => {
+                (Some(new), KeyResult::Swapped(true))
+            }
             KeyAction::Cas { .. } => (value, KeyResult::Swapped(false)),
         };
         match new {
@@ -65,18 +67,28 @@ impl SequentialSpec for ListsSpec {
 }
 
 /// Whether stateright accepts the history.
-fn explained<C: Call, S>(operations: &[Operation<C>], spec: S, returned: impl Fn(&C::Returned) -> S::Ret) -> bool
+fn explained<C: Call, S>(
+    operations: &[Operation<C>],
+    spec: S,
+    returned: impl Fn(&C::Returned) -> S::Ret,
+) -> bool
 where
     S: SequentialSpec<Op = C> + Clone,
     S::Ret: Clone + std::fmt::Debug,
 {
     let mut moments = Vec::new();
-    for (thread, operation) in
-        operations.iter().enumerate().filter(|(_, operation)| operation.outcome != Outcome::Failed)
+    for (thread, operation) in operations
+        .iter()
+        .enumerate()
+        .filter(|(_, operation)| operation.outcome != Outcome::Failed)
     {
         moments.push((operation.invoked, thread, None));
         if let Outcome::Ok(result) = &operation.outcome {
-            moments.push((operation.ended.expect("a result has an end"), thread, Some(returned(result))));
+            moments.push((
+                operation.ended.expect("a result has an end"),
+                thread,
+                Some(returned(result)),
+            ));
         }
     }
     moments.sort_by_key(|(moment, ..)| *moment);
@@ -105,7 +117,9 @@ fn mutate<C: Call>(
             (0, outcome) => *outcome = Outcome::Failed,
             // Shorten the operation from either side. All other moments are multiples of four, so the new one is
             // unique.
-            (1, Outcome::Ok(_)) => operation.invoked = Moment(operation.ended.expect("a result has an end").0 - 1),
+            (1, Outcome::Ok(_)) => {
+                operation.invoked = Moment(operation.ended.expect("a result has an end").0 - 1)
+            }
             (2, Outcome::Ok(_)) => operation.ended = Some(Moment(operation.invoked.0 + 1)),
             (_, Outcome::Ok(returned)) => change(returned, random),
             _ => {}
@@ -122,7 +136,13 @@ fn draw<D: Database>(
 ) -> History<D::Call> {
     let mut random = StdRng::seed_from_u64(seed ^ 0x5eed);
     let clients = random.random_range(2..=4);
-    let shape = Shape { clients, operations, unknown: 0.15, failed: 0.05, late: 0.15 };
+    let shape = Shape {
+        clients,
+        operations,
+        unknown: 0.15,
+        failed: 0.05,
+        late: 0.15,
+    };
     let mut operations = simulate(seed, database, shape);
     for operation in &mut operations {
         operation.invoked.0 *= 4;
@@ -150,34 +170,71 @@ impl Tally {
         ours: &Conclusion<V>,
         theirs: bool,
     ) {
-        let listing = || history.operations().iter().map(|operation| format!("\n    {operation}")).collect::<String>();
-        assert!(!matches!(ours, Conclusion::Undecided(_)), "seed {seed}: {ours}{}", listing());
-        assert_eq!(ours.is_ok(), theirs, "seed {seed}: ours and stateright's differ; ours: {ours}\nof:{}", listing());
-        assert!(theirs || !seed.is_multiple_of(3), "seed {seed}: a correct database was found wrong:{}", listing());
-        if theirs { self.good += 1 } else { self.bad += 1 }
+        let listing = || {
+            history
+                .operations()
+                .iter()
+                .map(|operation| format!("\n    {operation}"))
+                .collect::<String>()
+        };
+        assert!(
+            !matches!(ours, Conclusion::Undecided(_)),
+            "seed {seed}: {ours}{}",
+            listing()
+        );
+        assert_eq!(
+            ours.is_ok(),
+            theirs,
+            "seed {seed}: ours and stateright's differ; ours: {ours}\nof:{}",
+            listing()
+        );
+        assert!(
+            theirs || !seed.is_multiple_of(3),
+            "seed {seed}: a correct database was found wrong:{}",
+            listing()
+        );
+        if theirs {
+            self.good += 1
+        } else {
+            self.bad += 1
+        }
     }
 
     /// Asserts that both conclusions are common. Otherwise the comparison would prove little.
     fn check(&self, name: &str) {
         println!("{name}: {self:?}");
-        assert!(self.good >= HISTORIES / 5 && self.bad >= HISTORIES / 5, "{self:?}");
+        assert!(
+            self.good >= HISTORIES / 5 && self.bad >= HISTORIES / 5,
+            "{self:?}"
+        );
     }
 }
 
 #[test]
 fn stateright_agrees_on_keys() {
     let change = |returned: &mut KeyResult, random: &mut StdRng| match returned {
-        KeyResult::Value(value) => *value = [None, Some(Value(0)), Some(Value(1))].choose(random).copied().flatten(),
+        KeyResult::Value(value) => {
+            *value = [None, Some(Value(0)), Some(Value(1))]
+                .choose(random)
+                .copied()
+                .flatten()
+        }
         KeyResult::Swapped(swapped) => *swapped = !*swapped,
         KeyResult::Done => {}
     };
     let mut tally = Tally::default();
     for seed in 0..HISTORIES {
         let keys = if seed.is_multiple_of(4) { 2 } else { 1 };
-        let few = if seed.is_multiple_of(5) { None } else { Some(2) };
+        let few = if seed.is_multiple_of(5) {
+            None
+        } else {
+            Some(2)
+        };
         let history = draw(seed, KeyModel::new(keys, few), 9, change);
         let ours = linearizable(&history, &Bounds::default());
-        let theirs = explained(history.operations(), KeysSpec::default(), |returned| *returned);
+        let theirs = explained(history.operations(), KeysSpec::default(), |returned| {
+            *returned
+        });
         tally.compare(seed, &history, &ours, theirs);
     }
     tally.check("keys");
@@ -186,7 +243,13 @@ fn stateright_agrees_on_keys() {
 #[test]
 fn stateright_agrees_on_transactions() {
     let change = |returned: &mut TransactionResult, random: &mut StdRng| {
-        let Some(list) = (0..returned.lists.len()).collect::<Vec<_>>().choose(random).copied() else { return };
+        let Some(list) = (0..returned.lists.len())
+            .collect::<Vec<_>>()
+            .choose(random)
+            .copied()
+        else {
+            return;
+        };
         let list = &mut returned.lists[list];
         match random.random_range(0..4) {
             0 => list.push(Element(random.random_range(1..6))),
@@ -196,7 +259,9 @@ fn stateright_agrees_on_transactions() {
     };
     let mut tally = Tally::default();
     for seed in 0..HISTORIES {
-        let mut operations = draw(seed, ListModel::new(2, 100), 7, change).operations().to_vec();
+        let mut operations = draw(seed, ListModel::new(2, 100), 7, change)
+            .operations()
+            .to_vec();
         for operation in &mut operations {
             // Stateright does not check txn ids.
             if let Outcome::Ok(returned) = &mut operation.outcome {
@@ -205,7 +270,9 @@ fn stateright_agrees_on_transactions() {
         }
         let history = History::new(operations);
         let ours = transactions(&history);
-        let theirs = explained(history.operations(), ListsSpec::default(), |returned| returned.lists.clone());
+        let theirs = explained(history.operations(), ListsSpec::default(), |returned| {
+            returned.lists.clone()
+        });
         tally.compare(seed, &history, &ours, theirs);
     }
     tally.check("transactions");

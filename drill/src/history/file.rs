@@ -48,12 +48,20 @@ pub enum ReadHistoryError {
     Header { found: String },
     /// A line that is not an operation.
     #[error("line {line} is not an operation of this history: {source}")]
-    Syntax { line: usize, source: serde_json::Error },
+    Syntax {
+        line: usize,
+        source: serde_json::Error,
+    },
     /// An operation whose fields contradict each other.
     #[error("line {line} is malformed: {source}")]
-    Malformed { line: usize, source: MalformedOperation },
+    Malformed {
+        line: usize,
+        source: MalformedOperation,
+    },
     /// Two events have the same moment.
-    #[error("line {line} repeats the moment of an earlier line ({nanoseconds} ns), so their order is unknown")]
+    #[error(
+        "line {line} repeats the moment of an earlier line ({nanoseconds} ns), so their order is unknown"
+    )]
     SameMoment { line: usize, nanoseconds: u64 },
 }
 
@@ -62,7 +70,10 @@ pub enum ReadHistoryError {
 /// # Errors
 /// If the writer fails.
 pub fn write<C: Call>(history: &History<C>, mut to: impl Write) -> io::Result<()> {
-    let header = Header { calamus_history: FORMAT, kind: C::KIND.to_string() };
+    let header = Header {
+        calamus_history: FORMAT,
+        kind: C::KIND.to_string(),
+    };
     serde_json::to_writer(&mut to, &header)?;
     to.write_all(b"\n")?;
     for operation in history.operations() {
@@ -79,11 +90,15 @@ pub fn write<C: Call>(history: &History<C>, mut to: impl Write) -> io::Result<()
 pub fn read(mut from: impl BufRead) -> Result<AnyHistory, ReadHistoryError> {
     let mut first = String::new();
     from.read_line(&mut first)?;
-    let header = serde_json::from_str::<Header>(&first).ok().filter(|header| header.calamus_history == FORMAT);
+    let header = serde_json::from_str::<Header>(&first)
+        .ok()
+        .filter(|header| header.calamus_history == FORMAT);
     match header.map(|header| header.kind).as_deref() {
         Some(super::KeyCall::KIND) => Ok(AnyHistory::Keys(operations(from)?)),
         Some(super::TransactionCall::KIND) => Ok(AnyHistory::Transactions(operations(from)?)),
-        _ => Err(ReadHistoryError::Header { found: first.trim_end().chars().take(80).collect() }),
+        _ => Err(ReadHistoryError::Header {
+            found: first.trim_end().chars().take(80).collect(),
+        }),
     }
 }
 
@@ -93,12 +108,20 @@ fn operations<C: Call>(from: impl BufRead) -> Result<History<C>, ReadHistoryErro
     for (number, text) in from.lines().enumerate() {
         // The header is line 1.
         let (line, text) = (number + 2, text?);
-        let operation: Operation<C> =
-            serde_json::from_str(&text).map_err(|source| ReadHistoryError::Syntax { line, source })?;
-        operation.validate().map_err(|source| ReadHistoryError::Malformed { line, source })?;
-        for moment in [Some(operation.invoked), operation.ended].into_iter().flatten() {
+        let operation: Operation<C> = serde_json::from_str(&text)
+            .map_err(|source| ReadHistoryError::Syntax { line, source })?;
+        operation
+            .validate()
+            .map_err(|source| ReadHistoryError::Malformed { line, source })?;
+        for moment in [Some(operation.invoked), operation.ended]
+            .into_iter()
+            .flatten()
+        {
             if !moments.insert(moment) {
-                return Err(ReadHistoryError::SameMoment { line, nanoseconds: moment.0 });
+                return Err(ReadHistoryError::SameMoment {
+                    line,
+                    nanoseconds: moment.0,
+                });
             }
         }
         operations.push(operation);

@@ -14,7 +14,12 @@ pub struct Moment(pub u64);
 
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:09} s", self.0 / 1_000_000_000, self.0 % 1_000_000_000)
+        write!(
+            f,
+            "{}.{:09} s",
+            self.0 / 1_000_000_000,
+            self.0 % 1_000_000_000
+        )
     }
 }
 
@@ -29,7 +34,10 @@ pub struct Clock {
 impl Clock {
     /// Creates a clock that starts now.
     pub fn new() -> Clock {
-        Clock { began: Instant::now(), last: Arc::new(AtomicU64::new(0)) }
+        Clock {
+            began: Instant::now(),
+            last: Arc::new(AtomicU64::new(0)),
+        }
     }
 
     /// Returns the current moment, which is at least one nanosecond after the previous one.
@@ -37,9 +45,13 @@ impl Clock {
     /// A call that happens after another call gets a greater moment, because all updates of one atomic are totally
     /// ordered.
     pub fn now(&self) -> Moment {
-        let read = u64::try_from(self.began.elapsed().as_nanos()).expect("a process does not run for 584 years");
+        let read = u64::try_from(self.began.elapsed().as_nanos())
+            .expect("a process does not run for 584 years");
         let next = |last: u64| Some(read.max(last + 1));
-        let last = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).expect("`next` never fails");
+        let last = self
+            .last
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
+            .expect("`next` never fails");
         Moment(read.max(last + 1))
     }
 }

@@ -20,7 +20,9 @@ impl fmt::Display for ClientId {
 }
 
 /// A client's request.
-pub trait Call: Clone + Eq + fmt::Debug + fmt::Display + Serialize + DeserializeOwned + Send + 'static {
+pub trait Call:
+    Clone + Eq + fmt::Debug + fmt::Display + Serialize + DeserializeOwned + Send + 'static
+{
     /// The result of a successful call.
     type Returned: Clone + Eq + fmt::Debug + Serialize + DeserializeOwned + Send + 'static;
     /// The kind in the header of a history file.
@@ -86,9 +88,14 @@ impl<C: Call> Operation<C> {
         if let Some(ended) = self.ended
             && ended <= self.invoked
         {
-            return Err(MalformedOperation::EndsBeforeItBegins { invoked: self.invoked, ended });
+            return Err(MalformedOperation::EndsBeforeItBegins {
+                invoked: self.invoked,
+                ended,
+            });
         }
-        let Outcome::Ok(returned) = &self.outcome else { return Ok(()) };
+        let Outcome::Ok(returned) = &self.outcome else {
+            return Ok(());
+        };
         if self.ended.is_none() {
             return Err(MalformedOperation::ResultWithoutEnd);
         }

@@ -16,7 +16,10 @@ pub struct Recorder<C: Call> {
 impl<C: Call> Recorder<C> {
     /// Creates an empty history that takes its moments from `clock`.
     pub fn new(clock: Clock) -> Recorder<C> {
-        Recorder { clock, operations: Arc::default() }
+        Recorder {
+            clock,
+            operations: Arc::default(),
+        }
     }
 
     /// Records the start of an operation. Call it before sending the request.
@@ -26,8 +29,17 @@ impl<C: Call> Recorder<C> {
         let invoked = self.clock.now();
         let mut operations = self.operations.lock();
         let place = operations.len();
-        operations.push(Operation { client, invoked, ended: None, call, outcome: Outcome::Unknown });
-        Pending { recorder: self.clone(), place }
+        operations.push(Operation {
+            client,
+            invoked,
+            ended: None,
+            call,
+            outcome: Outcome::Unknown,
+        });
+        Pending {
+            recorder: self.clone(),
+            place,
+        }
     }
 
     /// Returns a copy of the history. Operations in flight appear as unknown.

@@ -76,10 +76,19 @@ impl Call for TransactionCall {
     }
 
     fn describe(&self, returned: &TransactionResult) -> String {
-        let lists: Vec<String> =
-            self.reads().zip(&returned.lists).map(|(key, list)| format!("{key} = {}", shown(list))).collect();
-        let id = returned.txn_id.map_or_else(String::new, |id| format!(" as txn {}", id.0));
-        let read = if lists.is_empty() { String::new() } else { format!(": {}", lists.join(", ")) };
+        let lists: Vec<String> = self
+            .reads()
+            .zip(&returned.lists)
+            .map(|(key, list)| format!("{key} = {}", shown(list)))
+            .collect();
+        let id = returned
+            .txn_id
+            .map_or_else(String::new, |id| format!(" as txn {}", id.0));
+        let read = if lists.is_empty() {
+            String::new()
+        } else {
+            format!(": {}", lists.join(", "))
+        };
         format!("committed{id}{read}")
     }
 }
@@ -90,7 +99,11 @@ impl fmt::Display for TransactionCall {
             Step::Append(key, element) => format!("append {} to {key}", element.0),
             Step::Read(key) => format!("read {key}"),
         };
-        write!(f, "{}", self.steps.iter().map(step).collect::<Vec<_>>().join(", "))
+        write!(
+            f,
+            "{}",
+            self.steps.iter().map(step).collect::<Vec<_>>().join(", ")
+        )
     }
 }
 
@@ -98,7 +111,14 @@ impl fmt::Display for TransactionCall {
 fn shown(list: &[Element]) -> String {
     const SHOWN: usize = 12;
     let from = list.len().saturating_sub(SHOWN);
-    let elements: Vec<String> = list[from..].iter().map(|element| element.0.to_string()).collect();
-    let before = if from > 0 { format!("{from} more, ") } else { String::new() };
+    let elements: Vec<String> = list[from..]
+        .iter()
+        .map(|element| element.0.to_string())
+        .collect();
+    let before = if from > 0 {
+        format!("{from} more, ")
+    } else {
+        String::new()
+    };
     format!("[{before}{}]", elements.join(" "))
 }

@@ -13,7 +13,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::{CallOutcome, LoadState, send};
-use crate::history::{ClientId, Element, Key, Outcome, Step, TransactionCall, TransactionResult, TxnId};
+use crate::history::{
+    ClientId, Element, Key, Outcome, Step, TransactionCall, TransactionResult, TxnId,
+};
 use crate::timeline::CallKind;
 
 /// The tree of the lists.
@@ -24,7 +26,12 @@ const LISTS: u64 = 6;
 const ELEMENTS: u64 = 60;
 const MAX_STEPS: usize = 3;
 
-pub(super) async fn run(session: Session, shared: Arc<LoadState>, id: ClientId, mut rng: SmallRng) -> Result<()> {
+pub(super) async fn run(
+    session: Session,
+    shared: Arc<LoadState>,
+    id: ClientId,
+    mut rng: SmallRng,
+) -> Result<()> {
     while !shared.stopped() {
         let began = tokio::time::Instant::now();
         let steps = draw(&shared, &mut rng);
@@ -41,7 +48,11 @@ fn draw(shared: &LoadState, rng: &mut SmallRng) -> Vec<Step> {
     (0..count)
         .map(|_| {
             let key = Key(generation * LISTS + rng.random_range(0..LISTS));
-            if rng.random_bool(0.5) { Step::Append(key, Element(shared.fresh())) } else { Step::Read(key) }
+            if rng.random_bool(0.5) {
+                Step::Append(key, Element(shared.fresh()))
+            } else {
+                Step::Read(key)
+            }
         })
         .collect()
 }
@@ -50,15 +61,26 @@ async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<St
     let mut txn = Txn::new();
     for step in &steps {
         txn = match *step {
-            Step::Append(key, element) => {
-                txn.put_next(TREE, prefix(key), Bytes::copy_from_slice(&element.0.to_be_bytes()))
-            }
+            Step::Append(key, element) => txn.put_next(
+                TREE,
+                prefix(key),
+                Bytes::copy_from_slice(&element.0.to_be_bytes()),
+            ),
             Step::Read(key) => txn.scan(TREE, range::prefix(prefix(key)), 0, false),
         };
     }
-    let kind = if steps.iter().any(|step| matches!(step, Step::Append(..))) { CallKind::Write } else { CallKind::Read };
+    let kind = if steps.iter().any(|step| matches!(step, Step::Append(..))) {
+        CallKind::Write
+    } else {
+        CallKind::Read
+    };
     let began_us = shared.timeline.now_us();
-    let invoked = shared.transactions.invoke(id, TransactionCall { steps: steps.clone() });
+    let invoked = shared.transactions.invoke(
+        id,
+        TransactionCall {
+            steps: steps.clone(),
+        },
+    );
     let result = send(session, txn).await;
     let outcome = shared.record(kind, &result, began_us);
     let mut appends = shared.appends.lock();
@@ -81,11 +103,21 @@ fn found(steps: &[Step], committed: &Committed) -> Result<TransactionResult> {
     let mut lists = Vec::new();
     for (place, step) in steps.iter().enumerate() {
         if matches!(step, Step::Read(_)) {
-            let entries = committed.entries(place).ok_or_else(|| Error::new("a scan has no scan result"))?;
-            lists.push(entries.iter().map(|entry| element(entry).map(Element)).collect::<Result<Vec<_>, _>>()?);
+            let entries = committed
+                .entries(place)
+                .ok_or_else(|| Error::new("a scan has no scan result"))?;
+            lists.push(
+                entries
+                    .iter()
+                    .map(|entry| element(entry).map(Element))
+                    .collect::<Result<Vec<_>, _>>()?,
+            );
         }
     }
-    Ok(TransactionResult { txn_id: (committed.txn_id > 0).then_some(TxnId(committed.txn_id)), lists })
+    Ok(TransactionResult {
+        txn_id: (committed.txn_id > 0).then_some(TxnId(committed.txn_id)),
+        lists,
+    })
 }
 
 /// The key prefix of a list's elements.
@@ -95,8 +127,16 @@ fn prefix(list: Key) -> Bytes {
 
 /// Decodes the element in an entry.
 fn element(entry: &Entry) -> Result<u64> {
-    let malformed = |_| Error::new(format!("{:?} in {TREE} holds {} bytes, not 8", entry.key, entry.value.len()));
-    Ok(u64::from_be_bytes(entry.value.as_ref().try_into().map_err(malformed)?))
+    let malformed = |_| {
+        Error::new(format!(
+            "{:?} in {TREE} holds {} bytes, not 8",
+            entry.key,
+            entry.value.len()
+        ))
+    };
+    Ok(u64::from_be_bytes(
+        entry.value.as_ref().try_into().map_err(malformed)?,
+    ))
 }
 
 /// The elements of each list, by list number.
@@ -106,8 +146,12 @@ pub(crate) type Lists = std::collections::BTreeMap<u64, Vec<u64>>;
 pub(crate) fn decode_lists(entries: &[Entry]) -> Result<Lists> {
     let mut lists = Lists::new();
     for entry in entries {
-        let number = entry.key.get(..12).and_then(|name| std::str::from_utf8(name).ok()?.parse().ok());
-        let number = number.ok_or_else(|| Error::new(format!("{:?} in {TREE} belongs to no list", entry.key)))?;
+        let number = entry
+            .key
+            .get(..12)
+            .and_then(|name| std::str::from_utf8(name).ok()?.parse().ok());
+        let number = number
+            .ok_or_else(|| Error::new(format!("{:?} in {TREE} belongs to no list", entry.key)))?;
         lists.entry(number).or_default().push(element(entry)?);
     }
     Ok(lists)

@@ -73,7 +73,12 @@ pub(crate) struct LoadState {
 
 impl LoadState {
     /// Adds a completed call to the timeline and returns its outcome.
-    fn record<T>(&self, kind: CallKind, result: &Result<T, CallOutcome>, began_us: u64) -> CallOutcome {
+    fn record<T>(
+        &self,
+        kind: CallKind,
+        result: &Result<T, CallOutcome>,
+        began_us: u64,
+    ) -> CallOutcome {
         let outcome = result.as_ref().err().copied().unwrap_or(CallOutcome::Done);
         let ending = match outcome {
             CallOutcome::Done => Ending::Done,
@@ -100,10 +105,13 @@ impl LoadState {
 }
 
 async fn send(session: &Session, txn: Txn) -> Result<Committed, CallOutcome> {
-    session.txn(txn.deadline(DEADLINE)).await.map_err(|error| match error {
-        TxnError::NotCommitted(_) => CallOutcome::NotDone,
-        TxnError::Unknown(_) => CallOutcome::Unknown,
-    })
+    session
+        .txn(txn.deadline(DEADLINE))
+        .await
+        .map_err(|error| match error {
+            TxnError::NotCommitted(_) => CallOutcome::NotDone,
+            TxnError::Unknown(_) => CallOutcome::Unknown,
+        })
 }
 
 /// A running load.
@@ -139,7 +147,11 @@ impl Load {
     ///
     /// # Errors
     /// If no node responds.
-    pub async fn begin(addresses: &[String], options: &LoadOptions, timeline: Arc<Timeline>) -> Result<Load> {
+    pub async fn begin(
+        addresses: &[String],
+        options: &LoadOptions,
+        timeline: Arc<Timeline>,
+    ) -> Result<Load> {
         Load::begin_as(addresses, &Credentials::default(), options, timeline).await
     }
 
@@ -167,11 +179,18 @@ impl Load {
         let mut running = JoinSet::new();
         for number in 0..options.clients {
             for kind in 0..2 {
-                let client = Client::connect_as(addresses.to_vec(), client_options(), credentials.clone()).await;
+                let client =
+                    Client::connect_as(addresses.to_vec(), client_options(), credentials.clone())
+                        .await;
                 let client = client.context("a client cannot connect")?;
-                let session = client.session().await.context("a client cannot open a session")?;
+                let session = client
+                    .session()
+                    .await
+                    .context("a client cannot open a session")?;
                 let id = ClientId(u32::try_from(2 * number + kind).expect("there are few clients"));
-                let rng = SmallRng::seed_from_u64(options.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+                let rng = SmallRng::seed_from_u64(
+                    options.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+                );
                 let shared = Arc::clone(&shared);
                 if kind == 0 {
                     running.spawn(registers::run(client, session, shared, id, rng));
@@ -180,7 +199,10 @@ impl Load {
                 }
             }
         }
-        Ok(Load { shared, clients: running })
+        Ok(Load {
+            shared,
+            clients: running,
+        })
     }
 
     /// Stops the clients and waits for calls in flight. Also returns the errors of clients that stopped early because
@@ -190,9 +212,27 @@ impl Load {
     /// If a client panicked, which is a bug in the load.
     pub async fn stop(self) -> (Histories, Vec<Error>) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let errors = self.clients.join_all().await.into_iter().filter_map(Result::err).collect();
+        let errors = self
+            .clients
+            .join_all()
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+            .collect();
         let shared = Arc::into_inner(self.shared).expect("all clients have ended");
-        let LoadState { registers, transactions, appends, .. } = shared;
-        (Histories { registers, transactions, appends: appends.into_inner() }, errors)
+        let LoadState {
+            registers,
+            transactions,
+            appends,
+            ..
+        } = shared;
+        (
+            Histories {
+                registers,
+                transactions,
+                appends: appends.into_inner(),
+            },
+            errors,
+        )
     }
 }

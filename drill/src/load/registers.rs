@@ -35,7 +35,10 @@ pub(super) async fn run(
         let key = Key(generation * KEYS + rng.random_range(0..KEYS));
         let action = match rng.random_range(0..10) {
             0..4 => KeyAction::Write(Value(shared.fresh())),
-            4..6 if seen.0 == key => KeyAction::Cas { expected: seen.1, new: Value(shared.fresh()) },
+            4..6 if seen.0 == key => KeyAction::Cas {
+                expected: seen.1,
+                new: Value(shared.fresh()),
+            },
             _ => KeyAction::Read,
         };
         if let Some(value) = call((&client, &session), &shared, id, key, action).await? {
@@ -60,26 +63,43 @@ async fn call(
     let value = |value: Value| Bytes::copy_from_slice(&value.0.to_be_bytes());
     let result = match action {
         KeyAction::Read => match client.get(TREE, name).await {
-            Ok(entry) => Ok(KeyResult::Value(entry.map(|entry| number(&entry.value)).transpose()?)),
+            Ok(entry) => Ok(KeyResult::Value(
+                entry.map(|entry| number(&entry.value)).transpose()?,
+            )),
             // A failed read has no effect, whatever the error.
             Err(_) => Err(CallOutcome::NotDone),
         },
-        KeyAction::Write(new) => send(session, Txn::new().put(TREE, name, value(new))).await.map(|_| KeyResult::Done),
+        KeyAction::Write(new) => send(session, Txn::new().put(TREE, name, value(new)))
+            .await
+            .map(|_| KeyResult::Done),
         KeyAction::Cas { expected, new } => {
             let txn = match expected {
                 Some(expected) => Txn::new().guard_value(TREE, name.clone(), value(expected)),
                 None => Txn::new().guard_missing(TREE, name.clone()),
             };
-            send(session, txn.put(TREE, name, value(new))).await.map(|done| KeyResult::Swapped(done.guards_held))
+            send(session, txn.put(TREE, name, value(new)))
+                .await
+                .map(|done| KeyResult::Swapped(done.guards_held))
         }
-        KeyAction::Delete => send(session, Txn::new().delete(TREE, name)).await.map(|_| KeyResult::Done),
+        KeyAction::Delete => send(session, Txn::new().delete(TREE, name))
+            .await
+            .map(|_| KeyResult::Done),
     };
-    shared.record(if action == KeyAction::Read { CallKind::Read } else { CallKind::Write }, &result, began_us);
+    shared.record(
+        if action == KeyAction::Read {
+            CallKind::Read
+        } else {
+            CallKind::Write
+        },
+        &result,
+        began_us,
+    );
     let known = match (action, &result) {
         (_, Ok(KeyResult::Value(value))) => Some(*value),
-        (KeyAction::Write(new) | KeyAction::Cas { new, .. }, Ok(KeyResult::Done | KeyResult::Swapped(true))) => {
-            Some(Some(new))
-        }
+        (
+            KeyAction::Write(new) | KeyAction::Cas { new, .. },
+            Ok(KeyResult::Done | KeyResult::Swapped(true)),
+        ) => Some(Some(new)),
         _ => None,
     };
     invoked.complete(match result {
@@ -92,6 +112,11 @@ async fn call(
 
 fn number(value: &[u8]) -> Result<Value> {
     let bytes = value.try_into();
-    let bytes = bytes.map_err(|_| Error::new(format!("a register of {TREE} holds {} bytes, not 8", value.len())))?;
+    let bytes = bytes.map_err(|_| {
+        Error::new(format!(
+            "a register of {TREE} holds {} bytes, not 8",
+            value.len()
+        ))
+    })?;
     Ok(Value(u64::from_be_bytes(bytes)))
 }

@@ -36,13 +36,19 @@ mod tests {
 
     #[test]
     fn markup_is_escaped() {
-        assert_eq!(escape("<b title=\"x\">&'\u{7}"), "&lt;b title=&quot;x&quot;&gt;&amp;&#39; ");
+        assert_eq!(
+            escape("<b title=\"x\">&'\u{7}"),
+            "&lt;b title=&quot;x&quot;&gt;&amp;&#39; "
+        );
         assert_eq!(escape("plain, ünïcode"), "plain, ünïcode");
     }
 
     #[test]
     fn times_have_two_or_three_digits() {
-        let found: Vec<String> = [480, 3_240, 48_000, 1_254_000, 83_000_000].into_iter().map(time).collect();
+        let found: Vec<String> = [480, 3_240, 48_000, 1_254_000, 83_000_000]
+            .into_iter()
+            .map(time)
+            .collect();
         assert_eq!(found, ["480 us", "3.2 ms", "48 ms", "1.25 s", "83.0 s"]);
     }
 }

@@ -32,8 +32,11 @@ pub fn page(about: &About, runs: &[Run]) -> String {
         runs.len(),
         style::CSS
     );
-    let (class, word) =
-        if good == runs.len() { ("good", "All verdicts are good") } else { ("bad", "Not all verdicts are good") };
+    let (class, word) = if good == runs.len() {
+        ("good", "All verdicts are good")
+    } else {
+        ("bad", "Not all verdicts are good")
+    };
     let _ = write!(
         out,
         "<h1>Calamus drill</h1><p class=\"verdict {class}\" id=\"verdict\">{word}: {good} of {} scenarios.</p>\
@@ -68,7 +71,11 @@ fn table(out: &mut String, runs: &[Run]) {
          </thead><tbody>",
     );
     for Run { verdict, .. } in runs {
-        let (class, word) = if verdict.is_good() { ("good", "good") } else { ("bad", "BAD") };
+        let (class, word) = if verdict.is_good() {
+            ("good", "good")
+        } else {
+            ("bad", "BAD")
+        };
         let name = escape(&verdict.scenario);
         let _ = write!(
             out,
@@ -82,7 +89,12 @@ fn table(out: &mut String, runs: &[Run]) {
             verdict.linearizable().word()
         );
         for gap in [verdict.write_gap, verdict.read_gap, verdict.redundancy] {
-            let _ = write!(out, "<td>{}</td><td>{}</td>", time(gap.p50_us), time(gap.max_us));
+            let _ = write!(
+                out,
+                "<td>{}</td><td>{}</td>",
+                time(gap.p50_us),
+                time(gap.max_us)
+            );
         }
         let _ = write!(out, "<td>{}</td></tr>", verdict.identical.word());
     }
@@ -90,9 +102,17 @@ fn table(out: &mut String, runs: &[Run]) {
 }
 
 fn section(out: &mut String, run: &Run) {
-    let Run { about, verdict, timeline } = run;
+    let Run {
+        about,
+        verdict,
+        timeline,
+    } = run;
     let name = escape(&verdict.scenario);
-    let (class, word) = if verdict.is_good() { ("good", "good") } else { ("bad", "BAD") };
+    let (class, word) = if verdict.is_good() {
+        ("good", "good")
+    } else {
+        ("bad", "BAD")
+    };
     let _ = write!(
         out,
         "<section id=\"{name}\"><h2>{name} <span class=\"verdict {class}\">{word}</span></h2><p>{}. <span class=\"soft\">\
@@ -101,7 +121,11 @@ fn section(out: &mut String, run: &Run) {
         time(verdict.took_ms * 1_000),
         verdict.seed
     );
-    let _ = write!(out, "<figure>{}</figure>", plot::svg(timeline, &format!("What happened in {}", verdict.scenario)));
+    let _ = write!(
+        out,
+        "<figure>{}</figure>",
+        plot::svg(timeline, &format!("What happened in {}", verdict.scenario))
+    );
     marks(out, timeline);
     for note in &verdict.notes {
         let _ = write!(out, "<p class=\"soft\">{}</p>", escape(note));
@@ -116,15 +140,30 @@ fn marks(out: &mut String, timeline: &Recorded) {
     out.push_str("<ol class=\"marks\">");
     for mark in timeline.marks.iter().take(MAX_MARKS) {
         let class = plot::kind(mark.kind);
-        let _ = write!(out, "<li class=\"{class}-text\">{}: {}</li>", time(mark.at_us), escape(&mark.what));
+        let _ = write!(
+            out,
+            "<li class=\"{class}-text\">{}: {}</li>",
+            time(mark.at_us),
+            escape(&mark.what)
+        );
     }
     out.push_str("</ol>");
-    if let Some(more) = timeline.marks.len().checked_sub(MAX_MARKS).filter(|more| *more > 0) {
-        let _ = write!(out, "<p class=\"soft\">and {more} more; the plot shows each.</p>");
+    if let Some(more) = timeline
+        .marks
+        .len()
+        .checked_sub(MAX_MARKS)
+        .filter(|more| *more > 0)
+    {
+        let _ = write!(
+            out,
+            "<p class=\"soft\">and {more} more; the plot shows each.</p>"
+        );
     }
 }
 
 fn capitalize(text: &str) -> String {
     let mut letters = text.chars();
-    letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
+    letters.next().map_or_else(String::new, |first| {
+        first.to_uppercase().chain(letters).collect()
+    })
 }

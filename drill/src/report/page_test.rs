@@ -1,7 +1,9 @@
 //! The page shows every result and escapes all text.
 
 use super::{About, page};
-use crate::timeline::{Answer, CallKind, Ending, Gap, Mark, MarkKind, Recorded, ReportedRole, RoleChange};
+use crate::timeline::{
+    Answer, CallKind, Ending, Gap, Mark, MarkKind, Recorded, ReportedRole, RoleChange,
+};
 use crate::verdict::{Judgement, Run, Verdict};
 
 fn run(scenario: &str, lost: u64) -> Run {
@@ -18,7 +20,12 @@ fn run(scenario: &str, lost: u64) -> Run {
         risen: 0,
         registers: Judgement::Good,
         transactions: Judgement::Good,
-        write_gap: Gap { faults: 1, p50_us: 31_000, p99_us: 31_000, max_us: 31_000 },
+        write_gap: Gap {
+            faults: 1,
+            p50_us: 31_000,
+            p99_us: 31_000,
+            max_us: 31_000,
+        },
         read_gap: Gap::default(),
         redundancy: Gap::default(),
         identical: Judgement::Good,
@@ -30,12 +37,28 @@ fn run(scenario: &str, lost: u64) -> Run {
         .map(|n| Answer {
             at_us: n * 10_000,
             took_us: 500 + n,
-            call: if n % 2 == 0 { CallKind::Read } else { CallKind::Write },
-            ending: if n % 90 == 0 { Ending::Unknown } else { Ending::Done },
+            call: if n % 2 == 0 {
+                CallKind::Read
+            } else {
+                CallKind::Write
+            },
+            ending: if n % 90 == 0 {
+                Ending::Unknown
+            } else {
+                Ending::Done
+            },
         })
         .collect();
-    let mark = |at_us, kind, what: &str| Mark { at_us, kind, what: what.to_owned() };
-    let role = |at_us, node: &str, seen| RoleChange { at_us, node: node.to_owned(), seen };
+    let mark = |at_us, kind, what: &str| Mark {
+        at_us,
+        kind,
+        what: what.to_owned(),
+    };
+    let role = |at_us, node: &str, seen| RoleChange {
+        at_us,
+        node: node.to_owned(),
+        seen,
+    };
     Run {
         about: "the <leader> is killed".to_owned(),
         verdict,
@@ -58,21 +81,39 @@ fn run(scenario: &str, lost: u64) -> Run {
 }
 
 fn about() -> About {
-    About { program: "calamus 0".to_owned(), began: "today".to_owned(), command: "calamus drill".to_owned() }
+    About {
+        program: "calamus 0".to_owned(),
+        began: "today".to_owned(),
+        command: "calamus drill".to_owned(),
+    }
 }
 
 #[test]
 fn a_page_shows_each_scenario_mark_and_node_and_is_self_contained() {
     let html = page(&about(), &[run("kill-leader", 0), run("cut-leader", 0)]);
-    for wanted in ["All verdicts are good", "kill-leader", "cut-leader", "1234", "31 ms", ">n1</text>", "a note"] {
+    for wanted in [
+        "All verdicts are good",
+        "kill-leader",
+        "cut-leader",
+        "1234",
+        "31 ms",
+        ">n1</text>",
+        "a note",
+    ] {
         assert!(html.contains(wanted), "{wanted}");
     }
     assert_eq!(html.matches("<svg").count(), 2);
     assert_eq!(html.matches("class=\"mark fault\"").count(), 2);
-    assert!(html.contains("kill -9 &quot;n1&quot; &amp; &lt;all&gt;"), "escaped in the list and the plot");
+    assert!(
+        html.contains("kill -9 &quot;n1&quot; &amp; &lt;all&gt;"),
+        "escaped in the list and the plot"
+    );
     assert!(!html.contains("<all>"));
     for foreign in ["http://", "https://", "<script", "@import", "url("] {
-        assert!(!html.contains(foreign), "{foreign}: the page must be self-contained");
+        assert!(
+            !html.contains(foreign),
+            "{foreign}: the page must be self-contained"
+        );
     }
 }
 

@@ -32,13 +32,24 @@ struct Plot<'r> {
 
 /// The SVG of a timeline.
 pub(super) fn svg(recorded: &Recorded, title: &str) -> String {
-    let mut nodes: Vec<&str> = recorded.roles.iter().map(|change| change.node.as_str()).collect();
+    let mut nodes: Vec<&str> = recorded
+        .roles
+        .iter()
+        .map(|change| change.node.as_str())
+        .collect();
     nodes.sort_unstable();
     nodes.dedup();
-    let mut plot = Plot { recorded, series: Series::of(recorded), nodes, out: String::new() };
+    let mut plot = Plot {
+        recorded,
+        series: Series::of(recorded),
+        nodes,
+        out: String::new(),
+    };
     let height = plot.bottom() + BOTTOM;
     let title = escape(title);
-    plot.out = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{title}"><title>{title}</title>"#);
+    plot.out = format!(
+        r#"<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{title}"><title>{title}</title>"#
+    );
     plot.rates();
     plot.latencies();
     plot.roles();
@@ -60,12 +71,18 @@ impl Plot<'_> {
 
     fn text(&mut self, x: f64, y: f64, anchor: &str, class: &str, text: &str) {
         let text = escape(text);
-        let _ = write!(self.out, r#"<text x="{x:.1}" y="{y:.1}" text-anchor="{anchor}" class="{class}">{text}</text>"#);
+        let _ = write!(
+            self.out,
+            r#"<text x="{x:.1}" y="{y:.1}" text-anchor="{anchor}" class="{class}">{text}</text>"#
+        );
     }
 
     fn line(&mut self, from: (f64, f64), to: (f64, f64), class: &str) {
         let ((x1, y1), (x2, y2)) = (from, to);
-        let _ = write!(self.out, r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" class="{class}"/>"#);
+        let _ = write!(
+            self.out,
+            r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" class="{class}"/>"#
+        );
     }
 
     /// Draws a curve, with a gap wherever `y` returns `None`.
@@ -77,14 +94,25 @@ impl Plot<'_> {
                 continue;
             };
             let command = if pen_down { 'L' } else { 'M' };
-            let _ = write!(path, "{command}{:.1} {y:.1}", self.x(self.series.middle(place)));
+            let _ = write!(
+                path,
+                "{command}{:.1} {y:.1}",
+                self.x(self.series.middle(place))
+            );
             pen_down = true;
         }
         let _ = write!(self.out, r#"<path class="curve {class}" d="{path}"/>"#);
     }
 
     fn rates(&mut self) {
-        let most = self.series.slices.iter().map(|s| s.writes.max(s.reads)).max().unwrap_or(0).max(1);
+        let most = self
+            .series
+            .slices
+            .iter()
+            .map(|s| s.writes.max(s.reads))
+            .max()
+            .unwrap_or(0)
+            .max(1);
         let (bottom, scale) = (TOP + RATES, RATES / f64::from(most));
         self.line((LEFT, bottom), (WIDTH - RIGHT, bottom), "axis");
         self.line((LEFT, TOP), (WIDTH - RIGHT, TOP), "axis");
@@ -92,8 +120,12 @@ impl Plot<'_> {
         self.text(LEFT - 6.0, TOP + 10.0, "end", "", &top);
         self.text(LEFT - 6.0, bottom, "end", "", "0");
         self.text(4.0, TOP + RATES / 2.0, "start", "name", "answers");
-        self.curve("read", |slice| Some(bottom - f64::from(slice.reads) * scale));
-        self.curve("write", |slice| Some(bottom - f64::from(slice.writes) * scale));
+        self.curve("read", |slice| {
+            Some(bottom - f64::from(slice.reads) * scale)
+        });
+        self.curve("write", |slice| {
+            Some(bottom - f64::from(slice.writes) * scale)
+        });
         for place in 0..self.series.slices.len() {
             let failed = self.series.slices[place].failed;
             if failed > 0 {
@@ -112,9 +144,18 @@ impl Plot<'_> {
     fn latencies(&mut self) {
         let top = TOP + RATES + BETWEEN;
         let bottom = top + LATENCIES;
-        let most = self.series.slices.iter().map(|slice| slice.max_us).max().unwrap_or(0).max(10_000) as f64;
+        let most = self
+            .series
+            .slices
+            .iter()
+            .map(|slice| slice.max_us)
+            .max()
+            .unwrap_or(0)
+            .max(10_000) as f64;
         let decades = (most / LEAST_US).log10().ceil();
-        let y = move |us: u64| bottom - ((us as f64).max(LEAST_US) / LEAST_US).log10() / decades * LATENCIES;
+        let y = move |us: u64| {
+            bottom - ((us as f64).max(LEAST_US) / LEAST_US).log10() / decades * LATENCIES
+        };
         // Put the title above the axis, because a label can appear at any height on it.
         self.text(4.0, top - 9.0, "start", "name", "latency");
         for decade in 0..=decades as u32 {
@@ -131,11 +172,22 @@ impl Plot<'_> {
         for (row, node) in self.nodes.clone().into_iter().enumerate() {
             let y = first + row as f64 * ROLE_STEP;
             self.text(LEFT - 6.0, y + 12.0, "end", "name", node);
-            let changes: Vec<_> = self.recorded.roles.iter().filter(|change| change.node == node).collect();
+            let changes: Vec<_> = self
+                .recorded
+                .roles
+                .iter()
+                .filter(|change| change.node == node)
+                .collect();
             for (place, change) in changes.iter().enumerate() {
-                let until = changes.get(place + 1).map_or(self.recorded.length_us, |next| next.at_us);
+                let until = changes
+                    .get(place + 1)
+                    .map_or(self.recorded.length_us, |next| next.at_us);
                 let (from, to) = (self.x(change.at_us), self.x(until));
-                let class = if change.seen == ReportedRole::Silent { "silent" } else { change.seen.word() };
+                let class = if change.seen == ReportedRole::Silent {
+                    "silent"
+                } else {
+                    change.seen.word()
+                };
                 let _ = write!(
                     self.out,
                     r#"<rect class="{class}" x="{from:.1}" y="{y:.1}" width="{:.1}" height="{ROLE}"><title>{}: {} from {} to {}</title></rect>"#,
@@ -163,7 +215,13 @@ impl Plot<'_> {
             if numbered {
                 // Alternate between two rows, so that adjacent numbers do not overlap.
                 let y = if number % 2 == 0 { 9.0 } else { 19.0 };
-                self.text(x, y, "middle", &format!("tag {class}"), &(number + 1).to_string());
+                self.text(
+                    x,
+                    y,
+                    "middle",
+                    &format!("tag {class}"),
+                    &(number + 1).to_string(),
+                );
             }
         }
     }
@@ -172,10 +230,18 @@ impl Plot<'_> {
         let y = self.bottom();
         self.line((LEFT, y), (WIDTH - RIGHT, y), "axis");
         let seconds = self.recorded.length_us / 1_000_000;
-        let step =
-            [1, 2, 5, 10, 20, 30, 60, 120, 300, 600].into_iter().find(|step| seconds / step <= 12).unwrap_or(1200);
+        let step = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600]
+            .into_iter()
+            .find(|step| seconds / step <= 12)
+            .unwrap_or(1200);
         for second in (0..=seconds).step_by(usize::try_from(step).unwrap_or(1)) {
-            self.text(self.x(second * 1_000_000), y + 16.0, "middle", "", &format!("{second} s"));
+            self.text(
+                self.x(second * 1_000_000),
+                y + 16.0,
+                "middle",
+                "",
+                &format!("{second} s"),
+            );
         }
     }
 }

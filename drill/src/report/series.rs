@@ -32,7 +32,9 @@ impl Series {
         let count = usize::try_from(recorded.length_us / slice_us + 1).unwrap_or(1);
         let (mut slices, mut times) = (vec![Slice::default(); count], vec![Vec::new(); count]);
         for answer in &recorded.answers {
-            let place = usize::try_from(answer.at_us / slice_us).unwrap_or(usize::MAX).min(count - 1);
+            let place = usize::try_from(answer.at_us / slice_us)
+                .unwrap_or(usize::MAX)
+                .min(count - 1);
             let slice: &mut Slice = &mut slices[place];
             match (answer.ending, answer.call) {
                 (Ending::Done, CallKind::Write) => slice.writes += 1,
@@ -69,22 +71,38 @@ mod tests {
 
     #[test]
     fn every_answer_is_counted_once() {
-        let answer = |at_us, call, ending| Answer { at_us, took_us: at_us / 10, call, ending };
+        let answer = |at_us, call, ending| Answer {
+            at_us,
+            took_us: at_us / 10,
+            call,
+            ending,
+        };
         let answers = vec![
             answer(10, CallKind::Write, Ending::Done),
             answer(49_999, CallKind::Read, Ending::Done),
             answer(50_000, CallKind::Write, Ending::Unknown),
             answer(120_000, CallKind::Write, Ending::Done),
         ];
-        let series = Series::of(&Recorded { length_us: 120_000, answers, ..Recorded::default() });
-        let counts: Vec<_> = series.slices.iter().map(|s| (s.writes, s.reads, s.failed, s.max_us)).collect();
+        let series = Series::of(&Recorded {
+            length_us: 120_000,
+            answers,
+            ..Recorded::default()
+        });
+        let counts: Vec<_> = series
+            .slices
+            .iter()
+            .map(|s| (s.writes, s.reads, s.failed, s.max_us))
+            .collect();
         assert_eq!(counts, [(1, 1, 0, 4_999), (0, 0, 1, 0), (1, 0, 0, 12_000)]);
         assert_eq!(series.rate(5), 100.0);
     }
 
     #[test]
     fn a_long_drill_has_no_more_slices_than_a_plot_can_show() {
-        let series = Series::of(&Recorded { length_us: 600_000_000, ..Recorded::default() });
+        let series = Series::of(&Recorded {
+            length_us: 600_000_000,
+            ..Recorded::default()
+        });
         assert!(series.slices.len() as u64 <= MAX_SLICES + 1);
     }
 }

@@ -17,10 +17,16 @@ pub(super) async fn lost_directory(stage: &mut Stage) -> Result<()> {
 }
 
 async fn wipe_and_rejoin(stage: &mut Stage, node: usize) -> Result<()> {
-    let since = stage.fault(format!("kill -9 {}, and its directory is removed", stage.cluster.name(node)));
+    let since = stage.fault(format!(
+        "kill -9 {}, and its directory is removed",
+        stage.cluster.name(node)
+    ));
     stage.cluster.wipe(node)?;
     stage.wait_for_write(since).await?;
-    stage.repair(format!("{} joins with an empty directory", stage.cluster.name(node)));
+    stage.repair(format!(
+        "{} joins with an empty directory",
+        stage.cluster.name(node)
+    ));
     let host = stage.cluster.leader().await?;
     stage.cluster.rejoin(node, host)?;
     stage.wait_for_recovery(since).await
@@ -40,8 +46,16 @@ pub(super) async fn rolling_restart(stage: &mut Stage) -> Result<()> {
 /// Transfers leadership to the most up-to-date voter.
 pub(super) async fn transfer(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
-    let since = stage.fault(format!("{} hands leadership over", stage.cluster.name(leader)));
-    let to = stage.client.cluster().transfer("").await.context("cannot transfer leadership")?;
+    let since = stage.fault(format!(
+        "{} hands leadership over",
+        stage.cluster.name(leader)
+    ));
+    let to = stage
+        .client
+        .cluster()
+        .transfer("")
+        .await
+        .context("cannot transfer leadership")?;
     stage.note(format!("{to} leads"));
     stage.wait_for_recovery(since).await
 }
@@ -58,7 +72,12 @@ pub(super) async fn replace(stage: &mut Stage) -> Result<()> {
     stage.watch_nodes();
     stage.repair(format!("{} joins", stage.cluster.name(new)));
     stage.cluster.joined(new).await?;
-    stage.client.cluster().remove(&old_name, "").await.context(format!("cannot remove {old_name}"))?;
+    stage
+        .client
+        .cluster()
+        .remove(&old_name, "")
+        .await
+        .context(format!("cannot remove {old_name}"))?;
     stage.cluster.forget(old)?;
     stage.watch_nodes();
     stage.note(format!("{old_name} is removed"));
@@ -72,8 +91,14 @@ pub(super) async fn seed(stage: &mut Stage) -> Result<()> {
     wipe_and_rejoin(stage, node).await?;
     let status = stage.cluster.nodes()[node].status().await;
     match status.map(|status| status.seedings_begun) {
-        Some(begun) if begun > 0 => stage.remark(format!("{begun} seeding filled {}", stage.cluster.name(node))),
-        _ => stage.finding(format!("{} was not seeded, so the scenario proves nothing", stage.cluster.name(node))),
+        Some(begun) if begun > 0 => stage.remark(format!(
+            "{begun} seeding filled {}",
+            stage.cluster.name(node)
+        )),
+        _ => stage.finding(format!(
+            "{} was not seeded, so the scenario proves nothing",
+            stage.cluster.name(node)
+        )),
     }
     Ok(())
 }
@@ -86,12 +111,18 @@ pub(super) async fn fill(stage: &mut Stage, bytes: usize) -> Result<()> {
     stage.note(format!("writing {} MiB", bytes >> 20));
     let mut value = vec![0; VALUE_BYTES];
     for batch in 0..bytes / (VALUE_BYTES * PER_TXN) {
-        let mut txn = calamus_client::Txn::new().idempotent().deadline(Duration::from_secs(60));
+        let mut txn = calamus_client::Txn::new()
+            .idempotent()
+            .deadline(Duration::from_secs(60));
         for number in 0..PER_TXN {
             stage.rng.fill_bytes(&mut value);
             txn = txn.put("drill-filling", format!("{batch}-{number}"), value.clone());
         }
-        stage.client.txn(txn).await.context("cannot write the bulk data")?;
+        stage
+            .client
+            .txn(txn)
+            .await
+            .context("cannot write the bulk data")?;
     }
     Ok(())
 }

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use crate::checker::{self, Bounds};
 use crate::history::{
-    ClientId, Element, Key, KeyHistory, Outcome, Step, TransactionCall, TransactionHistory, TransactionResult, file,
+    ClientId, Element, Key, KeyHistory, Outcome, Step, TransactionCall, TransactionHistory,
+    TransactionResult, file,
 };
 use crate::load::{CallOutcome, Histories, Lists};
 use crate::timeline::{CallKind, Ending, Gap, MarkKind, Recorded, gaps};
@@ -38,35 +39,70 @@ pub(super) struct Appends {
 /// Checks a load's records against the final `lists`. If the lists could not be read, which is a separate finding, lost
 /// writes are not counted.
 pub(super) async fn all(histories: Histories, lists: Option<Lists>) -> Checked {
-    let appends = lists.as_ref().map(|lists| appends(&histories.appends, lists)).unwrap_or_default();
+    let appends = lists
+        .as_ref()
+        .map(|lists| appends(&histories.appends, lists))
+        .unwrap_or_default();
     if let Some(lists) = lists {
         // Add a final transaction that reads all lists.
         let steps = lists.keys().map(|list| Step::Read(Key(*list))).collect();
-        let read = histories.transactions.invoke(LAST_READER, TransactionCall { steps });
-        let lists = lists.into_values().map(|list| list.into_iter().map(Element).collect()).collect();
-        read.complete(Outcome::Ok(TransactionResult { txn_id: None, lists }));
+        let read = histories
+            .transactions
+            .invoke(LAST_READER, TransactionCall { steps });
+        let lists = lists
+            .into_values()
+            .map(|list| list.into_iter().map(Element).collect())
+            .collect();
+        read.complete(Outcome::Ok(TransactionResult {
+            txn_id: None,
+            lists,
+        }));
     }
-    let (keys, transactions) = (histories.registers.history(), histories.transactions.history());
+    let (keys, transactions) = (
+        histories.registers.history(),
+        histories.transactions.history(),
+    );
     let checked = tokio::task::spawn_blocking(move || {
         let of_keys = judgement(checker::linearizable(&keys, &Bounds::default()));
         let of_transactions = judgement(checker::transactions(&transactions));
-        Checked { appends, keys, transactions, of_keys, of_transactions }
+        Checked {
+            appends,
+            keys,
+            transactions,
+            of_keys,
+            of_transactions,
+        }
     });
-    checked.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+    checked
+        .await
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
 impl Checked {
     /// Builds a verdict. The caller adds the recovery times, the file comparison, findings and notes.
-    pub(super) fn verdict(&self, scenario: &str, seed: u64, recorded: &Recorded, started: Instant) -> Verdict {
+    pub(super) fn verdict(
+        &self,
+        scenario: &str,
+        seed: u64,
+        recorded: &Recorded,
+        started: Instant,
+    ) -> Verdict {
         let count = |call, ending| {
-            let of = recorded.answers.iter().filter(|answer| answer.call == call && answer.ending == ending);
+            let of = recorded
+                .answers
+                .iter()
+                .filter(|answer| answer.call == call && answer.ending == ending);
             of.count() as u64
         };
         let writes = |ending| count(CallKind::Write, ending);
         Verdict {
             scenario: scenario.to_owned(),
             seed,
-            faults: recorded.marks.iter().filter(|mark| mark.kind == MarkKind::Fault).count(),
+            faults: recorded
+                .marks
+                .iter()
+                .filter(|mark| mark.kind == MarkKind::Fault)
+                .count(),
             acknowledged: writes(Ending::Done),
             refused: writes(Ending::Refused),
             unknown: writes(Ending::Unknown),
@@ -88,7 +124,8 @@ impl Checked {
 
     /// Writes the histories into a directory, so that they can be checked again.
     pub(super) fn keep(&self, directory: &Path) -> std::io::Result<()> {
-        let create = |name: &str| std::fs::File::create(directory.join(name)).map(std::io::BufWriter::new);
+        let create =
+            |name: &str| std::fs::File::create(directory.join(name)).map(std::io::BufWriter::new);
         file::write(&self.keys, create("keys.history.jsonl")?)?;
         file::write(&self.transactions, create("transactions.history.jsonl")?)
     }
@@ -138,7 +175,11 @@ mod tests {
         ]);
         let lists = Lists::from([(0, vec![1, 2, 5]), (1, vec![2, 6])]);
         let found = appends(&outcomes, &lists);
-        let wanted = Appends { lost: 1, doubled: 1, risen: 1 };
+        let wanted = Appends {
+            lost: 1,
+            doubled: 1,
+            risen: 1,
+        };
         assert_eq!(found, wanted);
     }
 }

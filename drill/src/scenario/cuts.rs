@@ -35,7 +35,9 @@ pub(super) async fn follower(stage: &mut Stage) -> Result<()> {
     stage.wait_for_new_write().await?;
     stage.for_a_while(OUTAGE).await;
     heal(stage, since).await?;
-    stage.check_same_leader(leadership, "a follower that was cut off came back").await
+    stage
+        .check_same_leader(leadership, "a follower that was cut off came back")
+        .await
 }
 
 /// The leader can receive but not send. The others must replace it.
@@ -44,7 +46,11 @@ pub(super) async fn one_way(stage: &mut Stage) -> Result<()> {
     let name = stage.cluster.name(leader).to_owned();
     let since = stage.fault(format!("{name}, the leader, cannot send"));
     for other in stage.cluster.others(leader) {
-        stage.cluster.links().cut_one_way(&name, stage.cluster.name(other)).await?;
+        stage
+            .cluster
+            .links()
+            .cut_one_way(&name, stage.cluster.name(other))
+            .await?;
     }
     stage.wait_for_new_write().await?;
     stage.for_a_while(OUTAGE / 2).await;
@@ -56,7 +62,12 @@ pub(super) async fn one_way(stage: &mut Stage) -> Result<()> {
 pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let name = stage.cluster.name(leader).to_owned();
-    let names: Vec<String> = stage.cluster.nodes().iter().map(|node| node.name().to_owned()).collect();
+    let names: Vec<String> = stage
+        .cluster
+        .nodes()
+        .iter()
+        .map(|node| node.name().to_owned())
+        .collect();
     let since = stage.fault(format!("{name}, the leader, cannot receive"));
     Cut::Deaf(name).apply(stage, &names).await?;
     stage.wait_for_new_write().await?;
@@ -67,9 +78,14 @@ pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
 pub(super) async fn flap(stage: &mut Stage) -> Result<()> {
     let leadership = stage.leader_and_term().await?;
     let follower = stage.draw_other(leadership.0);
-    let (from, to) = (stage.cluster.name(leadership.0).to_owned(), stage.cluster.name(follower).to_owned());
-    let since =
-        stage.fault(format!("connections between {from}, the leader, and {to} break every {} ms", FLAP.as_millis()));
+    let (from, to) = (
+        stage.cluster.name(leadership.0).to_owned(),
+        stage.cluster.name(follower).to_owned(),
+    );
+    let since = stage.fault(format!(
+        "connections between {from}, the leader, and {to} break every {} ms",
+        FLAP.as_millis()
+    ));
     for _ in 0..FLAPS {
         stage.cluster.links().proxy(&from, &to).reset().await;
         stage.cluster.links().proxy(&to, &from).reset().await;
@@ -77,13 +93,20 @@ pub(super) async fn flap(stage: &mut Stage) -> Result<()> {
     }
     stage.repair("the connections are stable again");
     stage.wait_for_recovery(since).await?;
-    stage.check_same_leader(leadership, "one connection flapped").await
+    stage
+        .check_same_leader(leadership, "one connection flapped")
+        .await
 }
 
 /// Applies a random partition.
 pub(super) async fn random(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
-    let mut names: Vec<String> = stage.cluster.nodes().iter().map(|node| node.name().to_owned()).collect();
+    let mut names: Vec<String> = stage
+        .cluster
+        .nodes()
+        .iter()
+        .map(|node| node.name().to_owned())
+        .collect();
     let leader = names[leader].clone();
     names.shuffle(&mut stage.rng);
     let (one, other) = (names[0].clone(), names[1].clone());

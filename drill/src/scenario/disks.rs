@@ -17,8 +17,16 @@ const FULL: Duration = Duration::from_secs(2);
 
 /// Slows the leader's disk down. Writes must continue, under any leader.
 pub(super) async fn slow(stage: &mut Stage) -> Result<()> {
-    let fault = DiskFault { sync_delay_ms: SLOW_MS, ..DiskFault::default() };
-    let (node, since) = break_leader(stage, fault, format!("every sync takes {SLOW_MS} ms longer")).await?;
+    let fault = DiskFault {
+        sync_delay_ms: SLOW_MS,
+        ..DiskFault::default()
+    };
+    let (node, since) = break_leader(
+        stage,
+        fault,
+        format!("every sync takes {SLOW_MS} ms longer"),
+    )
+    .await?;
     stage.for_a_while(SLOW).await;
     stage.wait_for_new_write().await?;
     repair(stage, node, since).await
@@ -26,7 +34,10 @@ pub(super) async fn slow(stage: &mut Stage) -> Result<()> {
 
 /// Blocks the leader's syncs. Another node must take over.
 pub(super) async fn hung(stage: &mut Stage) -> Result<()> {
-    let fault = DiskFault { hang_syncs: true, ..DiskFault::default() };
+    let fault = DiskFault {
+        hang_syncs: true,
+        ..DiskFault::default()
+    };
     let (node, since) = break_leader(stage, fault, "syncs do not return".to_owned()).await?;
     stage.another_leads(node).await?;
     stage.wait_for_new_write().await?;
@@ -36,7 +47,10 @@ pub(super) async fn hung(stage: &mut Stage) -> Result<()> {
 
 /// Fills the leader's disk. The remaining quorum must continue.
 pub(super) async fn full(stage: &mut Stage) -> Result<()> {
-    let fault = DiskFault { space_limit: Some(0), ..DiskFault::default() };
+    let fault = DiskFault {
+        space_limit: Some(0),
+        ..DiskFault::default()
+    };
     let (node, since) = break_leader(stage, fault, "there is no space".to_owned()).await?;
     stage.for_a_while(FULL).await;
     stage.wait_for_new_write().await?;
@@ -45,14 +59,20 @@ pub(super) async fn full(stage: &mut Stage) -> Result<()> {
 
 async fn break_leader(stage: &mut Stage, fault: DiskFault, what: String) -> Result<(usize, u64)> {
     let leader = stage.cluster.leader().await?;
-    let since = stage.fault(format!("on the disk of {}, the leader, {what}", stage.cluster.name(leader)));
+    let since = stage.fault(format!(
+        "on the disk of {}, the leader, {what}",
+        stage.cluster.name(leader)
+    ));
     stage.cluster.nodes()[leader].set_disk(fault)?;
     Ok((leader, since))
 }
 
 async fn repair(stage: &mut Stage, node: usize, since: u64) -> Result<()> {
     stage.hold().await;
-    stage.repair(format!("the disk of {} works again", stage.cluster.name(node)));
+    stage.repair(format!(
+        "the disk of {} works again",
+        stage.cluster.name(node)
+    ));
     stage.cluster.nodes()[node].set_disk(DiskFault::default())?;
     stage.wait_for_recovery(since).await
 }

@@ -40,7 +40,10 @@ pub(super) async fn all(stage: &mut Stage) -> Result<()> {
 /// Freezes the leader for a while, as a debugger or heavy swapping would.
 pub(super) async fn freeze_leader(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
-    let since = stage.fault(format!("{}, the leader, is frozen", stage.cluster.name(leader)));
+    let since = stage.fault(format!(
+        "{}, the leader, is frozen",
+        stage.cluster.name(leader)
+    ));
     stage.cluster.nodes()[leader].freeze().await?;
     let resumed = stage.wait_for_write(since).await;
     if resumed.is_ok() {

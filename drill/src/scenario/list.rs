@@ -35,12 +35,26 @@ pub(crate) struct Topology {
     pub(crate) moves_to_tls: bool,
 }
 
-const DIRECT: Topology = Topology { nodes: 3, proxied: false, flags: &[], moves_to_tls: false };
-const MOVING: Topology = Topology { moves_to_tls: true, ..DIRECT };
-const PROXIED: Topology = Topology { proxied: true, ..DIRECT };
+const DIRECT: Topology = Topology {
+    nodes: 3,
+    proxied: false,
+    flags: &[],
+    moves_to_tls: false,
+};
+const MOVING: Topology = Topology {
+    moves_to_tls: true,
+    ..DIRECT
+};
+const PROXIED: Topology = Topology {
+    proxied: true,
+    ..DIRECT
+};
 const ALONE: Topology = Topology { nodes: 1, ..DIRECT };
 /// Retains little journal, so that a wiped node must be seeded.
-const SHORT_JOURNAL: Topology = Topology { flags: &["--checkpoint-mib", "8", "--retention-mib", "8"], ..DIRECT };
+const SHORT_JOURNAL: Topology = Topology {
+    flags: &["--checkpoint-mib", "8", "--retention-mib", "8"],
+    ..DIRECT
+};
 
 /// Keeps the table at one line per scenario.
 macro_rules! scenarios {
@@ -84,7 +98,11 @@ pub fn all() -> &'static [Scenario] {
 
 /// The scenarios that run by default.
 pub fn standard() -> Vec<Scenario> {
-    all().iter().copied().filter(|scenario| scenario.standard).collect()
+    all()
+        .iter()
+        .copied()
+        .filter(|scenario| scenario.standard)
+        .collect()
 }
 
 /// Finds a scenario by name.
@@ -92,9 +110,17 @@ pub fn standard() -> Vec<Scenario> {
 /// # Errors
 /// If the name is unknown. The message lists the valid names.
 pub fn find(name: &str) -> Result<Scenario, String> {
-    let names = || all().iter().map(|scenario| scenario.name).collect::<Vec<_>>().join(", ");
+    let names = || {
+        all()
+            .iter()
+            .map(|scenario| scenario.name)
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
     let found = all().iter().find(|scenario| scenario.name == name);
-    found.copied().ok_or_else(|| format!("there is no scenario `{name}`; there are {}", names()))
+    found
+        .copied()
+        .ok_or_else(|| format!("there is no scenario `{name}`; there are {}", names()))
 }
 
 impl std::fmt::Debug for Scenario {
@@ -111,7 +137,14 @@ mod tests {
     fn names_are_unique_and_found() {
         for scenario in all() {
             assert_eq!(find(scenario.name).unwrap().about, scenario.about);
-            assert_eq!(all().iter().filter(|other| other.name == scenario.name).count(), 1, "{scenario:?}");
+            assert_eq!(
+                all()
+                    .iter()
+                    .filter(|other| other.name == scenario.name)
+                    .count(),
+                1,
+                "{scenario:?}"
+            );
             assert!(scenario.rounds > 0);
         }
         assert!(find("kill").unwrap_err().contains("kill-leader"));

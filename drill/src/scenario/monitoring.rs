@@ -18,9 +18,14 @@ pub struct Monitoring {
 impl Monitoring {
     /// Replaces the list of nodes.
     pub(super) fn publish(&self, nodes: &[&Node]) -> Result<()> {
-        let Some(file) = &self.targets else { return Ok(()) };
+        let Some(file) = &self.targets else {
+            return Ok(());
+        };
         let addresses: Vec<_> = nodes.iter().map(|node| node.address()).collect();
-        let (text, new) = (serde_json::json!([{ "targets": addresses }]).to_string(), file.with_added_extension("new"));
+        let (text, new) = (
+            serde_json::json!([{ "targets": addresses }]).to_string(),
+            file.with_added_extension("new"),
+        );
         let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, file));
         written.context(format!("cannot write {}", file.display()))
     }

@@ -79,8 +79,13 @@ pub async fn run_monitored(
 ) -> Result<Run> {
     let started = Instant::now();
     let topology = scenario.topology;
-    let mut plan = Plan { proxied: topology.proxied, nodes: topology.nodes, ..settings.plan.clone() };
-    plan.flags.extend(topology.flags.iter().map(|&flag| flag.to_owned()));
+    let mut plan = Plan {
+        proxied: topology.proxied,
+        nodes: topology.nodes,
+        ..settings.plan.clone()
+    };
+    plan.flags
+        .extend(topology.flags.iter().map(|&flag| flag.to_owned()));
     let mut cluster = Cluster::new(plan)?;
     cluster.control_disks()?;
     prepare(&mut cluster)?;
@@ -91,8 +96,18 @@ pub async fn run_monitored(
     let credentials = cluster.credentials();
     let timeline = Arc::new(Timeline::default());
     begun(&timeline);
-    let options = LoadOptions { clients: CLIENTS, rate: settings.rate, seed: settings.seed };
-    let load = Load::begin_as(&cluster.addresses(), &credentials, &options, Arc::clone(&timeline)).await?;
+    let options = LoadOptions {
+        clients: CLIENTS,
+        rate: settings.rate,
+        seed: settings.seed,
+    };
+    let load = Load::begin_as(
+        &cluster.addresses(),
+        &credentials,
+        &options,
+        Arc::clone(&timeline),
+    )
+    .await?;
     let client = cluster.client(load::client_options()).await?;
     let mut stage = Stage {
         cluster,
@@ -113,7 +128,9 @@ pub async fn run_monitored(
     // The nodes must not stop before the monitoring has let go of them.
     stage.hold().await;
     let (histories, errors) = load.stop().await;
-    stage.findings.extend(errors.iter().map(ToString::to_string));
+    stage
+        .findings
+        .extend(errors.iter().map(ToString::to_string));
     watching.abort();
     Ok(verdict(stage, scenario, &settings, histories, started).await)
 }
@@ -146,7 +163,10 @@ async fn verdict(
     let recorded = stage.timeline.recorded();
     let lists = read_all(&mut stage).await;
     let identical = match &lists {
-        Ok(_) => stage.cluster.end().await.map_or_else(|error| Judgement::Bad(error.to_string()), |_| Judgement::Good),
+        Ok(_) => stage.cluster.end().await.map_or_else(
+            |error| Judgement::Bad(error.to_string()),
+            |_| Judgement::Good,
+        ),
         Err(error) => Judgement::Bad(format!("the nodes do not reach the same state: {error}")),
     };
     let checked = check::all(histories, lists.ok()).await;
@@ -157,13 +177,23 @@ async fn verdict(
         notes: std::mem::take(&mut stage.notes),
         ..checked.verdict(scenario.name, settings.seed, &recorded, started)
     };
-    let mut run = Run { about: scenario.about.to_owned(), verdict, timeline: recorded };
+    let mut run = Run {
+        about: scenario.about.to_owned(),
+        verdict,
+        timeline: recorded,
+    };
     if !run.verdict.is_good() && settings.keep {
         let home = stage.cluster.keep();
         let words = match checked.keep(&home) {
-            Ok(()) => format!("the nodes' directories, logs and the histories are kept in {}", home.display()),
+            Ok(()) => format!(
+                "the nodes' directories, logs and the histories are kept in {}",
+                home.display()
+            ),
             Err(error) => {
-                format!("the nodes' directories are kept in {}; cannot write the histories: {error}", home.display())
+                format!(
+                    "the nodes' directories are kept in {}; cannot write the histories: {error}",
+                    home.display()
+                )
             }
         };
         run.verdict.notes.push(words);
@@ -176,14 +206,28 @@ async fn read_all(stage: &mut Stage) -> Result<Lists> {
     stage.cluster.redundant().await?;
     stage.cluster.settle().await?;
     let mut first: Option<(String, Lists)> = None;
-    for (node, _) in stage.cluster.nodes().iter().enumerate().filter(|(_, node)| node.belongs()) {
-        let (name, lists) =
-            (stage.cluster.name(node).to_owned(), decode_lists(&stage.cluster.scan(node, LISTS).await?)?);
+    for (node, _) in stage
+        .cluster
+        .nodes()
+        .iter()
+        .enumerate()
+        .filter(|(_, node)| node.belongs())
+    {
+        let (name, lists) = (
+            stage.cluster.name(node).to_owned(),
+            decode_lists(&stage.cluster.scan(node, LISTS).await?)?,
+        );
         match &first {
             None => first = Some((name, lists)),
             Some((_, same)) if *same == lists => {}
-            Some((other, _)) => return Err(Error::new(format!("{other} and {name} hold different lists"))),
+            Some((other, _)) => {
+                return Err(Error::new(format!(
+                    "{other} and {name} hold different lists"
+                )));
+            }
         }
     }
-    first.map(|(_, lists)| lists).ok_or_else(|| Error::new("there is no node"))
+    first
+        .map(|(_, lists)| lists)
+        .ok_or_else(|| Error::new("there is no node"))
 }

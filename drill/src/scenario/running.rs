@@ -52,7 +52,10 @@ struct Drill {
 ///
 /// # Errors
 /// If the drill cannot run, or its trees already exist.
-pub async fn run_running(cluster: RunningCluster, begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync)) -> Result<Run> {
+pub async fn run_running(
+    cluster: RunningCluster,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Run> {
     run_running_as(cluster, Credentials::default(), begun).await
 }
 
@@ -67,40 +70,92 @@ pub async fn run_running_as(
 ) -> Result<Run> {
     let started = Instant::now();
     // Validate the pid files before changing anything.
-    cluster.pid_files.iter().try_for_each(|file| pid_of(file).map(drop))?;
-    let client = Client::connect_as(cluster.endpoints.clone(), load::client_options(), credentials.clone()).await;
+    cluster
+        .pid_files
+        .iter()
+        .try_for_each(|file| pid_of(file).map(drop))?;
+    let client = Client::connect_as(
+        cluster.endpoints.clone(),
+        load::client_options(),
+        credentials.clone(),
+    )
+    .await;
     let client = client.context("no node of the cluster answers")?;
     refuse_leftovers(&client).await?;
     let members = members(&client).await?;
     let timeline = Arc::new(Timeline::default());
     begun(&timeline);
     let poller = RolePoller::new(credentials.clone());
-    poller.set(members.iter().map(|member| (member.name.as_str(), member.address.as_str())));
+    poller.set(
+        members
+            .iter()
+            .map(|member| (member.name.as_str(), member.address.as_str())),
+    );
     let watching = poller.run(Arc::clone(&timeline));
-    let options = LoadOptions { clients: CLIENTS, rate: cluster.rate, seed: cluster.seed };
-    let addresses: Vec<String> = members.iter().map(|member| member.address.clone()).collect();
+    let options = LoadOptions {
+        clients: CLIENTS,
+        rate: cluster.rate,
+        seed: cluster.seed,
+    };
+    let addresses: Vec<String> = members
+        .iter()
+        .map(|member| member.address.clone())
+        .collect();
     let load = Load::begin_as(&addresses, &credentials, &options, Arc::clone(&timeline)).await?;
     let voters = members.iter().filter(|member| member.voter).count();
-    let mut drill = Drill { cluster, client, timeline, voters, redundancy_us: Vec::new(), findings: Vec::new() };
+    let mut drill = Drill {
+        cluster,
+        client,
+        timeline,
+        voters,
+        redundancy_us: Vec::new(),
+        findings: Vec::new(),
+    };
     let ended = drill.rounds().await;
     let (histories, errors) = load.stop().await;
     watching.abort();
-    drill.findings.extend(ended.err().into_iter().chain(errors).map(|error| error.to_string()));
+    drill.findings.extend(
+        ended
+            .err()
+            .into_iter()
+            .chain(errors)
+            .map(|error| error.to_string()),
+    );
     let recorded = drill.timeline.recorded();
-    let lists = drill.lists().await.map_err(|error| drill.findings.push(error.to_string())).ok();
-    drill.findings.extend(drop_trees(&drill.client).await.err().map(|error| error.to_string()));
+    let lists = drill
+        .lists()
+        .await
+        .map_err(|error| drill.findings.push(error.to_string()))
+        .ok();
+    drill.findings.extend(
+        drop_trees(&drill.client)
+            .await
+            .err()
+            .map(|error| error.to_string()),
+    );
     let checked = check::all(histories, lists).await;
     let verdict = Verdict {
         redundancy: Gap::of(std::mem::take(&mut drill.redundancy_us)),
         findings: drill.findings,
         ..checked.verdict("running", drill.cluster.seed, &recorded, started)
     };
-    Ok(Run { about: "leadership is transferred and processes are frozen".to_owned(), verdict, timeline: recorded })
+    Ok(Run {
+        about: "leadership is transferred and processes are frozen".to_owned(),
+        verdict,
+        timeline: recorded,
+    })
 }
 
 async fn refuse_leftovers(client: &Client) -> Result<()> {
-    let trees = client.trees(Consistency::Linearizable, false).await.context("cannot list the trees")?.trees;
-    match trees.into_iter().find(|tree| tree.name == LISTS || tree.name == REGISTERS) {
+    let trees = client
+        .trees(Consistency::Linearizable, false)
+        .await
+        .context("cannot list the trees")?
+        .trees;
+    match trees
+        .into_iter()
+        .find(|tree| tree.name == LISTS || tree.name == REGISTERS)
+    {
         None => Ok(()),
         Some(tree) => Err(Error::new(format!(
             "the tree {} exists: another drill is running or was interrupted; if none runs, drop {LISTS} and {REGISTERS}",
@@ -110,18 +165,37 @@ async fn refuse_leftovers(client: &Client) -> Result<()> {
 }
 
 async fn members(client: &Client) -> Result<Vec<NodeStatus>> {
-    Ok(client.cluster().status(true).await.context("cannot list the members")?.members)
+    Ok(client
+        .cluster()
+        .status(true)
+        .await
+        .context("cannot list the members")?
+        .members)
 }
 
 fn pid_of(file: &Path) -> Result<Pid> {
-    let text = std::fs::read_to_string(file).context(format!("cannot read the pid file {}", file.display()))?;
+    let text = std::fs::read_to_string(file)
+        .context(format!("cannot read the pid file {}", file.display()))?;
     let pid = text.trim().parse().ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| Error::new(format!("{} holds {text:?}, not a process id", file.display())))?;
-    let name = std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).unwrap_or_default();
+    let pid = pid.ok_or_else(|| {
+        Error::new(format!(
+            "{} holds {text:?}, not a process id",
+            file.display()
+        ))
+    })?;
+    let name =
+        std::fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero())).unwrap_or_default();
     // The id may have been reused by another program.
     if !name.starts_with("calamus") {
-        let what = if name.is_empty() { "no process".to_owned() } else { format!("a process called {}", name.trim()) };
-        return Err(Error::new(format!("{} names {what}, not a node of Calamus", file.display())));
+        let what = if name.is_empty() {
+            "no process".to_owned()
+        } else {
+            format!("a process called {}", name.trim())
+        };
+        return Err(Error::new(format!(
+            "{} names {what}, not a node of Calamus",
+            file.display()
+        )));
     }
     Ok(pid)
 }
@@ -140,8 +214,15 @@ impl Drill {
     async fn rounds(&mut self) -> Result<()> {
         tokio::time::sleep(QUIET).await;
         for _ in 0..self.cluster.rounds {
-            let since = self.timeline.mark(MarkKind::Fault, "leadership is handed over");
-            let to = self.client.cluster().transfer("").await.context("cannot transfer leadership")?;
+            let since = self
+                .timeline
+                .mark(MarkKind::Fault, "leadership is handed over");
+            let to = self
+                .client
+                .cluster()
+                .transfer("")
+                .await
+                .context("cannot transfer leadership")?;
             self.timeline.mark(MarkKind::Note, format!("{to} leads"));
             self.wait_for_recovery(since).await?;
             tokio::time::sleep(STEADY).await;
@@ -156,12 +237,15 @@ impl Drill {
 
     async fn freeze(&mut self, pid: Pid) -> Result<()> {
         let number = pid.as_raw_nonzero();
-        let since = self.timeline.mark(MarkKind::Fault, format!("process {number} is frozen"));
+        let since = self
+            .timeline
+            .mark(MarkKind::Fault, format!("process {number} is frozen"));
         kill_process(pid, Signal::STOP).context(format!("cannot stop process {number}"))?;
         let frozen = Frozen(pid);
         tokio::time::sleep(OUTAGE).await;
         drop(frozen);
-        self.timeline.mark(MarkKind::Repair, format!("process {number} resumes"));
+        self.timeline
+            .mark(MarkKind::Repair, format!("process {number} resumes"));
         self.wait_for_recovery(since).await?;
         tokio::time::sleep(STEADY).await;
         Ok(())
@@ -176,20 +260,40 @@ impl Drill {
             wait.pause().await?;
             polled_us = self.timeline.now_us();
         }
-        self.timeline.wait_for_write(polled_us, LIMIT.saturating_sub(began.elapsed())).await?;
-        self.redundancy_us.push(self.timeline.mark(MarkKind::Whole, "all nodes have caught up") - since_us);
+        self.timeline
+            .wait_for_write(polled_us, LIMIT.saturating_sub(began.elapsed()))
+            .await?;
+        self.redundancy_us.push(
+            self.timeline
+                .mark(MarkKind::Whole, "all nodes have caught up")
+                - since_us,
+        );
         Ok(())
     }
 
     async fn has_recovered(&self) -> bool {
-        let Ok(members) = members(&self.client).await else { return false };
-        members.iter().all(|member| !member.unreachable && !member.leader.is_empty())
-            && caught_up(members.iter().map(|member| member.applied.map_or(0, |position| position.index)))
+        let Ok(members) = members(&self.client).await else {
+            return false;
+        };
+        members
+            .iter()
+            .all(|member| !member.unreachable && !member.leader.is_empty())
+            && caught_up(
+                members
+                    .iter()
+                    .map(|member| member.applied.map_or(0, |position| position.index)),
+            )
             && members.iter().filter(|member| member.voter).count() == self.voters
     }
 
     async fn lists(&self) -> Result<Lists> {
-        let scan = async { self.client.scan(LISTS, ScanOptions::default()).await?.try_collect::<Vec<_>>().await };
+        let scan = async {
+            self.client
+                .scan(LISTS, ScanOptions::default())
+                .await?
+                .try_collect::<Vec<_>>()
+                .await
+        };
         decode_lists(&scan.await.context("cannot read the lists")?)
     }
 }
@@ -208,7 +312,8 @@ impl RunningCluster {
     /// # Errors
     /// If the trees may still exist.
     pub async fn drop_trees_as(&self, credentials: Credentials) -> Result<()> {
-        let client = Client::connect_as(self.endpoints.clone(), load::client_options(), credentials).await;
+        let client =
+            Client::connect_as(self.endpoints.clone(), load::client_options(), credentials).await;
         drop_trees(&client.context(still_there())?).await
     }
 }

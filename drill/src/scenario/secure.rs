@@ -30,11 +30,21 @@ async fn move_to_tls(stage: &mut Stage) -> Result<()> {
     let nodes = 0..stage.cluster.nodes().len();
     for node in nodes.clone() {
         stage.cluster.certify_node(node)?;
-        stage.cluster.node_mut(node).flags.push(ALLOW_PLAIN.to_owned());
+        stage
+            .cluster
+            .node_mut(node)
+            .flags
+            .push(ALLOW_PLAIN.to_owned());
     }
     stage.note("the nodes restart, and take connections with and without TLS");
     rolling_restart(stage).await?;
-    nodes.for_each(|node| stage.cluster.node_mut(node).flags.retain(|flag| flag != ALLOW_PLAIN));
+    nodes.for_each(|node| {
+        stage
+            .cluster
+            .node_mut(node)
+            .flags
+            .retain(|flag| flag != ALLOW_PLAIN)
+    });
     stage.note("the nodes restart, and require TLS");
     rolling_restart(stage).await?;
     let since = stage.fault("access control is turned on");
@@ -44,36 +54,70 @@ async fn move_to_tls(stage: &mut Stage) -> Result<()> {
 
 async fn replace_authority(stage: &mut Stage) -> Result<()> {
     let all: Vec<usize> = (0..stage.cluster.nodes().len()).collect();
-    let (authority, admin) = (stage.cluster.authority()?, stage.cluster.certs().join(ADMIN));
+    let (authority, admin) = (
+        stage.cluster.authority()?,
+        stage.cluster.certs().join(ADMIN),
+    );
     // These credentials keep the old certificate, and a connection that was made with it.
     let leaked = stage.cluster.home().join("leaked");
     std::fs::create_dir_all(&leaked)?;
     for file in std::fs::read_dir(&admin)?.flatten() {
         std::fs::copy(file.path(), leaked.join(file.file_name()))?;
     }
-    let thief = connect(stage, Credentials::from_dir(&leaked).context("cannot read the copy")?).await?;
+    let thief = connect(
+        stage,
+        Credentials::from_dir(&leaked).context("cannot read the copy")?,
+    )
+    .await?;
 
-    let rotate = || authority.rotate(in_days(3650)).context("cannot start a new authority");
+    let rotate = || {
+        authority
+            .rotate(in_days(3650))
+            .context("cannot start a new authority")
+    };
     let authority = change_files(stage, "a second authority is trusted", &all, rotate).await?;
     std::fs::copy(admin.join(AUTHORITIES), leaked.join(AUTHORITIES))?;
     let renew = |name: &String| authority.renew(name, in_days(365)).map(drop);
-    let renew_all = || authority.holders().and_then(|all| all.iter().try_for_each(renew)).context("cannot renew");
+    let renew_all = || {
+        authority
+            .holders()
+            .and_then(|all| all.iter().try_for_each(renew))
+            .context("cannot renew")
+    };
     change_files(stage, "all certificates are renewed", &all, renew_all).await?;
-    thief.list_trees().await.context("an old certificate fails before its authority is retired")?;
+    thief
+        .list_trees()
+        .await
+        .context("an old certificate fails before its authority is retired")?;
 
     // Each node ends the connections of older certificates, so the new file goes to one node at a time.
     let only_new = stage.cluster.certs().join(AUTHORITIES);
-    let only_new =
-        std::fs::read_to_string(only_new)?.split_inclusive("-----END CERTIFICATE-----\n").take(1).collect::<String>();
+    let only_new = std::fs::read_to_string(only_new)?
+        .split_inclusive("-----END CERTIFICATE-----\n")
+        .take(1)
+        .collect::<String>();
     for node in all {
         let name = stage.cluster.name(node).to_owned();
         let path: PathBuf = stage.cluster.certs().join(&name).join(AUTHORITIES);
-        let write = || pki::write(&path, only_new.as_bytes(), 0o644).context("cannot write the authority");
-        change_files(stage, &format!("{name} stops trusting the old authority"), &[node], write).await?;
+        let write =
+            || pki::write(&path, only_new.as_bytes(), 0o644).context("cannot write the authority");
+        change_files(
+            stage,
+            &format!("{name} stops trusting the old authority"),
+            &[node],
+            write,
+        )
+        .await?;
     }
-    authority.retire_others().context("cannot retire the old authority")?;
+    authority
+        .retire_others()
+        .context("cannot retire the old authority")?;
     let wait = Wait::until("the old certificate is refused");
-    while !thief.list_trees().await.is_err_and(|error| error.0.reason == "bad_certificate") {
+    while !thief
+        .list_trees()
+        .await
+        .is_err_and(|error| error.0.reason == "bad_certificate")
+    {
         wait.pause().await?;
     }
     Ok(())
@@ -87,12 +131,22 @@ async fn change_files<T>(
     change: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let reloads = |stage: &Stage, node: &usize| {
-        std::fs::read_to_string(stage.cluster.nodes()[*node].log()).unwrap_or_default().matches(RELOADED).count()
+        std::fs::read_to_string(stage.cluster.nodes()[*node].log())
+            .unwrap_or_default()
+            .matches(RELOADED)
+            .count()
     };
     let before: Vec<usize> = nodes.iter().map(|node| reloads(stage, node)).collect();
-    let (since, wait) = (stage.fault(what), Wait::until(format!("the nodes know that {what}")).every_ms(50));
+    let (since, wait) = (
+        stage.fault(what),
+        Wait::until(format!("the nodes know that {what}")).every_ms(50),
+    );
     let changed = change()?;
-    while nodes.iter().zip(&before).any(|(node, before)| reloads(stage, node) == *before) {
+    while nodes
+        .iter()
+        .zip(&before)
+        .any(|(node, before)| reloads(stage, node) == *before)
+    {
         wait.pause().await?;
     }
     // Connections that were cut take a moment to return.
@@ -101,20 +155,46 @@ async fn change_files<T>(
 }
 
 async fn connect(stage: &Stage, credentials: Credentials) -> Result<Client> {
-    Client::connect_as(stage.cluster.addresses(), Options::default(), credentials).await.context("cannot connect")
+    Client::connect_as(stage.cluster.addresses(), Options::default(), credentials)
+        .await
+        .context("cannot connect")
 }
 
 /// The watch must end, without showing any transaction after the revocation.
 async fn revoke_during_a_watch(stage: &mut Stage) -> Result<()> {
     let (name, admin) = ("watcher".to_owned(), stage.client.cluster());
-    let change = async |change| admin.change_access(change).await.context("cannot change the rights");
-    let grants = vec![Grant { read: true, tree: REGISTERS.to_owned(), ..Grant::default() }];
-    let role = AccessRole { name: name.clone(), grants, privileges: Vec::new() };
+    let change = async |change| {
+        admin
+            .change_access(change)
+            .await
+            .context("cannot change the rights")
+    };
+    let grants = vec![Grant {
+        read: true,
+        tree: REGISTERS.to_owned(),
+        ..Grant::default()
+    }];
+    let role = AccessRole {
+        name: name.clone(),
+        grants,
+        privileges: Vec::new(),
+    };
     change(Change::Grant(role.clone())).await?;
-    change(Change::AddUser(UserChange { name: name.clone(), add_roles: vec![name.clone()], ..UserChange::default() }))
-        .await?;
-    let mut watch = connect(stage, stage.cluster.certify_user(&name)?).await?.tree(REGISTERS).watch(.., WatchFrom::Now);
-    let mut last = watch.next().await.context("the watch does not start")?.txn_id;
+    change(Change::AddUser(UserChange {
+        name: name.clone(),
+        add_roles: vec![name.clone()],
+        ..UserChange::default()
+    }))
+    .await?;
+    let mut watch = connect(stage, stage.cluster.certify_user(&name)?)
+        .await?
+        .tree(REGISTERS)
+        .watch(.., WatchFrom::Now);
+    let mut last = watch
+        .next()
+        .await
+        .context("the watch does not start")?
+        .txn_id;
 
     let since = stage.fault("the watcher loses its right");
     let revoked = change(Change::Revoke(role)).await?.txn_id;
@@ -128,10 +208,16 @@ async fn revoke_during_a_watch(stage: &mut Stage) -> Result<()> {
             }
             Ok(txn) => last = txn.txn_id,
             Err(WatchError::Refused(failure)) if failure.reason == "permission_denied" => break,
-            Err(other) => return Err(Error::new(format!("the watch ended for another reason: {other}"))),
+            Err(other) => {
+                return Err(Error::new(format!(
+                    "the watch ended for another reason: {other}"
+                )));
+            }
         }
     }
-    stage.remark(format!("the watch ended after txn {last}, and its right with txn {revoked}"));
+    stage.remark(format!(
+        "the watch ended after txn {last}, and its right with txn {revoked}"
+    ));
     change(Change::RemoveUser(name)).await?;
     stage.wait_for_recovery(since).await
 }

@@ -19,9 +19,17 @@ pub(super) async fn script(stage: &mut Stage) -> Result<()> {
     changes::fill(stage, FILLING_BYTES).await?;
     for size in [3, 5] {
         while stage.cluster.members().len() < size {
-            let since = stage.note(format!("a node joins a cluster of {}", stage.cluster.members().len()));
+            let since = stage.note(format!(
+                "a node joins a cluster of {}",
+                stage.cluster.members().len()
+            ));
             let new = killed_while_it_joins(stage).await?;
-            stage.client.cluster().promote(stage.cluster.name(new)).await.context("cannot promote the new node")?;
+            stage
+                .client
+                .cluster()
+                .promote(stage.cluster.name(new))
+                .await
+                .context("cannot promote the new node")?;
             votes(stage, new).await?;
             stage.wait_for_recovery(since).await?;
         }
@@ -52,7 +60,10 @@ async fn killed_while_it_joins(stage: &mut Stage) -> Result<usize> {
     stage.fault(format!("kill -9 {}, which joins", stage.cluster.name(new)));
     stage.cluster.kill(new);
     if status.voter {
-        stage.finding(format!("{} votes although it was not promoted", stage.cluster.name(new)));
+        stage.finding(format!(
+            "{} votes although it was not promoted",
+            stage.cluster.name(new)
+        ));
     }
     stage.restart(new)?;
     stage.cluster.admitted(new).await?;
@@ -64,7 +75,10 @@ async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
     let old_name = stage.cluster.name(old).to_owned();
     let new = killed_while_it_joins(stage).await?;
     let status = stage.cluster.admitted(new).await?;
-    let since = stage.note(format!("{} takes the place of {old_name}", stage.cluster.name(new)));
+    let since = stage.note(format!(
+        "{} takes the place of {old_name}",
+        stage.cluster.name(new)
+    ));
     let request = ReplaceRequest {
         old: old_name.clone(),
         new: Some(AddRequest {
@@ -84,7 +98,12 @@ async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
         Ok::<(), calamus_client::TxnError>(())
     };
     let done = tokio::time::timeout(LIMIT, done).await;
-    let done = done.map_err(|_| Error::new(format!("{old_name} was not replaced in {} s", LIMIT.as_secs())))?;
+    let done = done.map_err(|_| {
+        Error::new(format!(
+            "{old_name} was not replaced in {} s",
+            LIMIT.as_secs()
+        ))
+    })?;
     done.context(format!("{old_name} was not replaced"))?;
     votes(stage, new).await?;
     retire(stage, old, since).await
@@ -107,7 +126,12 @@ async fn remove_one(stage: &mut Stage) -> Result<()> {
     let node = stage.draw_follower().await?;
     let name = stage.cluster.name(node).to_owned();
     let since = stage.note(format!("{name} is removed"));
-    let members = stage.client.cluster().remove(&name, "").await.context(format!("cannot remove {name}"))?;
+    let members = stage
+        .client
+        .cluster()
+        .remove(&name, "")
+        .await
+        .context(format!("cannot remove {name}"))?;
     if members.iter().any(|member| member.name == name) {
         stage.finding(format!("{name} was removed but is still a member"));
     }

@@ -82,7 +82,9 @@ impl Stage {
         self.cluster.redundant().await?;
         // Writes can remain blocked for a while after all nodes are back.
         self.wait_for_new_write().await?;
-        let at = self.timeline.mark(MarkKind::Whole, "all nodes vote and have caught up");
+        let at = self
+            .timeline
+            .mark(MarkKind::Whole, "all nodes vote and have caught up");
         self.redundancy_us.push(at - since_us);
         Ok(())
     }
@@ -109,7 +111,10 @@ impl Stage {
     /// # Errors
     /// On timeout.
     pub async fn another_leads(&mut self, node: usize) -> Result<usize> {
-        let wait = Wait::until(format!("another node takes over from {}", self.cluster.name(node)));
+        let wait = Wait::until(format!(
+            "another node takes over from {}",
+            self.cluster.name(node)
+        ));
         let wait = wait.at_most(FAILOVER_LIMIT).every_ms(2);
         loop {
             match self.cluster.leader_now().await {
@@ -121,7 +126,12 @@ impl Stage {
 
     /// Updates the set of nodes whose roles are polled, after a membership change.
     pub fn watch_nodes(&self) {
-        self.poller.set(self.cluster.members().iter().map(|node| (node.name(), node.address())));
+        self.poller.set(
+            self.cluster
+                .members()
+                .iter()
+                .map(|node| (node.name(), node.address())),
+        );
         // The file was writable when the scenario began.
         let _ = self.monitoring.publish(&self.cluster.members());
     }
@@ -142,7 +152,12 @@ impl Stage {
     pub fn draw_other(&mut self, node: usize) -> usize {
         use rand::seq::IndexedRandom;
         let running = |other: &usize| self.cluster.nodes()[*other].process().is_some();
-        let others: Vec<usize> = self.cluster.others(node).into_iter().filter(running).collect();
+        let others: Vec<usize> = self
+            .cluster
+            .others(node)
+            .into_iter()
+            .filter(running)
+            .collect();
         *others.choose(&mut self.rng).expect("another node runs")
     }
 
@@ -166,8 +181,13 @@ impl Stage {
     pub async fn check_same_leader(&mut self, before: (usize, u64), after: &str) -> Result<()> {
         let now = self.leader_and_term().await?;
         if now != before {
-            let name = |(node, term): (usize, u64)| format!("{} led term {term}", self.cluster.name(node));
-            let what = format!("{after}: first {}, then {}: an unnecessary election", name(before), name(now));
+            let name =
+                |(node, term): (usize, u64)| format!("{} led term {term}", self.cluster.name(node));
+            let what = format!(
+                "{after}: first {}, then {}: an unnecessary election",
+                name(before),
+                name(now)
+            );
             self.finding(what);
         }
         Ok(())

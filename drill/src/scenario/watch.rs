@@ -26,19 +26,33 @@ pub(super) struct RolePoller {
 
 impl RolePoller {
     pub(super) fn new(credentials: Credentials) -> RolePoller {
-        RolePoller { credentials, nodes: Arc::default() }
+        RolePoller {
+            credentials,
+            nodes: Arc::default(),
+        }
     }
 
     /// Replaces the polled nodes, which are given by name and address.
     pub(super) fn set<'a>(&self, nodes: impl Iterator<Item = (&'a str, &'a str)>) {
         let connect = |address| lazy_channel_with(self.credentials.dialer(), address, TIMEOUT).ok();
-        *self.nodes.lock() = nodes.filter_map(|(name, address)| Some((name.to_owned(), connect(address)?))).collect();
+        *self.nodes.lock() = nodes
+            .filter_map(|(name, address)| Some((name.to_owned(), connect(address)?)))
+            .collect();
     }
 
     async fn role(&self, channel: Channel) -> ReportedRole {
         let status = async {
-            let request = self.credentials.request(&channel, StatusRequest { all_nodes: false }).await.ok()?;
-            ClusterClient::new(channel).status(request).await.ok()?.into_inner().node
+            let request = self
+                .credentials
+                .request(&channel, StatusRequest { all_nodes: false })
+                .await
+                .ok()?;
+            ClusterClient::new(channel)
+                .status(request)
+                .await
+                .ok()?
+                .into_inner()
+                .node
         };
         let status = tokio::time::timeout(TIMEOUT, status).await.ok().flatten();
         ReportedRole::of(status.and_then(|status| status.role.try_into().ok()))
@@ -53,7 +67,9 @@ impl RolePoller {
             loop {
                 tick.tick().await;
                 let nodes = poller.nodes.lock().clone();
-                let polls = nodes.into_iter().map(|(name, channel)| async { (name, poller.role(channel).await) });
+                let polls = nodes
+                    .into_iter()
+                    .map(|(name, channel)| async { (name, poller.role(channel).await) });
                 for (name, role) in futures::future::join_all(polls).await {
                     timeline.saw(&name, role);
                 }

@@ -29,7 +29,12 @@ impl Gap {
             let place = (gaps.len() as f64 * share).ceil() as usize;
             gaps.get(place.saturating_sub(1)).copied().unwrap_or(0)
         };
-        Gap { faults: gaps.len(), p50_us: at(0.5), p99_us: at(0.99), max_us: gaps.last().copied().unwrap_or(0) }
+        Gap {
+            faults: gaps.len(),
+            p50_us: at(0.5),
+            p99_us: at(0.99),
+            max_us: gaps.last().copied().unwrap_or(0),
+        }
     }
 }
 
@@ -41,11 +46,19 @@ pub fn gaps(recorded: &Recorded, call: CallKind) -> Gap {
         .filter(|answer| answer.call == call && answer.ending == Ending::Done)
         .map(|answer| answer.at_us)
         .collect();
-    let faults = recorded.marks.iter().enumerate().filter(|(_, mark)| mark.kind == MarkKind::Fault);
+    let faults = recorded
+        .marks
+        .iter()
+        .enumerate()
+        .filter(|(_, mark)| mark.kind == MarkKind::Fault);
     let gaps = faults.map(|(place, fault)| {
         let mut later = recorded.marks[place + 1..].iter();
         let ends = later.find(|mark| matches!(mark.kind, MarkKind::Fault | MarkKind::Whole));
-        longest(&done, fault.at_us, ends.map_or(recorded.length_us, |mark| mark.at_us))
+        longest(
+            &done,
+            fault.at_us,
+            ends.map_or(recorded.length_us, |mark| mark.at_us),
+        )
     });
     Gap::of(gaps.collect())
 }
@@ -72,8 +85,17 @@ mod tests {
     use super::*;
 
     fn recorded(writes: &[u64], marks: &[(u64, MarkKind)], length_us: u64) -> Recorded {
-        let answer = |at_us: &u64| Answer { at_us: *at_us, took_us: 1, call: CallKind::Write, ending: Ending::Done };
-        let mark = |(at_us, kind): &(u64, MarkKind)| Mark { at_us: *at_us, kind: *kind, what: String::new() };
+        let answer = |at_us: &u64| Answer {
+            at_us: *at_us,
+            took_us: 1,
+            call: CallKind::Write,
+            ending: Ending::Done,
+        };
+        let mark = |(at_us, kind): &(u64, MarkKind)| Mark {
+            at_us: *at_us,
+            kind: *kind,
+            what: String::new(),
+        };
         Recorded {
             length_us,
             answers: writes.iter().map(answer).collect(),
@@ -84,10 +106,18 @@ mod tests {
 
     #[test]
     fn a_response_in_flight_at_the_fault_does_not_end_the_gap() {
-        let found = recorded(&[90, 101, 160, 170, 300], &[(100, MarkKind::Fault), (180, MarkKind::Whole)], 400);
+        let found = recorded(
+            &[90, 101, 160, 170, 300],
+            &[(100, MarkKind::Fault), (180, MarkKind::Whole)],
+            400,
+        );
         // The interval from 170 to 300 counts, because it begins before the recovery.
         assert_eq!(gaps(&found, CallKind::Write).max_us, 130);
-        let found = recorded(&[90, 101, 160, 181, 300], &[(100, MarkKind::Fault), (180, MarkKind::Whole)], 400);
+        let found = recorded(
+            &[90, 101, 160, 181, 300],
+            &[(100, MarkKind::Fault), (180, MarkKind::Whole)],
+            400,
+        );
         assert_eq!(gaps(&found, CallKind::Write).max_us, 59);
         assert_eq!(gaps(&found, CallKind::Read).max_us, 80, "no read at all");
     }
@@ -95,17 +125,35 @@ mod tests {
     #[test]
     fn time_before_the_fault_does_not_count_and_a_gap_ends_with_the_drill() {
         let found = recorded(&[10], &[(100, MarkKind::Fault)], 150);
-        assert_eq!(gaps(&found, CallKind::Write), Gap { faults: 1, p50_us: 50, p99_us: 50, max_us: 50 });
+        assert_eq!(
+            gaps(&found, CallKind::Write),
+            Gap {
+                faults: 1,
+                p50_us: 50,
+                p99_us: 50,
+                max_us: 50
+            }
+        );
     }
 
     #[test]
     fn each_fault_has_a_gap_of_its_own() {
-        let marks = (0..100).flat_map(|n| [(n * 1000, MarkKind::Fault), (n * 1000 + 900, MarkKind::Whole)]);
+        let marks = (0..100).flat_map(|n| {
+            [
+                (n * 1000, MarkKind::Fault),
+                (n * 1000 + 900, MarkKind::Whole),
+            ]
+        });
         let marks: Vec<_> = marks.collect();
-        let writes: Vec<u64> = (0..100).flat_map(|n| [n * 1000 + n + 1, n * 1000 + 901]).collect();
+        let writes: Vec<u64> = (0..100)
+            .flat_map(|n| [n * 1000 + n + 1, n * 1000 + 901])
+            .collect();
         let found = gaps(&recorded(&writes, &marks, 100_000), CallKind::Write);
         assert_eq!((found.faults, found.max_us), (100, 900));
         let all: Vec<u64> = (0..100_000).collect();
-        assert_eq!(gaps(&recorded(&all, &marks, 100_000), CallKind::Write).max_us, 1);
+        assert_eq!(
+            gaps(&recorded(&all, &marks, 100_000), CallKind::Write).max_us,
+            1
+        );
     }
 }

@@ -103,7 +103,12 @@ pub struct Recorded {
 
 impl Default for Timeline {
     fn default() -> Timeline {
-        Timeline { began: Instant::now(), answers: Mutex::default(), marks: Mutex::default(), roles: Mutex::default() }
+        Timeline {
+            began: Instant::now(),
+            answers: Mutex::default(),
+            marks: Mutex::default(),
+            roles: Mutex::default(),
+        }
     }
 }
 
@@ -116,23 +121,40 @@ impl Timeline {
     /// Records that a call which began at `began_us` has just ended.
     pub fn answered(&self, call: CallKind, ending: Ending, began_us: u64) {
         let at_us = self.now_us();
-        self.answers.lock().push(Answer { at_us, took_us: at_us.saturating_sub(began_us), call, ending });
+        self.answers.lock().push(Answer {
+            at_us,
+            took_us: at_us.saturating_sub(began_us),
+            call,
+            ending,
+        });
     }
 
     /// Records an event and returns its time.
     pub fn mark(&self, kind: MarkKind, what: impl Into<String>) -> u64 {
         let mut marks = self.marks.lock();
         let at_us = self.now_us();
-        marks.push(Mark { at_us, kind, what: what.into() });
+        marks.push(Mark {
+            at_us,
+            kind,
+            what: what.into(),
+        });
         at_us
     }
 
     /// Records a node's role if it has changed.
     pub fn saw(&self, node: &str, seen: ReportedRole) {
         let mut roles = self.roles.lock();
-        let last = roles.iter().rev().find(|change| change.node == node).map(|change| change.seen);
+        let last = roles
+            .iter()
+            .rev()
+            .find(|change| change.node == node)
+            .map(|change| change.seen);
         if last != Some(seen) {
-            roles.push(RoleChange { at_us: self.now_us(), node: node.to_owned(), seen });
+            roles.push(RoleChange {
+                at_us: self.now_us(),
+                node: node.to_owned(),
+                seen,
+            });
         }
     }
 
@@ -148,7 +170,10 @@ impl Timeline {
     /// Summarizes the calls that have ended since `since_us`.
     pub fn so_far(&self, since_us: u64) -> SoFar {
         let answers = self.answers.lock();
-        let recent = answers.iter().rev().take_while(|answer| answer.at_us >= since_us);
+        let recent = answers
+            .iter()
+            .rev()
+            .take_while(|answer| answer.at_us >= since_us);
         let mut so_far = SoFar::default();
         for answer in recent {
             match (answer.ending, answer.call) {
@@ -167,13 +192,20 @@ impl Timeline {
     /// Whether any write that began at or after `since_us` has been acknowledged.
     pub fn wrote_since(&self, since_us: u64) -> bool {
         let answers = self.answers.lock();
-        let mut recent = answers.iter().rev().take_while(|answer| answer.at_us >= since_us);
-        recent.any(|a| a.call == CallKind::Write && a.ending == Ending::Done && a.at_us - a.took_us >= since_us)
+        let mut recent = answers
+            .iter()
+            .rev()
+            .take_while(|answer| answer.at_us >= since_us);
+        recent.any(|a| {
+            a.call == CallKind::Write && a.ending == Ending::Done && a.at_us - a.took_us >= since_us
+        })
     }
 
     /// Waits at most `limit` for [`Timeline::wrote_since`].
     pub(crate) async fn wait_for_write(&self, since_us: u64, limit: Duration) -> Result<()> {
-        let wait = Wait::until("a write is acknowledged").at_most(limit).every_ms(2);
+        let wait = Wait::until("a write is acknowledged")
+            .at_most(limit)
+            .every_ms(2);
         while !self.wrote_since(since_us) {
             wait.pause().await?;
         }

@@ -1,3 +1,5 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: calamus_engine_fuzz::journal::Input| calamus_engine_fuzz::journal::run(&input));
+libfuzzer_sys::fuzz_target!(|input: calamus_engine_fuzz::journal::Input| {
+    calamus_engine_fuzz::journal::run(&input)
+});

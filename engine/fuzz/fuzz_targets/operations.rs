@@ -1,5 +1,5 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: calamus_engine_fuzz::operations::Input| calamus_engine_fuzz::operations::run(
-    &input
-));
+libfuzzer_sys::fuzz_target!(|input: calamus_engine_fuzz::operations::Input| {
+    calamus_engine_fuzz::operations::run(&input)
+});

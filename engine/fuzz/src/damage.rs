@@ -10,7 +10,9 @@ use calamus_engine::tree::btree::ReadError;
 pub fn only_damage<T>(result: Result<T, ReadError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
-        Err(ReadError::Storage(StorageError::Corrupted { .. } | StorageError::DamagedPage { .. })) => None,
+        Err(ReadError::Storage(
+            StorageError::Corrupted { .. } | StorageError::DamagedPage { .. },
+        )) => None,
         Err(error) => panic!("not reported as damage: {error}"),
     }
 }

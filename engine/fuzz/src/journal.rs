@@ -15,10 +15,16 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::Database;
 use calamus_engine::care::check_directory;
-use calamus_engine::journal::format::{GROUP_BLOCK_BYTES, GroupBlock, GroupKind, SegmentHeader, chain_low};
-use calamus_engine::journal::{CHAIN_START, Frame, FrameHeader, FrameKind, Journal, LogEnd, Payload, frames};
+use calamus_engine::journal::format::{
+    GROUP_BLOCK_BYTES, GroupBlock, GroupKind, SegmentHeader, chain_low,
+};
+use calamus_engine::journal::{
+    CHAIN_START, Frame, FrameHeader, FrameKind, Journal, LogEnd, Payload, frames,
+};
 
-use crate::sound::{DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file};
+use crate::sound::{
+    DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file,
+};
 
 const UNIT_BYTES: usize = GROUP_BLOCK_BYTES;
 /// The longest payload of a forged frame, in bytes.
@@ -132,8 +138,11 @@ impl Segments {
         SEGMENTS.get_or_init(|| {
             let disk = Sound::get().disk();
             let names = disk.list_dir(&journal_path()).expect("the power is on");
-            let names: Vec<PathBuf> =
-                names.iter().filter(|name| name.ends_with(".seg")).map(|name| journal_path().join(name)).collect();
+            let names: Vec<PathBuf> = names
+                .iter()
+                .filter(|name| name.ends_with(".seg"))
+                .map(|name| journal_path().join(name))
+                .collect();
             let bytes: Vec<Vec<u8>> = names.iter().map(|name| read_file(&disk, name)).collect();
             let (mut blocks, mut frame_places) = (Vec::new(), Vec::new());
             for (segment, content) in bytes.iter().enumerate() {
@@ -147,9 +156,16 @@ impl Segments {
                     }
                 }
             }
-            let frames =
-                frames(shared(&disk), &journal_path()).expect("undamaged").map(|found| found.expect("undamaged").0);
-            Self { frames: frames.collect(), names, bytes, blocks, frame_places }
+            let frames = frames(shared(&disk), &journal_path())
+                .expect("undamaged")
+                .map(|found| found.expect("undamaged").0);
+            Self {
+                frames: frames.collect(),
+                names,
+                bytes,
+                blocks,
+                frame_places,
+            }
         })
     }
 }
@@ -167,7 +183,9 @@ struct Changed {
 
 impl Changed {
     fn put(&mut self, segment: usize, at: usize, bytes: &[u8]) {
-        let Some(content) = &mut self.bytes[segment] else { return };
+        let Some(content) = &mut self.bytes[segment] else {
+            return;
+        };
         let length = content.len().saturating_sub(at).min(bytes.len());
         if length > 0 {
             content[at..at + length].copy_from_slice(&bytes[..length]);
@@ -184,22 +202,30 @@ impl Changed {
     fn apply(&mut self, edit: &Edit) {
         let segments = self.bytes.len();
         match edit {
-            Edit::Bytes { segment, at, bytes } => {
-                self.put(usize::from(*segment) % segments, *at as usize % SEGMENT_BYTES as usize, bytes)
-            }
+            Edit::Bytes { segment, at, bytes } => self.put(
+                usize::from(*segment) % segments,
+                *at as usize % SEGMENT_BYTES as usize,
+                bytes,
+            ),
             Edit::Near { place, at, flip } => {
                 let places = self.sound.blocks.iter().chain(&self.sound.frame_places);
                 let all = self.sound.blocks.len() + self.sound.frame_places.len();
                 let (segment, offset) = *places.cycle().nth(usize::from(*place) % all).unwrap();
                 let at = offset + usize::from(*at);
-                if let Some(byte) = self.bytes[segment].as_mut().and_then(|content| content.get_mut(at)) {
+                if let Some(byte) = self.bytes[segment]
+                    .as_mut()
+                    .and_then(|content| content.get_mut(at))
+                {
                     *byte ^= flip;
                 }
             }
             Edit::Move { from, to, units } => {
                 let ((from, offset), to) = (self.place(*from), self.place(*to));
                 let length = usize::from(*units) * UNIT_BYTES;
-                let content = self.bytes[from].as_deref().and_then(|content| content.get(offset..)).unwrap_or_default();
+                let content = self.bytes[from]
+                    .as_deref()
+                    .and_then(|content| content.get(offset..))
+                    .unwrap_or_default();
                 let moved = content[..length.min(content.len())].to_vec();
                 self.put(to.0, to.1, &moved);
             }
@@ -213,7 +239,9 @@ impl Changed {
                 }
             }
             Edit::Remove { segment } => self.bytes[usize::from(*segment) % segments] = None,
-            Edit::Swap { one, other } => self.bytes.swap(usize::from(*one) % segments, usize::from(*other) % segments),
+            Edit::Swap { one, other } => self
+                .bytes
+                .swap(usize::from(*one) % segments, usize::from(*other) % segments),
             Edit::Header(forged) => self.forge_header(forged),
             Edit::Block(forged) => {
                 let (segment, offset, block) = self.forged_block(forged);
@@ -225,14 +253,23 @@ impl Changed {
 
     fn forge_header(&mut self, forged: &ForgedHeader) {
         let segment = usize::from(forged.segment) % self.bytes.len();
-        let Ok(mut header) = SegmentHeader::decode(&self.sound.bytes[segment]) else { return };
+        let Ok(mut header) = SegmentHeader::decode(&self.sound.bytes[segment]) else {
+            return;
+        };
         header.number = header.number.wrapping_add_signed(forged.number.into());
-        header.segment_bytes = header.segment_bytes.wrapping_add_signed(forged.segment_bytes);
-        header.first_group = header.first_group.wrapping_add_signed(forged.first_group.into());
+        header.segment_bytes = header
+            .segment_bytes
+            .wrapping_add_signed(forged.segment_bytes);
+        header.first_group = header
+            .first_group
+            .wrapping_add_signed(forged.first_group.into());
         header.epoch = header.epoch.wrapping_add_signed(forged.epoch.into());
         if let Some((term, index, frame)) = forged.start {
             let frame = &self.sound.frames[usize::from(frame) % self.sound.frames.len()];
-            header.start = LogEnd { previous: Some(moved(frame.log_id(), term, index)), chain: frame.chain() };
+            header.start = LogEnd {
+                previous: Some(moved(frame.log_id(), term, index)),
+                chain: frame.chain(),
+            };
         }
         self.put(segment, 0, &header.encode()[..]);
     }
@@ -240,8 +277,11 @@ impl Changed {
     fn forged_block(&self, forged: &ForgedBlock) -> (usize, usize, GroupBlock) {
         let like = self.sound.blocks[usize::from(forged.like) % self.sound.blocks.len()];
         let (segment, offset) = forged.at.map_or(like, |at| self.place(at));
-        let old =
-            GroupBlock::decode(&self.sound.bytes[like.0][like.1..], position(like.0, like.1)).expect("a valid block");
+        let old = GroupBlock::decode(
+            &self.sound.bytes[like.0][like.1..],
+            position(like.0, like.1),
+        )
+        .expect("a valid block");
         let units = (old.end.0 - old.position.0) / UNIT_BYTES as u64;
         let units = units.saturating_add_signed(forged.units.into());
         let here = position(segment, offset);
@@ -257,7 +297,11 @@ impl Changed {
             attested: JournalPosition(old.attested.0.wrapping_add_signed(forged.attested.into())),
             position: here,
             end: JournalPosition(here.0 + units * UNIT_BYTES as u64),
-            first_index: LogIndex(old.first_index.0.wrapping_add_signed(forged.first_index.into())),
+            first_index: LogIndex(
+                old.first_index
+                    .0
+                    .wrapping_add_signed(forged.first_index.into()),
+            ),
             frames: old.frames.wrapping_add_signed(forged.frames.into()),
             chain_low: forged.chain.unwrap_or(old.chain_low),
         };
@@ -268,25 +312,46 @@ impl Changed {
     fn forge_group(&mut self, forged: &ForgedBlock, frames: &[ForgedFrame]) {
         let (segment, offset, mut block) = self.forged_block(forged);
         let known = &self.sound.frames;
-        let before = block.first_index.0.checked_sub(1).and_then(|index| known.get(usize::try_from(index).ok()?));
+        let before = block
+            .first_index
+            .0
+            .checked_sub(1)
+            .and_then(|index| known.get(usize::try_from(index).ok()?));
         let mut chain = before.map_or(CHAIN_START, Frame::chain);
         let mut last = before.map(Frame::log_id);
         let mut bytes = Vec::new();
         for forged in frames {
             let payload = match forged.like {
                 Some((frame, at, flip)) => {
-                    let mut payload = known[usize::from(frame) % known.len()].payload().bytes().to_vec();
+                    let mut payload = known[usize::from(frame) % known.len()]
+                        .payload()
+                        .bytes()
+                        .to_vec();
                     let at = usize::from(at) % payload.len().max(1);
-                    payload.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= flip);
+                    payload
+                        .iter_mut()
+                        .skip(at)
+                        .take(1)
+                        .for_each(|byte| *byte ^= flip);
                     payload
                 }
                 None => vec![7; usize::from(forged.bytes) % MAX_FORGED_BYTES],
             };
-            let kind = [FrameKind::Record, FrameKind::Membership, FrameKind::Blank][usize::from(forged.kind) % 3];
-            let next = LogId { term: last.map_or(Term(1), |last| last.term), index: last.map_or(LogIndex(0), after) };
+            let kind = [FrameKind::Record, FrameKind::Membership, FrameKind::Blank]
+                [usize::from(forged.kind) % 3];
+            let next = LogId {
+                term: last.map_or(Term(1), |last| last.term),
+                index: last.map_or(LogIndex(0), after),
+            };
             let log_id = moved(next, forged.term, forged.index.into());
             let commit = forged.commit.map(|commit| LogIndex(commit >> 1));
-            let frame = Frame::encode(kind, log_id, commit, chain, Payload::new(Bytes::from(payload)));
+            let frame = Frame::encode(
+                kind,
+                log_id,
+                commit,
+                chain,
+                Payload::new(Bytes::from(payload)),
+            );
             (chain, last) = (frame.chain(), Some(log_id));
             bytes.extend_from_slice(frame.header());
             bytes.extend_from_slice(frame.payload().bytes());
@@ -294,7 +359,8 @@ impl Changed {
         }
         block.kind = GroupKind::Append;
         block.frames = (frames.len() as u32).wrapping_add_signed(forged.frames.into());
-        let units = (1 + (bytes.len() / UNIT_BYTES) as u64).saturating_add_signed(forged.units.into());
+        let units =
+            (1 + (bytes.len() / UNIT_BYTES) as u64).saturating_add_signed(forged.units.into());
         block.end = JournalPosition(block.position.0 + units * UNIT_BYTES as u64);
         block.chain_low = forged.chain.unwrap_or(chain_low(chain));
         self.put(segment, offset, &block.encode());
@@ -316,10 +382,17 @@ fn moved(log_id: LogId, term: i8, index: i64) -> LogId {
 /// Runs an input.
 pub fn run(input: &Input) {
     let sound = Segments::sound();
-    let mut changed = Changed { sound, bytes: sound.bytes.iter().cloned().map(Some).collect() };
+    let mut changed = Changed {
+        sound,
+        bytes: sound.bytes.iter().cloned().map(Some).collect(),
+    };
     input.edits.iter().for_each(|edit| changed.apply(edit));
     let disk = Sound::get().disk();
-    for (name, (before, after)) in sound.names.iter().zip(sound.bytes.iter().zip(&changed.bytes)) {
+    for (name, (before, after)) in sound
+        .names
+        .iter()
+        .zip(sound.bytes.iter().zip(&changed.bytes))
+    {
         match after {
             Some(after) if after == before => {}
             Some(after) => write_file(&disk, name, after),
@@ -348,8 +421,12 @@ fn read_all(journal: &Journal) -> Vec<Frame> {
     let mut next = journal.first_kept().next_index();
     let mut found: Vec<Frame> = Vec::new();
     loop {
-        let more = journal.read(next, LogIndex(u64::MAX), 100_000).expect("it was verified");
-        let Some(last) = more.last() else { return found };
+        let more = journal
+            .read(next, LogIndex(u64::MAX), 100_000)
+            .expect("it was verified");
+        let Some(last) = more.last() else {
+            return found;
+        };
         next = last.log_id().index.next();
         found.extend(more);
     }
@@ -359,16 +436,27 @@ fn open_journal(disk: &SimDisk, forged: bool) {
     let scanned = scan_frames(disk);
     let opened = Journal::open(shared(disk), &journal_path(), options().journal);
     let Some((found, damaged)) = scanned else {
-        assert!(opened.is_err(), "a journal opens although it cannot be scanned");
+        assert!(
+            opened.is_err(),
+            "a journal opens although it cannot be scanned"
+        );
         return;
     };
     let Ok((journal, scan)) = opened else { return };
-    assert_eq!((scan.frames, scan.damage.is_some()), (found.len() as u64, damaged), "two walks differ");
+    assert_eq!(
+        (scan.frames, scan.damage.is_some()),
+        (found.len() as u64, damaged),
+        "two walks differ"
+    );
     assert!(read_all(&journal) == found, "two walks differ");
     if !forged {
         for frame in &found {
             let written = &Segments::sound().frames;
-            assert!(written.contains(frame), "frame {} was never written", frame.log_id());
+            assert!(
+                written.contains(frame),
+                "frame {} was never written",
+                frame.log_id()
+            );
         }
     }
     if damaged {
@@ -378,21 +466,35 @@ fn open_journal(disk: &SimDisk, forged: bool) {
     let log_id = LogId::new(term, scan.last.next_index().0);
     let payload = Payload::new(Bytes::from_static(b"one more"));
     let frame = Frame::encode(FrameKind::Blank, log_id, None, scan.last.chain, payload);
-    let appended = journal.append(vec![frame.clone()], Box::new(|done| assert!(done.is_ok(), "the disk is sound")));
+    let appended = journal.append(
+        vec![frame.clone()],
+        Box::new(|done| assert!(done.is_ok(), "the disk is sound")),
+    );
     appended.expect("the journal is open");
     drop(journal);
-    let (journal, scan) = Journal::open(shared(disk), &journal_path(), options().journal).expect("it opened before");
-    assert_eq!((scan.damage, scan.last.previous), (None, Some(log_id)), "the appended frame survives");
+    let (journal, scan) =
+        Journal::open(shared(disk), &journal_path(), options().journal).expect("it opened before");
+    assert_eq!(
+        (scan.damage, scan.last.previous),
+        (None, Some(log_id)),
+        "the appended frame survives"
+    );
     assert!(read_all(&journal).last() == Some(&frame));
 }
 
 fn open_database(disk: &SimDisk, forged: bool) {
-    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else { return };
+    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else {
+        return;
+    };
     let applied = database.engine().applied();
     if !forged {
         let index = applied.log_id.expect("the log is not empty").index;
         let known = Sound::get().digests.get(usize::try_from(index.0).unwrap());
-        assert_eq!(known, Some(&applied.digest), "the database never had this state");
+        assert_eq!(
+            known,
+            Some(&applied.digest),
+            "the database never had this state"
+        );
     }
     let written = database.write(|batch| batch.put("small", b"key", b"value").map(drop));
     let checkpoint = database.engine().checkpoint();
@@ -400,8 +502,12 @@ fn open_database(disk: &SimDisk, forged: bool) {
     if forged && (written.is_err() || checkpoint.is_err()) {
         return;
     }
-    assert!(written.is_ok() && checkpoint.is_ok(), "{written:?}, {checkpoint:?}");
-    let report = check_directory(&shared(disk), Path::new(DIRECTORY), &mut |_| ()).expect("it was open a moment ago");
+    assert!(
+        written.is_ok() && checkpoint.is_ok(),
+        "{written:?}, {checkpoint:?}"
+    );
+    let report = check_directory(&shared(disk), Path::new(DIRECTORY), &mut |_| ())
+        .expect("it was open a moment ago");
     assert!(report.is_clean(), "{report:?}");
 }
 
@@ -412,7 +518,10 @@ mod tests {
     #[test]
     fn the_undamaged_journal_passes() {
         let sound = Segments::sound();
-        assert!(sound.names.len() >= 3 && sound.blocks.len() > sound.names.len(), "several segments, with groups");
+        assert!(
+            sound.names.len() >= 3 && sound.blocks.len() > sound.names.len(),
+            "several segments, with groups"
+        );
         assert_eq!(sound.frames.len(), Sound::get().digests.len());
         run(&Input { edits: Vec::new() });
     }
@@ -421,9 +530,16 @@ mod tests {
     #[test]
     fn a_forged_group_is_read() {
         let sound = Segments::sound();
-        let mut changed = Changed { sound, bytes: sound.bytes.iter().cloned().map(Some).collect() };
+        let mut changed = Changed {
+            sound,
+            bytes: sound.bytes.iter().cloned().map(Some).collect(),
+        };
         let last_append = sound.blocks.iter().rposition(|(segment, offset)| {
-            let block = GroupBlock::decode(&sound.bytes[*segment][*offset..], position(*segment, *offset)).unwrap();
+            let block = GroupBlock::decode(
+                &sound.bytes[*segment][*offset..],
+                position(*segment, *offset),
+            )
+            .unwrap();
             block.kind == GroupKind::Append
         });
         let block = ForgedBlock {
@@ -438,7 +554,14 @@ mod tests {
             frames: 0,
             chain: None,
         };
-        let frame = ForgedFrame { kind: 1, term: 0, index: 0, commit: Some(8), like: None, bytes: 300 };
+        let frame = ForgedFrame {
+            kind: 1,
+            term: 0,
+            index: 0,
+            commit: Some(8),
+            like: None,
+            bytes: 300,
+        };
         let (segment, offset) = sound.blocks[last_append.unwrap()];
         changed.bytes[segment].as_mut().unwrap()[offset..].fill(0);
         changed.forge_group(&block, &[frame]);

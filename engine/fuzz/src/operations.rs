@@ -51,14 +51,25 @@ fn generate(input: &mut Unstructured<'_>) -> arbitrary::Result<Vec<Operation>> {
     let mut operations = Vec::new();
     while input.arbitrary()? {
         let choose = &mut |limit| input.int_in_range(0..=limit - 1).unwrap_or(0);
-        operations.extend(Generator { choose, max_value_bytes: 20_000 }.operations(1));
+        operations.extend(
+            Generator {
+                choose,
+                max_value_bytes: 20_000,
+            }
+            .operations(1),
+        );
     }
     let mut budget = TXN_BYTES;
     operations.retain(|operation| {
-        let Operation::Change(_, Change::Put(key, value) | Change::AddValue(key, value)) = operation else {
+        let Operation::Change(_, Change::Put(key, value) | Change::AddValue(key, value)) =
+            operation
+        else {
             return true;
         };
-        budget.checked_sub(key.len() + value.len()).inspect(|left| budget = *left).is_some()
+        budget
+            .checked_sub(key.len() + value.len())
+            .inspect(|left| budget = *left)
+            .is_some()
     });
     Ok(operations)
 }
@@ -97,7 +108,8 @@ pub fn run(input: &Input) {
     }
     life.check();
     life.close();
-    let report = check_directory(&shared(&life.disk), Path::new(DIRECTORY), &mut |_| ()).expect("it was closed");
+    let report = check_directory(&shared(&life.disk), Path::new(DIRECTORY), &mut |_| ())
+        .expect("it was closed");
     assert!(report.is_clean(), "{report:?}");
 }
 
@@ -107,14 +119,24 @@ impl Life {
         static EMPTY: OnceLock<SimDisk> = OnceLock::new();
         let empty = EMPTY.get_or_init(|| {
             let disk = SimDisk::new(1);
-            drop(Database::open_with(shared(&disk), Path::new(DIRECTORY), engine_options()).expect("a sound disk"));
+            drop(
+                Database::open_with(shared(&disk), Path::new(DIRECTORY), engine_options())
+                    .expect("a sound disk"),
+            );
             disk
         });
         let disk = empty.crash(CrashChoice::KeepAll);
-        let database =
-            Database::open_with(shared(&disk), Path::new(DIRECTORY), engine_options()).expect("a sound disk");
+        let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), engine_options())
+            .expect("a sound disk");
         let (database, choice) = (Some(database), CrashChoice::LoseAll);
-        Self { database, disk, model: State::default(), readers: Vec::new(), choice, armed: false }
+        Self {
+            database,
+            disk,
+            model: State::default(),
+            readers: Vec::new(),
+            choice,
+            armed: false,
+        }
     }
 
     fn database(&self) -> &Database {
@@ -139,7 +161,10 @@ impl Life {
                 self.choice = choice(*number);
                 self.crash_and_recover(None);
             }
-            Step::PowerCutSoon { operations, choice: number } => {
+            Step::PowerCutSoon {
+                operations,
+                choice: number,
+            } => {
                 (self.choice, self.armed) = (choice(*number), true);
                 self.disk.crash_after(u64::from(*operations));
             }
@@ -178,7 +203,10 @@ impl Life {
         let snapshot = self.database().read();
         match in_flight {
             Some(after) if after.compare(&snapshot).is_ok() => self.model = after,
-            _ => self.model.compare(&snapshot).expect("exactly the acknowledged writes survive"),
+            _ => self
+                .model
+                .compare(&snapshot)
+                .expect("exactly the acknowledged writes survive"),
         }
     }
 
@@ -191,7 +219,9 @@ impl Life {
 
     fn check(&mut self) {
         self.disarm();
-        self.model.compare(&self.database().read()).expect("the database matches the model");
+        self.model
+            .compare(&self.database().read())
+            .expect("the database matches the model");
         for (reader, state) in self.readers.drain(..) {
             state.compare(&reader).expect("a snapshot never changes");
         }
@@ -203,7 +233,8 @@ impl Life {
             let (reader, state) = self.readers.swap_remove(number);
             state.compare(&reader).expect("a snapshot never changes");
         } else if self.readers.len() < MAX_READERS {
-            self.readers.push((self.database().read(), self.model.clone()));
+            self.readers
+                .push((self.database().read(), self.model.clone()));
         }
     }
 
@@ -216,7 +247,11 @@ impl Life {
                 assert!(matches!(error, BatchError::Read(_)), "rejected: {error}");
             })?;
             finished = commit;
-            if commit { Ok(()) } else { Err(BatchError::NoSuchTree("roll back".into())) }
+            if commit {
+                Ok(())
+            } else {
+                Err(BatchError::NoSuchTree("roll back".into()))
+            }
         });
         match outcome {
             Ok(_) => self.model = after,
@@ -238,7 +273,10 @@ mod tests {
     use crate::oracle::generator::{multi_key, multi_value, on_tree, put_all};
 
     fn txn(operations: Vec<Operation>) -> Step {
-        Step::Txn { operations, commit: true }
+        Step::Txn {
+            operations,
+            commit: true,
+        }
     }
 
     fn put_step(number: u8) -> Step {
@@ -249,9 +287,19 @@ mod tests {
     #[test]
     fn a_life_with_power_cuts() {
         for operations in 0..40 {
-            let soon = Step::PowerCutSoon { operations, choice: operations };
-            let steps =
-                vec![put_step(1), soon, put_step(2), Step::Checkpoint, put_step(3), Step::Reopen, Step::Reader(9)];
+            let soon = Step::PowerCutSoon {
+                operations,
+                choice: operations,
+            };
+            let steps = vec![
+                put_step(1),
+                soon,
+                put_step(2),
+                Step::Checkpoint,
+                put_step(3),
+                Step::Reopen,
+                Step::Reader(9),
+            ];
             run(&Input { steps });
         }
     }
@@ -259,18 +307,46 @@ mod tests {
     /// The values of a key grow from a list to a tree and shrink again, with a power cut at every operation.
     #[test]
     fn many_values_with_power_cuts() {
-        let read = |turns| Operation::ReadValues { tree: "tags", key: multi_key(1), value: multi_value(3), turns };
+        let read = |turns| Operation::ReadValues {
+            tree: "tags",
+            key: multi_key(1),
+            value: multi_value(3),
+            turns,
+        };
         for operations in 0..40 {
-            let soon = Step::PowerCutSoon { operations, choice: operations };
+            let soon = Step::PowerCutSoon {
+                operations,
+                choice: operations,
+            };
             let mut grow = on_tree("tags", [Change::Create(TreeKind::Multi)]);
-            grow.extend(on_tree("tags", (0..51).map(|n| Change::AddValue(multi_key(1), multi_value(n)))));
+            grow.extend(on_tree(
+                "tags",
+                (0..51).map(|n| Change::AddValue(multi_key(1), multi_value(n))),
+            ));
             grow.push(read(0x55));
-            let mut shrink = on_tree("tags", (0..49).map(|n| Change::RemoveValue(multi_key(1), multi_value(n))));
+            let mut shrink = on_tree(
+                "tags",
+                (0..49).map(|n| Change::RemoveValue(multi_key(1), multi_value(n))),
+            );
             shrink.extend([read(0), Operation::WrongKind]);
-            let mut gone = on_tree("tags", [Change::Rename("$links".into()), Change::Delete(multi_key(1))]);
+            let mut gone = on_tree(
+                "tags",
+                [
+                    Change::Rename("$links".into()),
+                    Change::Delete(multi_key(1)),
+                ],
+            );
             gone.push(Operation::Change("$links", Change::Drop));
             run(&Input {
-                steps: vec![txn(grow), Step::Reader(9), soon, txn(shrink), Step::Checkpoint, Step::Reopen, txn(gone)],
+                steps: vec![
+                    txn(grow),
+                    Step::Reader(9),
+                    soon,
+                    txn(shrink),
+                    Step::Checkpoint,
+                    Step::Reopen,
+                    txn(gone),
+                ],
             });
         }
     }

@@ -13,7 +13,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 use calamus_engine::care::verify::check_pages;
 use calamus_engine::tree::alloc::Allocator;
-use calamus_engine::tree::btree::{self, Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, Value};
+use calamus_engine::tree::btree::{
+    self, Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, Value,
+};
 use calamus_engine::tree::page::superblock::Superblock;
 use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
 use calamus_engine::{Database, Keys, ReadTxn, ValuesCursor};
@@ -113,11 +115,16 @@ fn missing(number: PageNumber) -> ReadError {
 /// Runs an input.
 pub fn run(input: &Input) {
     let sound = Sound::get();
-    let mut pages = Pages { pages: sound.pages.clone() };
+    let mut pages = Pages {
+        pages: sound.pages.clone(),
+    };
     for edit in &input.edits {
         let changed = apply(edit, &mut pages.pages);
         if input.resealed {
-            checksum::seal(PageNumber(changed as u32), Arc::make_mut(&mut pages.pages[changed]));
+            checksum::seal(
+                PageNumber(changed as u32),
+                Arc::make_mut(&mut pages.pages[changed]),
+            );
         }
     }
     if input.resealed {
@@ -139,22 +146,40 @@ fn apply(edit: &Edit, pages: &mut [Arc<Page>]) -> usize {
     match edit {
         Edit::Bytes { page, at, bytes } => put(pages, place(*page), usize::from(*at), bytes),
         Edit::Byte { page, at, to } => put(pages, place(*page), usize::from(*at), &[*to]),
-        Edit::Header { page, kind, flags, slots, cells_start, dead_bytes } => {
+        Edit::Header {
+            page,
+            kind,
+            flags,
+            slots,
+            cells_start,
+            dead_bytes,
+        } => {
             let mut header = vec![kind % 8, *flags];
             for field in [slots, cells_start, dead_bytes] {
                 header.extend_from_slice(&field.to_le_bytes());
             }
             put(pages, place(*page), 8, &header)
         }
-        Edit::Slot { page, slot, offset, head } => {
+        Edit::Slot {
+            page,
+            slot,
+            offset,
+            head,
+        } => {
             let mut bytes = offset.to_le_bytes().to_vec();
             bytes.extend(head.iter().flatten());
             put(pages, place(*page), slot_start(*slot), &bytes)
         }
-        Edit::Cell { page, slot, at, bytes } => {
+        Edit::Cell {
+            page,
+            slot,
+            at,
+            bytes,
+        } => {
             let page = place(*page);
             let slot = slot_start(*slot);
-            let cell = u16::from_le_bytes([pages[page].bytes()[slot], pages[page].bytes()[slot + 1]]);
+            let cell =
+                u16::from_le_bytes([pages[page].bytes()[slot], pages[page].bytes()[slot + 1]]);
             put(pages, page, usize::from(cell) + usize::from(*at), bytes)
         }
         Edit::Copy { page, from } => {
@@ -166,7 +191,14 @@ fn apply(edit: &Edit, pages: &mut [Arc<Page>]) -> usize {
             put(pages, place(*page), 8, &[kind % 8]);
             put(pages, place(*page), 10, body)
         }
-        Edit::Superblock { root, height, entries, pages: tree_pages, page_count, txn_id } => {
+        Edit::Superblock {
+            root,
+            height,
+            entries,
+            pages: tree_pages,
+            page_count,
+            txn_id,
+        } => {
             if let Ok(superblock) = Superblock::decode(&pages[0]) {
                 let trees = TreeState {
                     root: (*root != 0).then_some(PageNumber(*root)),
@@ -176,7 +208,12 @@ fn apply(edit: &Edit, pages: &mut [Arc<Page>]) -> usize {
                     ..TreeState::default()
                 };
                 let page_count = u32::from(*page_count).max(2);
-                let changed = Superblock { trees, page_count, txn_id: TxnId(*txn_id), ..superblock };
+                let changed = Superblock {
+                    trees,
+                    page_count,
+                    txn_id: TxnId(*txn_id),
+                    ..superblock
+                };
                 changed.encode(Arc::make_mut(&mut pages[0]));
             }
             0
@@ -194,10 +231,14 @@ fn put(pages: &mut [Arc<Page>], page: usize, at: usize, bytes: &[u8]) -> usize {
 /// The states of all trees, before and after the edits.
 fn trees(pages: &Pages) -> Vec<TreeState> {
     let sound = Sound::get();
-    let before = Pages { pages: sound.pages.clone() };
+    let before = Pages {
+        pages: sound.pages.clone(),
+    };
     let mut trees = Vec::new();
     for source in [&before, pages] {
-        let Ok(superblock) = Superblock::decode(&source.pages[0]) else { continue };
+        let Ok(superblock) = Superblock::decode(&source.pages[0]) else {
+            continue;
+        };
         trees.push(superblock.trees);
         let mut cursor = Cursor::new(source, superblock.trees);
         for _ in 0..MAX_STEPS {
@@ -215,10 +256,16 @@ fn trees(pages: &Pages) -> Vec<TreeState> {
 fn read_value(value: Value<'_>) {
     let mut length = 0;
     for chunk in value.chunks() {
-        let Some(chunk) = only_damage(chunk) else { return };
+        let Some(chunk) = only_damage(chunk) else {
+            return;
+        };
         length += chunk.len();
     }
-    assert_eq!(length, value.len(), "the chunks add up to the value's length");
+    assert_eq!(
+        length,
+        value.len(),
+        "the chunks add up to the value's length"
+    );
     only_damage(value.load());
 }
 
@@ -263,15 +310,25 @@ fn read_many(pages: &Pages, tree: TreeState, keys: &[Vec<u8>]) {
 }
 
 fn walk_values(values: Result<ValuesCursor<'_, Pages>, ReadError>, from: &[u8]) {
-    let Some(mut values) = only_damage(values) else { return };
+    let Some(mut values) = only_damage(values) else {
+        return;
+    };
     for forward in [true, false] {
-        let mut on_entry = if forward { values.seek(from) } else { values.seek_back(from) };
+        let mut on_entry = if forward {
+            values.seek(from)
+        } else {
+            values.seek_back(from)
+        };
         for _ in 0..MAX_STEPS {
             if only_damage(on_entry) != Some(true) {
                 break;
             }
             assert!(!values.value().is_empty() && values.is_at_value());
-            on_entry = if forward { values.next() } else { values.previous() };
+            on_entry = if forward {
+                values.next()
+            } else {
+                values.previous()
+            };
         }
     }
 }
@@ -280,14 +337,22 @@ fn walk_values(values: Result<ValuesCursor<'_, Pages>, ReadError>, from: &[u8]) 
 fn walk(pages: &Pages, tree: TreeState, key: &[u8]) {
     let mut cursor = Cursor::new(pages, tree);
     for forward in [true, false] {
-        let mut on_entry = if forward { cursor.seek(key) } else { cursor.seek_back(key) };
+        let mut on_entry = if forward {
+            cursor.seek(key)
+        } else {
+            cursor.seek_back(key)
+        };
         for _ in 0..MAX_STEPS {
             if only_damage(on_entry) != Some(true) {
                 break;
             }
             let _ = (cursor.key().len(), cursor.version());
             read_value(cursor.value());
-            on_entry = if forward { cursor.next() } else { cursor.previous() };
+            on_entry = if forward {
+                cursor.next()
+            } else {
+                cursor.previous()
+            };
         }
     }
 }
@@ -297,22 +362,34 @@ fn serve(sound: &Sound, pages: &Pages) {
     let disk = sound.disk();
     let bytes: Vec<u8> = pages.pages.iter().flat_map(|page| *page.bytes()).collect();
     write_file(&disk, &data_path(), &bytes);
-    let Ok(database) = Database::open_with(shared(&disk), crate::sound::DIRECTORY.as_ref(), options()) else { return };
+    let Ok(database) =
+        Database::open_with(shared(&disk), crate::sound::DIRECTORY.as_ref(), options())
+    else {
+        return;
+    };
     let snapshot = database.read();
     serve_many(sound, &snapshot);
     for (tree, entries) in &sound.contents.plain {
         for (key, value) in entries {
-            let Some(found) = only_damage(snapshot.get(tree, key)) else { continue };
+            let Some(found) = only_damage(snapshot.get(tree, key)) else {
+                continue;
+            };
             let found = found.unwrap_or_else(|| panic!("{key:?} is missing in {tree}"));
             if let Some(bytes) = only_damage(found.value.to_vec()) {
                 assert!(bytes == *value, "{key:?} in {tree} has another value");
             }
         }
-        let Some(Some(mut cursor)) = only_damage(snapshot.cursor(tree)) else { continue };
+        let Some(Some(mut cursor)) = only_damage(snapshot.cursor(tree)) else {
+            continue;
+        };
         let mut expected = entries.iter();
         while let Some(on_entry) = only_damage(cursor.next()) {
             let entry = on_entry.then(|| cursor.key().to_vec());
-            assert_eq!(entry.as_ref(), expected.next().map(|(key, _)| key), "walking over {tree}");
+            assert_eq!(
+                entry.as_ref(),
+                expected.next().map(|(key, _)| key),
+                "walking over {tree}"
+            );
             if !on_entry {
                 break;
             }
@@ -331,11 +408,17 @@ fn serve_many(sound: &Sound, snapshot: &ReadTxn) {
                     "{value:?} of {key:?} is missing"
                 );
             }
-            let Some(mut values) = only_damage(snapshot.values(tree, key)) else { continue };
+            let Some(mut values) = only_damage(snapshot.values(tree, key)) else {
+                continue;
+            };
             let mut expected = expected.iter();
             while let Some(on_entry) = only_damage(values.next()) {
                 let value = on_entry.then(|| values.value().to_vec());
-                assert_eq!(value.as_ref(), expected.next(), "walking over {key:?} of {tree}");
+                assert_eq!(
+                    value.as_ref(),
+                    expected.next(),
+                    "walking over {key:?} of {tree}"
+                );
                 if !on_entry {
                     break;
                 }
@@ -350,10 +433,20 @@ mod tests {
 
     #[test]
     fn the_undamaged_pages_pass() {
-        let report = check_pages(&Pages { pages: Sound::get().pages.clone() }, &mut |_| ()).unwrap();
+        let report = check_pages(
+            &Pages {
+                pages: Sound::get().pages.clone(),
+            },
+            &mut |_| (),
+        )
+        .unwrap();
         assert!(report.is_clean(), "{:?}", report.problems);
         for resealed in [false, true] {
-            run(&Input { edits: Vec::new(), resealed, keys: vec![b"key 00007".to_vec()] });
+            run(&Input {
+                edits: Vec::new(),
+                resealed,
+                keys: vec![b"key 00007".to_vec()],
+            });
         }
     }
 
@@ -363,7 +456,11 @@ mod tests {
         for page in 0..Sound::get().pages.len() as u8 {
             for at in [0, 40] {
                 let to = !Sound::get().pages[usize::from(page)].bytes()[usize::from(at)];
-                run(&Input { edits: vec![Edit::Byte { page, at, to }], resealed: false, keys: Vec::new() });
+                run(&Input {
+                    edits: vec![Edit::Byte { page, at, to }],
+                    resealed: false,
+                    keys: Vec::new(),
+                });
             }
         }
     }
@@ -373,12 +470,31 @@ mod tests {
     #[should_panic(expected = "another value")]
     fn a_wrong_answer_is_found() {
         let sound = Sound::get();
-        let mut pages = Pages { pages: sound.pages.clone() };
-        let hit = pages.pages.iter().position(|page| page.bytes().windows(40).any(|part| part == [4; 40]));
+        let mut pages = Pages {
+            pages: sound.pages.clone(),
+        };
+        let hit = pages
+            .pages
+            .iter()
+            .position(|page| page.bytes().windows(40).any(|part| part == [4; 40]));
         let number = hit.expect("a page with values of part 4");
-        let at = pages.pages[number].bytes().windows(40).position(|part| part == [4; 40]).unwrap();
-        apply(&Edit::Byte { page: number as u8, at: at as u16, to: 5 }, &mut pages.pages);
-        checksum::seal(PageNumber(number as u32), Arc::make_mut(&mut pages.pages[number]));
+        let at = pages.pages[number]
+            .bytes()
+            .windows(40)
+            .position(|part| part == [4; 40])
+            .unwrap();
+        apply(
+            &Edit::Byte {
+                page: number as u8,
+                at: at as u16,
+                to: 5,
+            },
+            &mut pages.pages,
+        );
+        checksum::seal(
+            PageNumber(number as u32),
+            Arc::make_mut(&mut pages.pages[number]),
+        );
         serve(sound, &pages);
     }
 }

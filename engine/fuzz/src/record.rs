@@ -46,23 +46,58 @@ enum Change {
 /// A change after which checksums and digest are recomputed. `nth` wraps around.
 #[derive(Arbitrary, Debug)]
 enum Edit {
-    Page { nth: u8, at: u16, bytes: Vec<u8> },
-    Renumber { nth: u8, page: u32 },
-    Add { page: u32, like: u8, as_diff: bool },
-    Remove { nth: u8 },
-    Free { first: u32, count: u16 },
-    Unfree { nth: u8 },
-    TxnIds { last: u8, in_superblock: Option<u64> },
-    Trees { root: u32, height: u8, entries: u64, pages: u64 },
+    Page {
+        nth: u8,
+        at: u16,
+        bytes: Vec<u8>,
+    },
+    Renumber {
+        nth: u8,
+        page: u32,
+    },
+    Add {
+        page: u32,
+        like: u8,
+        as_diff: bool,
+    },
+    Remove {
+        nth: u8,
+    },
+    Free {
+        first: u32,
+        count: u16,
+    },
+    Unfree {
+        nth: u8,
+    },
+    TxnIds {
+        last: u8,
+        in_superblock: Option<u64>,
+    },
+    Trees {
+        root: u32,
+        height: u8,
+        entries: u64,
+        pages: u64,
+    },
     PageCount(u16),
-    TimelineAndTime { timeline: u64, wall_time: u64 },
-    Tail { names: u8, operations: u8, at: u8, bytes: Vec<u8> },
+    TimelineAndTime {
+        timeline: u64,
+        wall_time: u64,
+    },
+    Tail {
+        names: u8,
+        operations: u8,
+        at: u8,
+        bytes: Vec<u8>,
+    },
 }
 
 /// Runs an input.
 pub fn run(input: &Input) {
     let disk = Sound::get().disk();
-    let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
+    let database =
+        Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
     let engine = database.engine();
     let like = &records()[usize::from(input.like) % records().len()];
     let bytes = match &input.change {
@@ -70,7 +105,10 @@ pub fn run(input: &Input) {
             let mut bytes = like.to_vec();
             for (at, new) in edits {
                 let at = usize::from(*at) % bytes.len();
-                bytes[at..].iter_mut().zip(new).for_each(|(to, from)| *to = *from);
+                bytes[at..]
+                    .iter_mut()
+                    .zip(new)
+                    .for_each(|(to, from)| *to = *from);
             }
             bytes
         }
@@ -85,22 +123,44 @@ pub fn run(input: &Input) {
     let applied = apply(engine, &bytes);
     if let Some(Applied::Record { last_txn, .. }) = applied {
         assert!(Record::decode(&bytes).is_ok());
-        assert_eq!((engine.applied().txn_id, engine.read().txn_id()), (last_txn, last_txn));
+        assert_eq!(
+            (engine.applied().txn_id, engine.read().txn_id()),
+            (last_txn, last_txn)
+        );
         read_all(engine);
         reopen(database, &disk, last_txn);
     } else {
-        assert_eq!((engine.applied().txn_id, engine.applied().digest), (before.txn_id, before.digest));
-        assert_eq!(crate::sound::contents(&engine.read()), Sound::get().contents, "a rejected record is visible");
+        assert_eq!(
+            (engine.applied().txn_id, engine.applied().digest),
+            (before.txn_id, before.digest)
+        );
+        assert_eq!(
+            crate::sound::contents(&engine.read()),
+            Sound::get().contents,
+            "a rejected record is visible"
+        );
     }
 }
 
 /// Appends and applies a record; `None` if it was rejected.
 fn apply(engine: &Engine, bytes: &[u8]) -> Option<Applied> {
     let last = engine.log_state().last.expect("the sound log is not empty");
-    let log_id = LogId { term: last.term, index: LogIndex(last.index.0 + 1) };
+    let log_id = LogId {
+        term: last.term,
+        index: LogIndex(last.index.0 + 1),
+    };
     let payload = Payload::new(Bytes::copy_from_slice(bytes));
-    let frame = Frame::encode(FrameKind::Record, log_id, Some(last.index), engine.last_chain(), payload);
-    let appended = engine.append(vec![frame.clone()], Box::new(|done| assert!(done.is_ok(), "the disk is sound")));
+    let frame = Frame::encode(
+        FrameKind::Record,
+        log_id,
+        Some(last.index),
+        engine.last_chain(),
+        payload,
+    );
+    let appended = engine.append(
+        vec![frame.clone()],
+        Box::new(|done| assert!(done.is_ok(), "the disk is sound")),
+    );
     // The journal rejects a frame that does not fit a segment.
     appended.ok()?;
     engine.apply(&frame).ok()
@@ -111,13 +171,18 @@ fn records() -> &'static [Bytes] {
     static RECORDS: OnceLock<Vec<Bytes>> = OnceLock::new();
     RECORDS.get_or_init(|| {
         let disk = Sound::get().disk();
-        let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
+        let database =
+            Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).expect("undamaged");
         let record_of = |work: &dyn Fn(&mut Batch) -> Result<(), BatchError>| {
             let mut batch = database.engine().begin_batch().expect("memory is free");
             batch.begin_txn();
             work(&mut batch).expect("the transaction is valid");
             batch.commit_txn();
-            let payload = batch.seal(1 << 52).expect("it fits").expect("it changed something").payload;
+            let payload = batch
+                .seal(1 << 52)
+                .expect("it fits")
+                .expect("it changed something")
+                .payload;
             database.engine().drop_staged();
             payload.bytes().clone()
         };
@@ -128,7 +193,13 @@ fn records() -> &'static [Bytes] {
             record_of(&|batch| batch.add("many", b"tree", b"another").map(drop)),
             record_of(&|batch| batch.delete("many", b"page").map(drop)),
             record_of(&|batch| {
-                batch.delete_range("long", std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).map(drop)
+                batch
+                    .delete_range(
+                        "long",
+                        std::ops::Bound::Unbounded,
+                        std::ops::Bound::Unbounded,
+                    )
+                    .map(drop)
             }),
             record_of(&|batch| {
                 batch.create_tree("new")?;
@@ -164,18 +235,36 @@ impl Forged {
         for diff in &record.diffs {
             let mut page = Box::new((*state.page(diff.page).expect("undamaged")).clone());
             for (offset, place) in &diff.ranges {
-                page.bytes_mut()[*offset..offset + place.len()].copy_from_slice(&bytes[place.clone()]);
+                page.bytes_mut()[*offset..offset + place.len()]
+                    .copy_from_slice(&bytes[place.clone()]);
             }
             pages.push((diff.page, page, false));
         }
-        let diffs_end = record.diffs.iter().flat_map(|diff| &diff.ranges).map(|(_, place)| place.end).max();
+        let diffs_end = record
+            .diffs
+            .iter()
+            .flat_map(|diff| &diff.ranges)
+            .map(|(_, place)| place.end)
+            .max();
         let (names, operations) = (record.trees.len() as u32, record.operations.len() as u32);
         let tail = bytes[diffs_end.expect("page 0 changes by a diff")..].to_vec();
-        Self { record, pages, tail, names, operations }
+        Self {
+            record,
+            pages,
+            tail,
+            names,
+            operations,
+        }
     }
 
     fn superblock(&mut self, change: impl FnOnce(&mut Superblock)) {
-        let Some((_, page, _)) = self.pages.iter_mut().find(|(number, ..)| *number == PageNumber(0)) else { return };
+        let Some((_, page, _)) = self
+            .pages
+            .iter_mut()
+            .find(|(number, ..)| *number == PageNumber(0))
+        else {
+            return;
+        };
         if let Ok(mut superblock) = Superblock::decode(page) {
             change(&mut superblock);
             superblock.encode(page);
@@ -188,7 +277,10 @@ impl Forged {
             Edit::Page { nth, at, bytes } => {
                 if let Some((_, page, _)) = self.pages.get_mut(usize::from(*nth) % count) {
                     let at = usize::from(*at) % PAGE_BYTES;
-                    page.bytes_mut()[at..].iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+                    page.bytes_mut()[at..]
+                        .iter_mut()
+                        .zip(bytes)
+                        .for_each(|(to, from)| *to = *from);
                 }
             }
             Edit::Renumber { nth, page } => {
@@ -196,43 +288,80 @@ impl Forged {
                     *number = PageNumber(*page);
                 }
             }
-            Edit::Add { page, like, as_diff } => {
+            Edit::Add {
+                page,
+                like,
+                as_diff,
+            } => {
                 let pages = &Sound::get().pages;
                 let like = &pages[usize::from(*like) % pages.len()];
-                self.pages.push((PageNumber(*page), Box::new((**like).clone()), !as_diff));
+                self.pages
+                    .push((PageNumber(*page), Box::new((**like).clone()), !as_diff));
             }
             Edit::Remove { nth } => {
                 if !self.pages.is_empty() {
                     self.pages.remove(usize::from(*nth) % count);
                 }
             }
-            Edit::Free { first, count } => self.record.freed.push((PageNumber(*first), u32::from(*count))),
+            Edit::Free { first, count } => self
+                .record
+                .freed
+                .push((PageNumber(*first), u32::from(*count))),
             Edit::Unfree { nth } => {
                 if !self.record.freed.is_empty() {
-                    self.record.freed.remove(usize::from(*nth) % self.record.freed.len());
+                    self.record
+                        .freed
+                        .remove(usize::from(*nth) % self.record.freed.len());
                 }
             }
-            Edit::TxnIds { last, in_superblock } => {
-                self.record.header.last_txn = TxnId(self.record.header.first_txn.0 + u64::from(*last));
+            Edit::TxnIds {
+                last,
+                in_superblock,
+            } => {
+                self.record.header.last_txn =
+                    TxnId(self.record.header.first_txn.0 + u64::from(*last));
                 if let Some(txn_id) = in_superblock {
                     self.superblock(|superblock| superblock.txn_id = TxnId(*txn_id));
                 }
             }
-            Edit::Trees { root, height, entries, pages } => {
+            Edit::Trees {
+                root,
+                height,
+                entries,
+                pages,
+            } => {
                 let root = (*root != 0).then_some(PageNumber(*root));
-                let trees =
-                    TreeState { root, height: *height, entries: *entries, pages: *pages, ..TreeState::default() };
+                let trees = TreeState {
+                    root,
+                    height: *height,
+                    entries: *entries,
+                    pages: *pages,
+                    ..TreeState::default()
+                };
                 self.superblock(|superblock| superblock.trees = trees);
             }
-            Edit::PageCount(count) => self.superblock(|superblock| superblock.page_count = u32::from(*count).max(2)),
-            Edit::TimelineAndTime { timeline, wall_time } => {
+            Edit::PageCount(count) => {
+                self.superblock(|superblock| superblock.page_count = u32::from(*count).max(2))
+            }
+            Edit::TimelineAndTime {
+                timeline,
+                wall_time,
+            } => {
                 self.superblock(|superblock| superblock.timeline.0 ^= timeline);
                 self.record.header.wall_time_micros = *wall_time;
             }
-            Edit::Tail { names, operations, at, bytes } => {
+            Edit::Tail {
+                names,
+                operations,
+                at,
+                bytes,
+            } => {
                 (self.names, self.operations) = (u32::from(*names), u32::from(*operations));
                 let at = usize::from(*at) % self.tail.len().max(1);
-                self.tail[at..].iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+                self.tail[at..]
+                    .iter_mut()
+                    .zip(bytes)
+                    .for_each(|(to, from)| *to = *from);
             }
         }
     }
@@ -243,7 +372,11 @@ impl Forged {
         let mut digest = state.view().applied.digest;
         for (first, count) in &self.record.freed {
             for number in first.0..first.0.saturating_add(*count) {
-                digest = digest.replace(PageNumber(number), checksum_of(state, PageNumber(number)), 0);
+                digest = digest.replace(
+                    PageNumber(number),
+                    checksum_of(state, PageNumber(number)),
+                    0,
+                );
             }
         }
         for (number, page, _) in &mut self.pages {
@@ -258,7 +391,8 @@ impl Forged {
             bytes.extend_from_slice(&first.0.to_le_bytes());
             bytes.extend_from_slice(&count.to_le_bytes());
         }
-        full.clone().for_each(|(number, ..)| bytes.extend_from_slice(&number.0.to_le_bytes()));
+        full.clone()
+            .for_each(|(number, ..)| bytes.extend_from_slice(&number.0.to_le_bytes()));
         full.for_each(|(_, page, _)| bytes.extend_from_slice(page.bytes()));
         for (number, page, _) in diffs {
             bytes.extend_from_slice(&number.0.to_le_bytes());
@@ -274,15 +408,29 @@ impl Forged {
     fn header(&self, full: usize, diffs: usize) -> Vec<u8> {
         let header = &self.record.header;
         let mut bytes = b"CREC\x02\0\0\0".to_vec();
-        for number in [header.builds_on.0, header.first_txn.0, header.last_txn.0, header.timeline.0] {
+        for number in [
+            header.builds_on.0,
+            header.first_txn.0,
+            header.last_txn.0,
+            header.timeline.0,
+        ] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(&header.wall_time_micros.to_le_bytes());
         let Digest(digest) = header.digest;
         bytes.extend_from_slice(&digest.to_le_bytes());
         bytes.extend_from_slice(&header.base_digest.0.to_le_bytes());
-        let counts = [self.record.freed.len() as u32, full as u32, diffs as u32, self.names, self.operations, 0];
-        counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
+        let counts = [
+            self.record.freed.len() as u32,
+            full as u32,
+            diffs as u32,
+            self.names,
+            self.operations,
+            0,
+        ];
+        counts
+            .iter()
+            .for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
         assert_eq!(bytes.len(), RECORD_HEADER_BYTES);
         bytes
     }
@@ -306,7 +454,9 @@ fn read_all(engine: &Engine) {
             read_many(&snapshot, &name);
             continue;
         }
-        let Some(Some(mut cursor)) = only_damage(snapshot.cursor(&name)) else { continue };
+        let Some(Some(mut cursor)) = only_damage(snapshot.cursor(&name)) else {
+            continue;
+        };
         for _ in 0..MAX_STEPS {
             if only_damage(cursor.next()) != Some(true) {
                 break;
@@ -317,12 +467,16 @@ fn read_all(engine: &Engine) {
 }
 
 fn read_many(snapshot: &ReadTxn, name: &str) {
-    let Some(Some(mut keys)) = only_damage(snapshot.keys(name)) else { return };
+    let Some(Some(mut keys)) = only_damage(snapshot.keys(name)) else {
+        return;
+    };
     for _ in 0..MAX_STEPS {
         if only_damage(keys.next()) != Some(true) {
             break;
         }
-        let Some(mut values) = only_damage(keys.values()) else { continue };
+        let Some(mut values) = only_damage(keys.values()) else {
+            continue;
+        };
         for _ in 0..MAX_STEPS {
             if only_damage(values.next()) != Some(true) {
                 break;
@@ -354,13 +508,26 @@ mod tests {
     fn valid_records_survive_re_encoding() {
         for (like, record) in records().iter().enumerate() {
             let disk = Sound::get().disk();
-            let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
+            let database =
+                Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
             let bytes = Forged::of(&database.read(), record).encode(&database.read());
             let applied = apply(database.engine(), &bytes);
-            assert!(matches!(applied, Some(Applied::Record { .. })), "record {like}: {applied:?}");
-            assert_eq!(database.engine().applied().digest, Record::decode(record).unwrap().header.digest);
-            run(&Input { like: like as u8, change: Change::Forged(Vec::new()) });
-            run(&Input { like: like as u8, change: Change::Bytes(Vec::new()) });
+            assert!(
+                matches!(applied, Some(Applied::Record { .. })),
+                "record {like}: {applied:?}"
+            );
+            assert_eq!(
+                database.engine().applied().digest,
+                Record::decode(record).unwrap().header.digest
+            );
+            run(&Input {
+                like: like as u8,
+                change: Change::Forged(Vec::new()),
+            });
+            run(&Input {
+                like: like as u8,
+                change: Change::Bytes(Vec::new()),
+            });
         }
     }
 
@@ -369,11 +536,17 @@ mod tests {
     fn freeing_nonexistent_pages_is_rejected() {
         for count in [u32::MAX - 1, 1 << 20] {
             let disk = Sound::get().disk();
-            let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
+            let database =
+                Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
             let mut forged = Forged::of(&database.read(), &records()[5]);
             forged.record.freed = vec![(PageNumber(1), count)];
             let bytes = forged.header(0, 0);
-            let mut bytes = [bytes, 1_u32.to_le_bytes().to_vec(), count.to_le_bytes().to_vec()].concat();
+            let mut bytes = [
+                bytes,
+                1_u32.to_le_bytes().to_vec(),
+                count.to_le_bytes().to_vec(),
+            ]
+            .concat();
             // Neither names nor operations.
             bytes[92..100].fill(0);
             assert!(Record::decode(&bytes).is_ok());

@@ -108,8 +108,10 @@ impl File {
     /// The undamaged payload.
     fn payload(self) -> &'static [u8] {
         static PAYLOADS: [OnceLock<Vec<u8>>; 2] = [OnceLock::new(), OnceLock::new()];
-        PAYLOADS[self as usize]
-            .get_or_init(|| SlotFile::read(&Sound::get().disk(), &self.path(), self.slot_bytes()).expect("undamaged"))
+        PAYLOADS[self as usize].get_or_init(|| {
+            SlotFile::read(&Sound::get().disk(), &self.path(), self.slot_bytes())
+                .expect("undamaged")
+        })
     }
 }
 
@@ -138,9 +140,11 @@ pub fn run(input: &Input) {
             put(&mut payload, edits);
             replace(&disk, file, &payload);
         }
-        Change::NewPayload(payload) => {
-            replace(&disk, file, &payload[..payload.len().min(room_bytes(file.slot_bytes()))])
-        }
+        Change::NewPayload(payload) => replace(
+            &disk,
+            file,
+            &payload[..payload.len().min(room_bytes(file.slot_bytes()))],
+        ),
         Change::Fields(fields) => replace(&disk, File::Meta, &meta(fields).encode()),
     }
     read(&disk, file);
@@ -149,7 +153,11 @@ pub fn run(input: &Input) {
 
 fn meta(fields: &Fields) -> NodeMeta {
     let mut meta = NodeMeta::decode(File::Meta.payload()).expect("undamaged");
-    meta.generation = Generation(meta.generation.0.wrapping_add_signed(fields.generation.into()));
+    meta.generation = Generation(
+        meta.generation
+            .0
+            .wrapping_add_signed(fields.generation.into()),
+    );
     meta.identity.name = fields.name.chars().take(200).collect();
     fields.checkpoint.apply(&mut meta.checkpoint);
     fields.target.apply(&mut meta.target);
@@ -174,28 +182,42 @@ fn read(disk: &SimDisk, file: File) {
     let read = SlotFile::read(disk, &file.path(), file.slot_bytes());
     let opened = SlotFile::open(disk, &file.path(), file.slot_bytes());
     assert_eq!(read.is_ok(), opened.is_ok());
-    let (Ok(read), Ok((slots, payload))) = (read, opened) else { return };
+    let (Ok(read), Ok((slots, payload))) = (read, opened) else {
+        return;
+    };
     assert_eq!(read, payload);
     let sequence = slots.sequence();
     drop(slots);
-    let (slots, again) = SlotFile::open(disk, &file.path(), file.slot_bytes()).expect("it opened before");
+    let (slots, again) =
+        SlotFile::open(disk, &file.path(), file.slot_bytes()).expect("it opened before");
     assert_eq!((slots.sequence(), &again), (sequence, &payload));
     if let (File::Meta, Ok(meta)) = (file, NodeMeta::decode(&payload)) {
         let target_has_membership = meta.target.membership.is_some();
         // Decoding ignores the four bytes after the version.
         let encoded = meta.encode();
-        assert!(target_has_membership || encoded[8..] == payload[8..], "a decoded value encodes to the same bytes");
+        assert!(
+            target_has_membership || encoded[8..] == payload[8..],
+            "a decoded value encodes to the same bytes"
+        );
     }
 }
 
 /// Opening may fail. If it succeeds and a write succeeds, the directory must open again.
 fn open(disk: &SimDisk) {
-    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else { return };
-    let used = database.write(|batch| batch.put("small", b"key", b"value").map(drop)).is_ok()
+    let Ok(database) = Database::open_with(shared(disk), Path::new(DIRECTORY), options()) else {
+        return;
+    };
+    let used = database
+        .write(|batch| batch.put("small", b"key", b"value").map(drop))
+        .is_ok()
         && database.engine().checkpoint().is_ok();
     drop(database);
     let again = Database::open_with(shared(disk), Path::new(DIRECTORY), options());
-    assert!(!used || again.is_ok(), "the database accepted a write but does not reopen: {:?}", again.err());
+    assert!(
+        !used || again.is_ok(),
+        "the database accepted a write but does not reopen: {:?}",
+        again.err()
+    );
 }
 
 #[cfg(test)]
@@ -205,12 +227,21 @@ mod tests {
     #[test]
     fn the_undamaged_files_pass() {
         for file in [File::Meta, File::Vote] {
-            run(&Input { file, change: Change::Bytes(Vec::new()) });
-            run(&Input { file, change: Change::Payload(Vec::new()) });
+            run(&Input {
+                file,
+                change: Change::Bytes(Vec::new()),
+            });
+            run(&Input {
+                file,
+                change: Change::Payload(Vec::new()),
+            });
         }
         let disk = Sound::get().disk();
         replace(&disk, File::Vote, File::Vote.payload());
         let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
-        assert_eq!(crate::sound::contents(&database.read()), Sound::get().contents);
+        assert_eq!(
+            crate::sound::contents(&database.read()),
+            Sound::get().contents
+        );
     }
 }

@@ -81,7 +81,8 @@ pub fn read_file(disk: &SimDisk, path: &Path) -> Vec<u8> {
 pub fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
     let file = disk.open(path, OpenMode::Write).expect("the file is there");
     file.set_len(bytes.len() as u64).expect("it fits");
-    file.write_at(&[std::io::IoSlice::new(bytes)], 0).expect("it fits");
+    file.write_at(&[std::io::IoSlice::new(bytes)], 0)
+        .expect("it fits");
     file.sync_data().expect("the power is on");
 }
 
@@ -104,16 +105,19 @@ impl Sound {
         let disk = SimDisk::new(1);
         let mut digests = Vec::new();
         let mut database = open(&disk);
-        let mut write = |database: &Database, work: &dyn Fn(&mut Batch) -> Result<(), BatchError>| {
-            database.write(work).expect("the disk is sound");
-            let applied = database.engine().applied();
-            let index = applied.log_id.expect("something was written").index;
-            assert_eq!(index.0, digests.len() as u64, "an entry for each write");
-            digests.push(applied.digest);
-        };
+        let mut write =
+            |database: &Database, work: &dyn Fn(&mut Batch) -> Result<(), BatchError>| {
+                database.write(work).expect("the disk is sound");
+                let applied = database.engine().applied();
+                let index = applied.log_id.expect("something was written").index;
+                assert_eq!(index.0, digests.len() as u64, "an entry for each write");
+                digests.push(applied.digest);
+            };
         write(&database, &|batch| {
             batch.create_multi_tree("many")?;
-            ["small", "large", "long", "empty", "gone"].iter().try_for_each(|tree| batch.create_tree(tree).map(drop))
+            ["small", "large", "long", "empty", "gone"]
+                .iter()
+                .try_for_each(|tree| batch.create_tree(tree).map(drop))
         });
         for part in 0..6_u32 {
             write(&database, &|batch| fill(batch, part));
@@ -128,13 +132,22 @@ impl Sound {
             }
         }
         for key in 0..12_u32 {
-            write(&database, &|batch| batch.put("small", &small_key(key * 7), &[9; 90]).map(drop));
+            write(&database, &|batch| {
+                batch.put("small", &small_key(key * 7), &[9; 90]).map(drop)
+            });
         }
         let contents = contents(&database.read());
         drop(database);
         let bytes = read_file(&disk, &data_path());
-        let page = |bytes: &[u8]| Arc::new(Page::from_ref(bytes.try_into().expect("a whole page")).clone());
-        Self { pages: bytes.chunks(PAGE_BYTES).map(page).collect(), disk, contents, digests }
+        let page = |bytes: &[u8]| {
+            Arc::new(Page::from_ref(bytes.try_into().expect("a whole page")).clone())
+        };
+        Self {
+            pages: bytes.chunks(PAGE_BYTES).map(page).collect(),
+            disk,
+            contents,
+            digests,
+        }
     }
 }
 
@@ -149,7 +162,11 @@ fn small_key(number: u32) -> Vec<u8> {
 /// Writes one part of the contents, much smaller than a segment.
 fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for key in 0..40 {
-        batch.put("small", &small_key(part * 40 + key), &vec![part as u8; 60 + 3 * key as usize])?;
+        batch.put(
+            "small",
+            &small_key(part * 40 + key),
+            &vec![part as u8; 60 + 3 * key as usize],
+        )?;
     }
     // Three such keys fill a branch, so a few pages build a tree of several levels.
     for key in 0..4 {
@@ -157,7 +174,11 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
         bytes.resize(1_900 + key as usize, b'x');
         batch.put("long", &bytes, b"a value")?;
     }
-    batch.put("large", &[part as u8 + 1], &vec![part as u8; [2_500, 9_000, 0, 17_000, 8_176, 8_177][part as usize]])?;
+    batch.put(
+        "large",
+        &[part as u8 + 1],
+        &vec![part as u8; [2_500, 9_000, 0, 17_000, 8_176, 8_177][part as usize]],
+    )?;
     if part < 4 {
         batch.put("gone", &[part as u8], &[7; 3_000])?;
     }
@@ -168,7 +189,11 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
 fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for (key, values) in [(&b"list"[..], 1), (b"page", 8), (b"tree", 50)] {
         for value in 0..values {
-            batch.add("many", key, format!("value {:05} of {key:?}, at some length", part * 100 + value).as_bytes())?;
+            batch.add(
+                "many",
+                key,
+                format!("value {:05} of {key:?}, at some length", part * 100 + value).as_bytes(),
+            )?;
         }
     }
     Ok(())
@@ -179,15 +204,26 @@ pub fn contents(snapshot: &ReadTxn) -> Contents {
     let mut contents = Contents::default();
     for tree in snapshot.list_trees().expect("the state is sound") {
         match tree.kind {
-            TreeKind::Plain => drop(contents.plain.insert(tree.name.clone(), plain(snapshot, &tree.name))),
-            TreeKind::Multi => drop(contents.many.insert(tree.name.clone(), many(snapshot, &tree.name))),
+            TreeKind::Plain => drop(
+                contents
+                    .plain
+                    .insert(tree.name.clone(), plain(snapshot, &tree.name)),
+            ),
+            TreeKind::Multi => drop(
+                contents
+                    .many
+                    .insert(tree.name.clone(), many(snapshot, &tree.name)),
+            ),
         }
     }
     contents
 }
 
 fn many(snapshot: &ReadTxn, name: &str) -> ManyMap {
-    let mut keys = snapshot.keys(name).expect("the state is sound").expect("it was listed");
+    let mut keys = snapshot
+        .keys(name)
+        .expect("the state is sound")
+        .expect("it was listed");
     let mut entries = ManyMap::new();
     while keys.next().expect("the state is sound") {
         let (mut values, mut set) = (keys.values().expect("the state is sound"), BTreeSet::new());
@@ -200,10 +236,16 @@ fn many(snapshot: &ReadTxn, name: &str) -> ManyMap {
 }
 
 fn plain(snapshot: &ReadTxn, name: &str) -> Map {
-    let mut cursor = snapshot.cursor(name).expect("the state is sound").expect("it was listed");
+    let mut cursor = snapshot
+        .cursor(name)
+        .expect("the state is sound")
+        .expect("it was listed");
     let mut entries = BTreeMap::new();
     while cursor.next().expect("the state is sound") {
-        entries.insert(cursor.key().to_vec(), cursor.value().to_vec().expect("the state is sound"));
+        entries.insert(
+            cursor.key().to_vec(),
+            cursor.value().to_vec().expect("the state is sound"),
+        );
     }
     entries
 }

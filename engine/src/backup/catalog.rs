@@ -77,7 +77,10 @@ impl Chain {
     /// The stored bytes of the increments.
     #[must_use]
     pub fn increment_bytes(&self) -> u64 {
-        self.backups[1..].iter().map(|backup| backup.manifest.stored_bytes).sum()
+        self.backups[1..]
+            .iter()
+            .map(|backup| backup.manifest.stored_bytes)
+            .sum()
     }
 
     /// The stored bytes of the whole chain.
@@ -132,14 +135,23 @@ pub struct Catalog {
 impl Catalog {
     /// The manifests of all chains.
     pub(super) fn manifests(&self) -> impl Iterator<Item = &Manifest> {
-        self.chains.iter().flat_map(|chain| &chain.backups).map(|backup| &backup.manifest)
+        self.chains
+            .iter()
+            .flat_map(|chain| &chain.backups)
+            .map(|backup| &backup.manifest)
     }
 
     /// The newest id in use, including leftovers and damaged backups.
     pub(super) fn newest_id(&self) -> Option<BackupId> {
         let backups = self.manifests().map(Manifest::backup_id);
         let others = self.leftovers.iter().map(|leftover| &leftover.id);
-        backups.chain(others.chain(self.problems.iter().map(|problem| &problem.id)).cloned()).max()
+        backups
+            .chain(
+                others
+                    .chain(self.problems.iter().map(|problem| &problem.id))
+                    .cloned(),
+            )
+            .max()
     }
 }
 
@@ -171,7 +183,13 @@ pub struct ExpireReport {
 impl ExpireReport {
     /// Adds a chain, in the order of removal.
     fn add(&mut self, chain: &Chain) {
-        self.removed.extend(chain.backups.iter().rev().map(|backup| backup.manifest.backup_id()));
+        self.removed.extend(
+            chain
+                .backups
+                .iter()
+                .rev()
+                .map(|backup| backup.manifest.backup_id()),
+        );
         self.bytes += chain.stored_bytes();
     }
 }
@@ -208,11 +226,18 @@ impl Backups {
         Ok(catalog)
     }
 
-    fn read_catalog(&self, objects: &[ObjectInfo], on_answer: &dyn Fn()) -> Result<Catalog, ChainError> {
+    fn read_catalog(
+        &self,
+        objects: &[ObjectInfo],
+        on_answer: &dyn Fn(),
+    ) -> Result<Catalog, ChainError> {
         let mut folders: BTreeMap<BackupId, Vec<ObjectInfo>> = BTreeMap::new();
         for object in objects.iter().cloned() {
             // Ignore unrelated objects.
-            let id = object.name.split_once('/').and_then(|(folder, _)| BackupId::parse(folder));
+            let id = object
+                .name
+                .split_once('/')
+                .and_then(|(folder, _)| BackupId::parse(folder));
             if let Some(id) = id {
                 folders.entry(id).or_default().push(object);
             }
@@ -223,17 +248,27 @@ impl Backups {
             on_answer();
             let folder = match classify(&*self.store, &id, &objects) {
                 // An expiry has removed the backup since it was listed.
-                Err(ChainError::Store(StoreError::NotFound { name })) if self.store.list(&name)?.is_empty() => continue,
+                Err(ChainError::Store(StoreError::NotFound { name }))
+                    if self.store.list(&name)?.is_empty() =>
+                {
+                    continue;
+                }
                 Err(ChainError::Damaged { object, what }) => Folder::Problem(object, what),
                 folder => folder?,
             };
             match folder {
                 Folder::Backup(backup) => backups.push(*backup),
                 Folder::Leftover(leftover) => catalog.leftovers.push(leftover),
-                Folder::Problem(object, what) => catalog.problems.push(BackupProblem { id, object, what }),
+                Folder::Problem(object, what) => {
+                    catalog.problems.push(BackupProblem { id, object, what })
+                }
                 Folder::Duplicate(of, object) => {
                     let what = format!("it is the manifest of backup {of}");
-                    catalog.problems.push(BackupProblem { id: of, object, what });
+                    catalog.problems.push(BackupProblem {
+                        id: of,
+                        object,
+                        what,
+                    });
                 }
             }
         }
@@ -256,12 +291,22 @@ impl Backups {
     ///
     /// # Errors
     /// See [`Self::expire`].
-    pub fn expire_by_period(&self, keep: Keep, period: Duration, dry_run: bool) -> Result<ExpireReport, ChainError> {
+    pub fn expire_by_period(
+        &self,
+        keep: Keep,
+        period: Duration,
+        dry_run: bool,
+    ) -> Result<ExpireReport, ChainError> {
         let catalog = self.list()?;
         let mut report = ExpireReport::default();
-        let newest = catalog.chains.iter().map(|chain| chain.newest().manifest.backup_id()).max();
+        let newest = catalog
+            .chains
+            .iter()
+            .map(|chain| chain.newest().manifest.backup_id())
+            .max();
         // An interrupted backup resumes only if it is newer than every complete backup.
-        let useless = |leftover: &&Leftover| leftover.expired || Some(&leftover.id) < newest.as_ref();
+        let useless =
+            |leftover: &&Leftover| leftover.expired || Some(&leftover.id) < newest.as_ref();
         for leftover in catalog.leftovers.iter().filter(useless) {
             if !dry_run {
                 self.remove(&leftover.id)?;
@@ -302,8 +347,16 @@ impl Backups {
     /// # Errors
     /// If the store fails, or `id` is not a leftover.
     pub fn remove_leftover(&self, id: &BackupId) -> Result<(), ChainError> {
-        if !self.list()?.leftovers.iter().any(|leftover| leftover.id == *id) {
-            return Err(ChainError::damaged(id.as_str(), "it is not unfinished; complete backups expire by chain"));
+        if !self
+            .list()?
+            .leftovers
+            .iter()
+            .any(|leftover| leftover.id == *id)
+        {
+            return Err(ChainError::damaged(
+                id.as_str(),
+                "it is not unfinished; complete backups expire by chain",
+            ));
         }
         self.remove(id)
     }
@@ -311,7 +364,12 @@ impl Backups {
     pub(super) fn remove(&self, id: &BackupId) -> Result<(), ChainError> {
         let mark = id.expired_name();
         self.store.put(&mark, b"")?;
-        for object in self.store.list(&format!("{id}/"))?.into_iter().filter(|object| object.name != mark) {
+        for object in self
+            .store
+            .list(&format!("{id}/"))?
+            .into_iter()
+            .filter(|object| object.name != mark)
+        {
             self.store.delete(&object.name)?;
         }
         Ok(self.store.delete(&mark)?)
@@ -327,11 +385,24 @@ enum Folder {
 }
 
 /// Determines the state of a folder, by the table above.
-fn classify(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> Result<Folder, ChainError> {
-    let lengths: BTreeMap<&str, u64> = objects.iter().map(|object| (object.name.as_str(), object.bytes)).collect();
+fn classify(
+    store: &dyn BackupStore,
+    id: &BackupId,
+    objects: &[ObjectInfo],
+) -> Result<Folder, ChainError> {
+    let lengths: BTreeMap<&str, u64> = objects
+        .iter()
+        .map(|object| (object.name.as_str(), object.bytes))
+        .collect();
     let has = |name: String| lengths.contains_key(name.as_str());
     let bytes = lengths.values().sum();
-    let leftover = |expired| Ok(Folder::Leftover(Leftover { id: id.clone(), bytes, expired }));
+    let leftover = |expired| {
+        Ok(Folder::Leftover(Leftover {
+            id: id.clone(),
+            bytes,
+            expired,
+        }))
+    };
     let name = id.manifest_name();
     if has(id.expired_name()) {
         return leftover(true);
@@ -340,10 +411,16 @@ fn classify(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> R
         if has(id.progress_name()) {
             return leftover(false);
         }
-        return Ok(Folder::Problem(name, "it is missing, and the backup was not interrupted".into()));
+        return Ok(Folder::Problem(
+            name,
+            "it is missing, and the backup was not interrupted".into(),
+        ));
     };
     if *length > MAX_MANIFEST_BYTES {
-        return Ok(Folder::Problem(name, format!("it has {length} bytes, too many for a manifest")));
+        return Ok(Folder::Problem(
+            name,
+            format!("it has {length} bytes, too many for a manifest"),
+        ));
     }
     let text = store.read(&name, 0, usize::try_from(*length).expect("bounded"))?;
     let manifest = match Manifest::decode(&text) {
@@ -354,7 +431,10 @@ fn classify(store: &dyn BackupStore, id: &BackupId, objects: &[ObjectInfo]) -> R
     if let Some((object, what)) = wrong_parts(store, id, &manifest, &lengths)? {
         return Ok(Folder::Problem(object, what));
     }
-    Ok(Folder::Backup(Box::new(Backup { manifest, manifest_hash: xxh3_128(&text) })))
+    Ok(Folder::Backup(Box::new(Backup {
+        manifest,
+        manifest_hash: xxh3_128(&text),
+    })))
 }
 
 /// Returns the first object that disagrees with the manifest, and the reason.
@@ -371,7 +451,10 @@ fn wrong_parts(
             None => return Ok(Some((name, "it is missing".into()))),
             Some(length) if *length != part.bytes => {
                 let should = part.bytes;
-                return Ok(Some((name, format!("it has {length} bytes, and should have {should}"))));
+                return Ok(Some((
+                    name,
+                    format!("it has {length} bytes, and should have {should}"),
+                )));
             }
             Some(_) => known.insert(name),
         };
@@ -382,7 +465,10 @@ fn wrong_parts(
             && **name == id.part_name(next)
             && store.read(name, 0, PART_HEADER_BYTES)? == part_header(id, next);
         if !interrupted {
-            return Ok(Some(((*name).to_owned(), "the manifest does not list it".into())));
+            return Ok(Some((
+                (*name).to_owned(),
+                "the manifest does not list it".into(),
+            )));
         }
     }
     Ok(None)
@@ -390,7 +476,8 @@ fn wrong_parts(
 
 /// Links backups into chains. `backups` is sorted oldest first, so each parent precedes its children.
 fn link_chains(backups: Vec<Backup>, catalog: &mut Catalog) {
-    let origin = |manifest: &Manifest| (manifest.database_id, manifest.cluster_id, manifest.timeline);
+    let origin =
+        |manifest: &Manifest| (manifest.database_id, manifest.cluster_id, manifest.timeline);
     let first = backups.first().map(|backup| origin(&backup.manifest));
     let mut problem = |manifest: &Manifest, what: String| {
         let id = manifest.backup_id();
@@ -402,17 +489,32 @@ fn link_chains(backups: Vec<Backup>, catalog: &mut Catalog) {
         let manifest = &backup.manifest;
         if Some(origin(manifest)) != first {
             let (database, cluster) = (manifest.database_id(), manifest.cluster_id());
-            problem(manifest, format!("it belongs to database {database} and cluster {cluster}, unlike older backups"));
+            problem(
+                manifest,
+                format!(
+                    "it belongs to database {database} and cluster {cluster}, unlike older backups"
+                ),
+            );
             continue;
         }
         let Some(parent) = &manifest.parent else {
             assert_eq!(manifest.kind, BackupKind::Full, "checked when it was read");
-            chains.push(Chain { backups: vec![backup] });
+            chains.push(Chain {
+                backups: vec![backup],
+            });
             continue;
         };
-        let follows = |chain: &&mut Chain| chain.backups.iter().any(|earlier| earlier.manifest.id == parent.id);
+        let follows = |chain: &&mut Chain| {
+            chain
+                .backups
+                .iter()
+                .any(|earlier| earlier.manifest.id == parent.id)
+        };
         let Some(chain) = chains.iter_mut().find(follows) else {
-            problem(manifest, format!("its parent, backup {}, is missing or damaged", parent.id));
+            problem(
+                manifest,
+                format!("its parent, backup {}, is missing or damaged", parent.id),
+            );
             continue;
         };
         match why_not_next(chain.newest(), manifest) {
@@ -428,10 +530,16 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
     let parent = next.parent.as_ref().expect("an increment");
     let before = &last.manifest;
     if parent.id != before.id {
-        return Some(format!("backup {} follows {} already: there are two histories", before.id, parent.id));
+        return Some(format!(
+            "backup {} follows {} already: there are two histories",
+            before.id, parent.id
+        ));
     }
     if parent.manifest != last.manifest_hash {
-        return Some(format!("its parent, backup {}, does not have the expected hash", before.id));
+        return Some(format!(
+            "its parent, backup {}, does not have the expected hash",
+            before.id
+        ));
     }
     (next.start != before.end).then(|| format!("it does not begin where backup {} ends", before.id))
 }
@@ -444,7 +552,11 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
 fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
     let (mut began, mut latest) = (Vec::new(), 0);
     for (number, chain) in chains.iter().enumerate() {
-        for as_of in chain.backups.iter().map(|backup| backup.manifest.as_of_micros) {
+        for as_of in chain
+            .backups
+            .iter()
+            .map(|backup| backup.manifest.as_of_micros)
+        {
             if (latest..=now_micros).contains(&as_of) {
                 latest = as_of;
                 began.resize(number + 1, as_of);
@@ -481,7 +593,8 @@ fn first_chains_of_periods(chains: &[Chain], began: &[u64], period: Duration) ->
     for (number, chain) in chains.iter().enumerate() {
         // The id has the start of the full backup, however long that took. `began` corrects a clock that was ahead.
         let start_micros = chain.full().backup_id().micros().min(began[number]);
-        let is_within = |opened: u64| Duration::from_micros(start_micros.saturating_sub(opened)) < shortest;
+        let is_within =
+            |opened: u64| Duration::from_micros(start_micros.saturating_sub(opened)) < shortest;
         if !opened_micros.is_some_and(is_within) {
             firsts.push(number);
             opened_micros = Some(start_micros);

@@ -50,13 +50,19 @@ pub(super) const MAX_RAW_BYTES: usize = (MAX_PAYLOAD_BYTES + 4096).next_multiple
 
 const MAGIC: [u8; 4] = *b"CCK1";
 const SUM_OFFSET: usize = 16;
-const _: () = assert!(SUM_OFFSET + 8 == CHUNK_HEADER_BYTES && frame_bytes(MAX_PAYLOAD_BYTES) <= MAX_RAW_BYTES);
+const _: () = assert!(
+    SUM_OFFSET + 8 == CHUNK_HEADER_BYTES && frame_bytes(MAX_PAYLOAD_BYTES) <= MAX_RAW_BYTES
+);
 
 pub(super) fn part_header(id: &BackupId, number: usize) -> [u8; PART_HEADER_BYTES] {
     let mut header = [0; PART_HEADER_BYTES];
     header[..8].copy_from_slice(b"CALPART1");
     header[8..40].copy_from_slice(id.as_str().as_bytes());
-    header[40..44].copy_from_slice(&u32::try_from(number).expect("part numbers fit 32 bits").to_le_bytes());
+    header[40..44].copy_from_slice(
+        &u32::try_from(number)
+            .expect("part numbers fit 32 bits")
+            .to_le_bytes(),
+    );
     header
 }
 
@@ -109,7 +115,10 @@ impl RawChunk {
     pub(super) fn push_frame(&mut self, frame: &Frame) {
         self.push(frame.header());
         self.push(frame.payload().bytes());
-        self.0.resize(CHUNK_HEADER_BYTES + self.len().next_multiple_of(FRAME_ALIGNMENT_BYTES), 0);
+        self.0.resize(
+            CHUNK_HEADER_BYTES + self.len().next_multiple_of(FRAME_ALIGNMENT_BYTES),
+            0,
+        );
     }
 
     fn bytes(&self) -> &[u8] {
@@ -171,12 +180,26 @@ impl ChunkHeader {
         if !lengths_fit || raw_bytes > MAX_RAW_BYTES || raw_bytes == 0 || bytes[6..8] != [0; 2] {
             return Err("invalid chunk lengths");
         }
-        Ok(Self { kind, compressed: bytes[5] == 1, stored_bytes, raw_bytes, sum: u64_at(bytes, SUM_OFFSET) })
+        Ok(Self {
+            kind,
+            compressed: bytes[5] == 1,
+            stored_bytes,
+            raw_bytes,
+            sum: u64_at(bytes, SUM_OFFSET),
+        })
     }
 
     /// Verifies the checksum and returns the uncompressed contents.
-    pub(super) fn open(&self, header: &[u8; CHUNK_HEADER_BYTES], stored: &Bytes) -> Result<Bytes, String> {
-        assert_eq!(stored.len(), self.stored_bytes, "the caller reads as much as the header says");
+    pub(super) fn open(
+        &self,
+        header: &[u8; CHUNK_HEADER_BYTES],
+        stored: &Bytes,
+    ) -> Result<Bytes, String> {
+        assert_eq!(
+            stored.len(),
+            self.stored_bytes,
+            "the caller reads as much as the header says"
+        );
         if checksum_of(&header[..SUM_OFFSET], stored) != self.sum {
             return Err("a chunk does not match its checksum".into());
         }
@@ -186,7 +209,10 @@ impl ChunkHeader {
         let mut raw = vec![0; self.raw_bytes];
         match lz4_flex::block::decompress_into(stored, &mut raw) {
             Ok(length) if length == raw.len() => Ok(raw.into()),
-            Ok(length) => Err(format!("a chunk has {length} bytes and should have {}", raw.len())),
+            Ok(length) => Err(format!(
+                "a chunk has {length} bytes and should have {}",
+                raw.len()
+            )),
             Err(error) => Err(format!("a chunk cannot be decompressed: {error}")),
         }
     }
@@ -207,7 +233,10 @@ impl PageBuffer {
         match self.runs.last_mut() {
             Some((start, length)) if start.0 + *length == first.0 => *length += count,
             last => {
-                assert!(last.is_none_or(|(start, length)| start.0 + *length < first.0), "pages ascend");
+                assert!(
+                    last.is_none_or(|(start, length)| start.0 + *length < first.0),
+                    "pages ascend"
+                );
                 self.runs.push((first, count));
             }
         }
@@ -221,7 +250,9 @@ impl PageBuffer {
 
     /// The page after the last run.
     pub(super) fn end(&self) -> Option<PageNumber> {
-        self.runs.last().map(|(first, count)| PageNumber(first.0 + count))
+        self.runs
+            .last()
+            .map(|(first, count)| PageNumber(first.0 + count))
     }
 
     /// Encodes the runs and empties the buffer.
@@ -246,12 +277,23 @@ pub(super) type PageRuns = Vec<(PageNumber, Bytes)>;
 pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
     const BAD: &str = "invalid page runs in a chunk";
     let u32_at = |at: usize| (at + 4 <= raw.len()).then(|| u32_at(raw, at));
-    let count = u32_at(0).filter(|count| *count > 0 && u32_at(4) == Some(0)).ok_or(BAD)? as usize;
-    let mut at = count.checked_mul(8).and_then(|table| table.checked_add(8)).ok_or(BAD)?;
+    let count = u32_at(0)
+        .filter(|count| *count > 0 && u32_at(4) == Some(0))
+        .ok_or(BAD)? as usize;
+    let mut at = count
+        .checked_mul(8)
+        .and_then(|table| table.checked_add(8))
+        .ok_or(BAD)?;
     let (mut runs, mut free_from) = (Vec::new(), 0);
     for run in 0..count {
-        let (first, pages) = (u32_at(8 + run * 8).ok_or(BAD)?, u32_at(12 + run * 8).ok_or(BAD)?);
-        let end = first.checked_add(pages).filter(|_| pages > 0 && first >= free_from).ok_or(BAD)?;
+        let (first, pages) = (
+            u32_at(8 + run * 8).ok_or(BAD)?,
+            u32_at(12 + run * 8).ok_or(BAD)?,
+        );
+        let end = first
+            .checked_add(pages)
+            .filter(|_| pages > 0 && first >= free_from)
+            .ok_or(BAD)?;
         let bytes = at..at + pages as usize * PAGE_BYTES;
         if bytes.end > raw.len() {
             return Err(BAD);
@@ -270,9 +312,16 @@ pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
         let (start, end) = (at + header.bytes().len(), at + header.frame_bytes());
         let payload = start..start + header.payload_bytes();
         if end > raw.len() || raw[payload.end..end].iter().any(|byte| *byte != 0) {
-            return Err(format!("frame {} overruns its chunk or has invalid padding", header.log_id));
+            return Err(format!(
+                "frame {} overruns its chunk or has invalid padding",
+                header.log_id
+            ));
         }
-        frames.push(header.with_payload(raw.slice(payload)).map_err(|error| error.to_string())?);
+        frames.push(
+            header
+                .with_payload(raw.slice(payload))
+                .map_err(|error| error.to_string())?,
+        );
         at = end;
     }
     Ok(frames)
@@ -305,47 +354,78 @@ mod tests {
         pages.push(PageNumber(3), Bytes::from_static(&[1; 2 * PAGE_BYTES]));
         pages.push(PageNumber(5), Bytes::from_static(&[2; PAGE_BYTES]));
         pages.push(PageNumber(9), Bytes::from_static(&[3; PAGE_BYTES]));
-        assert_eq!((pages.end(), pages.bytes()), (Some(PageNumber(10)), 4 * PAGE_BYTES));
+        assert_eq!(
+            (pages.end(), pages.bytes()),
+            (Some(PageNumber(10)), 4 * PAGE_BYTES)
+        );
         Bytes::copy_from_slice(pages.take().bytes())
     }
 
     #[test]
     fn golden_part_header() {
         let id = BackupId::parse("20261126t222254.123456z-1a2b3c4d").unwrap();
-        assert_eq!(&part_header(&id, 0x0102), b"CALPART120261126t222254.123456z-1a2b3c4d\x02\x01\0\0\0\0\0\0");
-        assert_eq!(id.part_name(7), "20261126t222254.123456z-1a2b3c4d/part-000007");
+        assert_eq!(
+            &part_header(&id, 0x0102),
+            b"CALPART120261126t222254.123456z-1a2b3c4d\x02\x01\0\0\0\0\0\0"
+        );
+        assert_eq!(
+            id.part_name(7),
+            "20261126t222254.123456z-1a2b3c4d/part-000007"
+        );
     }
 
     #[test]
     fn golden_bytes() {
-        let frame = Frame::encode(FrameKind::Blank, LogId::new(1, 2), None, CHAIN_START, Payload::new(Bytes::new()));
+        let frame = Frame::encode(
+            FrameKind::Blank,
+            LogId::new(1, 2),
+            None,
+            CHAIN_START,
+            Payload::new(Bytes::new()),
+        );
         let mut raw = RawChunk::default();
         raw.push_frame(&frame);
         let bytes = encode(ChunkKind::Frames, raw_of(raw.bytes()), false);
         assert_eq!(&bytes[..16], b"CCK1\x02\x00\0\0\x48\0\0\0\x48\0\0\0");
-        assert_eq!(&bytes[16..24], &checksum_of(&bytes[..16], raw.bytes()).to_le_bytes());
+        assert_eq!(
+            &bytes[16..24],
+            &checksum_of(&bytes[..16], raw.bytes()).to_le_bytes()
+        );
         assert_eq!(&bytes[24..], frame.header());
         let packed = encode(ChunkKind::Pages, raw_of(&some_pages()), true);
         assert_eq!(&packed[..8], b"CCK1\x01\x01\0\0");
         assert_eq!(&packed[12..16], &(8 + 2 * 8 + 4 * 8192_u32).to_le_bytes());
         assert!(packed.len() < 400, "{}", packed.len());
-        assert_eq!(&some_pages()[..24], b"\x02\0\0\0\0\0\0\0\x03\0\0\0\x03\0\0\0\x09\0\0\0\x01\0\0\0");
+        assert_eq!(
+            &some_pages()[..24],
+            b"\x02\0\0\0\0\0\0\0\x03\0\0\0\x03\0\0\0\x09\0\0\0\x01\0\0\0"
+        );
     }
 
     #[test]
     fn pages_and_frames_round_trip() {
         for compress in [false, true] {
-            let (kind, raw) = read(&encode(ChunkKind::Pages, raw_of(&some_pages()), compress)).expect("sound");
+            let (kind, raw) =
+                read(&encode(ChunkKind::Pages, raw_of(&some_pages()), compress)).expect("sound");
             assert_eq!((kind, &raw), (ChunkKind::Pages, &some_pages()));
             let runs = pages_of(&raw).expect("sound");
-            let found: Vec<_> = runs.iter().map(|(first, bytes)| (first.0, bytes.len() / PAGE_BYTES)).collect();
+            let found: Vec<_> = runs
+                .iter()
+                .map(|(first, bytes)| (first.0, bytes.len() / PAGE_BYTES))
+                .collect();
             assert_eq!(found, [(3, 3), (9, 1)]);
         }
         let mut raw = RawChunk::default();
         let frames: Vec<Frame> = (0..5_usize)
             .map(|index| {
                 let payload = Payload::new(vec![index as u8; index * 3].into());
-                Frame::encode(FrameKind::Membership, LogId::new(1, index as u64), None, CHAIN_START, payload)
+                Frame::encode(
+                    FrameKind::Membership,
+                    LogId::new(1, index as u64),
+                    None,
+                    CHAIN_START,
+                    payload,
+                )
             })
             .collect();
         frames.iter().for_each(|frame| raw.push_frame(frame));
@@ -353,13 +433,18 @@ mod tests {
         // Incompressible data is stored uncompressed.
         let mut state = 1_u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (state >> 56) as u8
         })
         .take(5_000)
         .collect();
         let bytes = encode(ChunkKind::Frames, raw_of(&noise), true);
-        assert_eq!((bytes.len(), bytes[5]), (CHUNK_HEADER_BYTES + noise.len(), 0));
+        assert_eq!(
+            (bytes.len(), bytes[5]),
+            (CHUNK_HEADER_BYTES + noise.len(), 0)
+        );
     }
 
     #[test]
@@ -380,7 +465,17 @@ mod tests {
         for cut in [0, 3, 8, 23, 24, good.len() - 1] {
             assert!(pages_of(&good.slice(..cut)).is_err(), "{cut} bytes");
         }
-        for (at, byte) in [(0, 0), (0, 1), (0, 3), (3, 255), (4, 1), (12, 0), (15, 255), (16, 5), (20, 2)] {
+        for (at, byte) in [
+            (0, 0),
+            (0, 1),
+            (0, 3),
+            (3, 255),
+            (4, 1),
+            (12, 0),
+            (15, 255),
+            (16, 5),
+            (20, 2),
+        ] {
             let mut bad = good.to_vec();
             bad[at] = byte;
             assert!(pages_of(&bad.into()).is_err(), "byte {at}");

@@ -9,8 +9,12 @@ use calamus_disk::ids::{LogIndex, TxnId};
 use calamus_disk::{Disk, SimDisk};
 
 use super::id::rfc3339;
-use super::rig_test::{BackupWorkload, MapStore, TestClock, ignore_progress, new_engine, node, restore_options, small};
-use super::{BackupError, Backups, Clock, Keep, RestoreError, RestoreOptions, RestorePoint, RestoreReport};
+use super::rig_test::{
+    BackupWorkload, MapStore, TestClock, ignore_progress, new_engine, node, restore_options, small,
+};
+use super::{
+    BackupError, Backups, Clock, Keep, RestoreError, RestoreOptions, RestorePoint, RestoreReport,
+};
 use crate::engine::Pin;
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -27,10 +31,22 @@ impl ClockRig {
     /// A database with one full backup and a pinned journal.
     fn new() -> Self {
         let time = TestClock::default();
-        let workload = BackupWorkload::new(new_engine(&(Arc::new(SimDisk::new(1)) as Arc<dyn Disk>), 9), 5);
-        let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), small());
+        let workload = BackupWorkload::new(
+            new_engine(&(Arc::new(SimDisk::new(1)) as Arc<dyn Disk>), 9),
+            5,
+        );
+        let backups = Backups::with(
+            Arc::new(MapStore::default()),
+            Arc::new(time.clone()),
+            small(),
+        );
         let journal = Some(workload.engine.pin("test", LogIndex(0), u64::MAX).unwrap());
-        let mut rig = Self { time, workload, backups, journal };
+        let mut rig = Self {
+            time,
+            workload,
+            backups,
+            journal,
+        };
         rig.write();
         rig.full();
         rig
@@ -40,11 +56,16 @@ impl ClockRig {
     fn write(&mut self) -> (u64, TxnId) {
         self.workload.change(1, &self.time);
         self.time.pass(Duration::from_secs(1));
-        (self.time.wall_micros() - 500_000, self.workload.now().txn_id)
+        (
+            self.time.wall_micros() - 500_000,
+            self.workload.now().txn_id,
+        )
     }
 
     fn full(&self) {
-        self.backups.full(&self.workload.engine, &mut ignore_progress).unwrap();
+        self.backups
+            .full(&self.workload.engine, &mut ignore_progress)
+            .unwrap();
     }
 
     fn restore(&self, point: RestorePoint) -> Result<RestoreReport, RestoreError> {
@@ -53,7 +74,10 @@ impl ClockRig {
             &disk,
             Path::new("/new"),
             node(),
-            &RestoreOptions { point, ..restore_options() },
+            &RestoreOptions {
+                point,
+                ..restore_options()
+            },
             &mut ignore_progress,
         )
     }
@@ -61,7 +85,9 @@ impl ClockRig {
     fn assert_restores(&self, moments: &[(u64, TxnId)], case: &str) {
         for (micros, txn) in moments {
             for point in [RestorePoint::Time(*micros), RestorePoint::Txn(*txn)] {
-                let report = self.restore(point).unwrap_or_else(|error| panic!("{case}, {point:?}: {error}"));
+                let report = self
+                    .restore(point)
+                    .unwrap_or_else(|error| panic!("{case}, {point:?}: {error}"));
                 assert_eq!(report.restored.txn_id, txn.0, "{case}, {point:?}");
             }
         }
@@ -79,7 +105,11 @@ fn moments_before_and_during_a_full_backup_are_restored_wherever_it_was_interrup
                 moments.push(rig.write());
             }
             seen += 1;
-            if seen > chunks { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if seen > chunks {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         moments.push(rig.write());
         let again = backups.full(&engine, &mut ignore_progress).unwrap();
@@ -108,13 +138,31 @@ fn moments_before_and_after_a_wrong_clock_are_restored() {
             moments.extend([rig.write(), rig.write()]);
             rig.full();
             moments.push(rig.write());
-            rig.backups.incremental(&rig.workload.engine, &mut ignore_progress).unwrap();
+            rig.backups
+                .incremental(&rig.workload.engine, &mut ignore_progress)
+                .unwrap();
             let case = format!("wrong by {error} s, a backup meanwhile: {backup_meanwhile}");
             rig.assert_restores(&moments, &case);
-            assert_eq!(rig.restore(RestorePoint::Time(moments[2].0)).unwrap().clock_set_back_after.len(), 1, "{case}");
+            assert_eq!(
+                rig.restore(RestorePoint::Time(moments[2].0))
+                    .unwrap()
+                    .clock_set_back_after
+                    .len(),
+                1,
+                "{case}"
+            );
             // The clock's jump crosses these times, but the backups do not cover them.
-            for outside in [moments[0].0 - 30_000_000, rig.time.wall_micros() + 5_000_000] {
-                assert!(matches!(rig.restore(RestorePoint::Time(outside)), Err(RestoreError::Point(_))), "{case}");
+            for outside in [
+                moments[0].0 - 30_000_000,
+                rig.time.wall_micros() + 5_000_000,
+            ] {
+                assert!(
+                    matches!(
+                        rig.restore(RestorePoint::Time(outside)),
+                        Err(RestoreError::Point(_))
+                    ),
+                    "{case}"
+                );
             }
         }
     }
@@ -132,15 +180,24 @@ fn a_moment_in_a_gap_is_rejected_with_the_available_ranges() {
         rig.write();
     }
     rig.full();
-    let message = rig.restore(RestorePoint::Time(lost)).unwrap_err().to_string();
+    let message = rig
+        .restore(RestorePoint::Time(lost))
+        .unwrap_err()
+        .to_string();
     for chain in rig.backups.list().unwrap().chains {
         let (from, to) = (chain.full().end.wall_time_micros, chain.full().as_of_micros);
-        assert!(message.contains(&format!("{} to {}", rfc3339(from), rfc3339(to))), "{message}");
+        assert!(
+            message.contains(&format!("{} to {}", rfc3339(from), rfc3339(to))),
+            "{message}"
+        );
         let txn = TxnId(chain.full().end.txn_id);
         rig.assert_restores(&[(from, txn), (to, txn)], "the reported range");
     }
     assert!(message.contains("2026-09-21T"), "{message}");
-    assert!(matches!(rig.restore(RestorePoint::Txn(txn)), Err(RestoreError::Point(_))));
+    assert!(matches!(
+        rig.restore(RestorePoint::Txn(txn)),
+        Err(RestoreError::Point(_))
+    ));
 }
 
 #[test]
@@ -153,7 +210,19 @@ fn retention_tolerates_a_wrong_clock() {
             rig.write();
             rig.full();
         }
-        let kept = || rig.backups.expire(Keep { chains: None, age: Some(7 * DAY) }, true).unwrap().kept.len();
+        let kept = || {
+            rig.backups
+                .expire(
+                    Keep {
+                        chains: None,
+                        age: Some(7 * DAY),
+                    },
+                    true,
+                )
+                .unwrap()
+                .kept
+                .len()
+        };
         assert_eq!(kept(), 3, "wrong by {error} s");
         rig.time.pass(8 * DAY);
         assert_eq!(kept(), 1, "wrong by {error} s");

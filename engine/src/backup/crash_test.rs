@@ -6,8 +6,8 @@ use std::sync::Arc;
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 
 use super::rig_test::{
-    BackupWorkload, TestClock, engine_options, from_environment, ignore_progress, new_engine, node, open_backups,
-    restore_options, trees_of,
+    BackupWorkload, TestClock, engine_options, from_environment, ignore_progress, new_engine, node,
+    open_backups, restore_options, trees_of,
 };
 use super::{Backups, Keep, RestoreOptions};
 use crate::care::check_directory;
@@ -18,13 +18,17 @@ use crate::engine::rig_test::check;
 pub(super) fn choices(number: u64) -> impl Iterator<Item = CrashChoice> {
     let seeds = from_environment("CALAMUS_CRASH_SEEDS", 1);
     let drawn = (0..seeds).map(move |draw| CrashChoice::Seeded(number * 1_000 + draw));
-    [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain(drawn)
+    [CrashChoice::LoseAll, CrashChoice::KeepAll]
+        .into_iter()
+        .chain(drawn)
 }
 
 /// Samples crash points from `0..count`. The last point is always included, because few points leave the new state.
 fn moments(count: u64) -> impl Iterator<Item = u64> {
     let most = from_environment("CALAMUS_CRASH_MOMENTS", 10);
-    (0..count).rev().step_by(usize::try_from(count.div_ceil(most).max(1)).unwrap())
+    (0..count)
+        .rev()
+        .step_by(usize::try_from(count.div_ceil(most).max(1)).unwrap())
 }
 
 /// Runs `act` on a copy of the disk once for each crash point, and passes each crash image to `check_image`. Returns
@@ -48,7 +52,10 @@ pub(super) fn at_every_moment(
         act(disk.clone());
         for choice in choices(moment) {
             images += 1;
-            check_image(disk.crash(choice), &format!("moment {moment} of {count}, {choice:?}"));
+            check_image(
+                disk.crash(choice),
+                &format!("moment {moment} of {count}, {choice:?}"),
+            );
         }
     }
     images
@@ -62,7 +69,15 @@ pub(super) fn as_disk(disk: &SimDisk) -> Arc<dyn Disk> {
 fn restored(disk: &SimDisk, time: &TestClock) -> super::rig_test::Trees {
     let fresh: Arc<dyn Disk> = Arc::new(SimDisk::new(3));
     let backups = open_backups(&as_disk(disk), "/backups", time);
-    backups.restore(&fresh, Path::new("/r"), node(), &restore_options(), &mut ignore_progress).expect("restored");
+    backups
+        .restore(
+            &fresh,
+            Path::new("/r"),
+            node(),
+            &restore_options(),
+            &mut ignore_progress,
+        )
+        .expect("restored");
     let (engine, _) = Engine::open(fresh, Path::new("/r"), engine_options()).expect("opens");
     check(&engine);
     trees_of(&engine)
@@ -78,15 +93,19 @@ fn a_backup_is_atomic() {
         (workload.engine.clone(), workload.now().trees.clone())
     };
     let (engine, old) = write(60);
-    open_backups(&as_disk(&backup_disk), "/backups", &time).full(&engine, &mut ignore_progress).unwrap();
+    open_backups(&as_disk(&backup_disk), "/backups", &time)
+        .full(&engine, &mut ignore_progress)
+        .unwrap();
     let (engine, new) = write(4);
     type TakeBackup<'m> = &'m dyn Fn(&Backups) -> bool;
     let full: TakeBackup<'_> = &|backups| backups.full(&engine, &mut ignore_progress).is_ok();
     let increment: TakeBackup<'_> = &|backups| {
-        backups.incremental(&engine, &mut ignore_progress).is_ok_and(|backup| {
-            assert_eq!(backup.full_because, None);
-            true
-        })
+        backups
+            .incremental(&engine, &mut ignore_progress)
+            .is_ok_and(|backup| {
+                assert_eq!(backup.full_because, None);
+                true
+            })
     };
     for (name, back_up) in [("full", full), ("incremental", increment)] {
         let act = |disk: SimDisk| back_up(&open_backups(&as_disk(&disk), "/backups", &time));
@@ -96,7 +115,10 @@ fn a_backup_is_atomic() {
             let report = backups.verify(&mut ignore_progress).expect("readable");
             assert!(report.is_sound(), "{name}, {what}: {report:?}");
             let found = restored(&image, &time);
-            assert!(found == old || found == new, "{name}, {what}: neither the old nor the new");
+            assert!(
+                found == old || found == new,
+                "{name}, {what}: neither the old nor the new"
+            );
             if report.backups == 1 {
                 before += 1
             } else {
@@ -107,7 +129,10 @@ fn a_backup_is_atomic() {
             assert!(back_up(&backups), "{name}, {what}");
             assert!(restored(&image, &time) == new, "{name}, {what}");
         });
-        assert!(before > 0 && after > 0, "{name}: {before} images with the old, {after} with the new");
+        assert!(
+            before > 0 && after > 0,
+            "{name}: {before} images with the old, {after} with the new"
+        );
         println!("backup: crash in {name}: {images} images are sound");
     }
 }
@@ -120,13 +145,24 @@ fn an_interrupted_expiry_leaves_valid_chains() {
     let backups = open_backups(&as_disk(&backup_disk), "/backups", &time);
     for _ in 0..2 {
         workload.change(60, &time);
-        backups.full(&workload.engine, &mut ignore_progress).unwrap();
+        backups
+            .full(&workload.engine, &mut ignore_progress)
+            .unwrap();
         workload.change(1, &time);
-        backups.incremental(&workload.engine, &mut ignore_progress).unwrap();
+        backups
+            .incremental(&workload.engine, &mut ignore_progress)
+            .unwrap();
     }
     let newest = workload.now().trees.clone();
-    let keep = Keep { chains: Some(1), age: None };
-    let act = |disk: SimDisk| open_backups(&as_disk(&disk), "/backups", &time).expire(keep, false).is_ok();
+    let keep = Keep {
+        chains: Some(1),
+        age: None,
+    };
+    let act = |disk: SimDisk| {
+        open_backups(&as_disk(&disk), "/backups", &time)
+            .expire(keep, false)
+            .is_ok()
+    };
     let images = at_every_moment(&backup_disk, act, |image, what| {
         let backups = open_backups(&as_disk(&image), "/backups", &time);
         let report = backups.verify(&mut ignore_progress).expect("readable");
@@ -134,7 +170,11 @@ fn an_interrupted_expiry_leaves_valid_chains() {
         assert!(restored(&image, &time) == newest, "{what}");
         backups.expire(keep, false).unwrap();
         let left = backups.list().expect("readable");
-        assert_eq!((left.chains.len(), left.leftovers.len()), (1, 0), "{what}: {left:?}");
+        assert_eq!(
+            (left.chains.len(), left.leftovers.len()),
+            (1, 0),
+            "{what}: {left:?}"
+        );
     });
     println!("backup: crash in an expiry: {images} images are sound");
 }
@@ -147,9 +187,13 @@ fn a_restore_leaves_the_old_database_or_the_new_one() {
     let mut workload = BackupWorkload::new(new_engine(&source, 9), 11);
     workload.change(30, &time);
     let backups = open_backups(&source, "/backups", &time);
-    backups.full(&workload.engine, &mut ignore_progress).unwrap();
+    backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap();
     workload.change(2, &time);
-    backups.incremental(&workload.engine, &mut ignore_progress).unwrap();
+    backups
+        .incremental(&workload.engine, &mut ignore_progress)
+        .unwrap();
     let new = workload.now().trees.clone();
 
     let target = SimDisk::new(2);
@@ -163,36 +207,70 @@ fn a_restore_leaves_the_old_database_or_the_new_one() {
 
     for (directory, replace) in [("/new", false), ("/db", true)] {
         let path = Path::new(directory);
-        let options = RestoreOptions { replace, ..restore_options() };
-        let act =
-            |disk: SimDisk| backups.restore(&as_disk(&disk), path, node(), &options, &mut ignore_progress).is_ok();
+        let options = RestoreOptions {
+            replace,
+            ..restore_options()
+        };
+        let act = |disk: SimDisk| {
+            backups
+                .restore(
+                    &as_disk(&disk),
+                    path,
+                    node(),
+                    &options,
+                    &mut ignore_progress,
+                )
+                .is_ok()
+        };
         let (mut before, mut after) = (0, 0);
         let images = at_every_moment(&target, act, |image, what| {
             let disk = as_disk(&image);
             let is_new = |disk: &Arc<dyn Disk>| {
                 let found = check_directory(disk, path, &mut |_| {}).expect("readable");
-                assert!(found.is_clean(), "{directory}, {what}: {:?}", found.findings);
-                let (engine, _) = Engine::open(disk.clone(), path, engine_options()).expect("opens");
+                assert!(
+                    found.is_clean(),
+                    "{directory}, {what}: {:?}",
+                    found.findings
+                );
+                let (engine, _) =
+                    Engine::open(disk.clone(), path, engine_options()).expect("opens");
                 check(&engine);
                 let is_new = engine.identity().raft_id != old_identity.raft_id;
                 let expected = if is_new { &new } else { &old };
-                assert!(trees_of(&engine) == *expected, "{directory}, {what}: wrong trees (new: {is_new})");
+                assert!(
+                    trees_of(&engine) == *expected,
+                    "{directory}, {what}: wrong trees (new: {is_new})"
+                );
                 let names = disk.list_dir(path).expect("readable");
-                assert_eq!(names.iter().filter(|name| name.starts_with('g')).count(), 1, "{directory}, {what}");
+                assert_eq!(
+                    names.iter().filter(|name| name.starts_with('g')).count(),
+                    1,
+                    "{directory}, {what}"
+                );
                 is_new
             };
             let exists = Engine::exists(&*disk, path).unwrap();
-            assert!(exists || !replace, "{directory}, {what}: the old database is gone");
+            assert!(
+                exists || !replace,
+                "{directory}, {what}: the old database is gone"
+            );
             if exists && is_new(&disk) {
                 after += 1;
                 return;
             }
             before += 1;
             // Leftovers of the first attempt must not block a retry.
-            backups.restore(&disk, path, node(), &options, &mut ignore_progress).expect("restored");
+            backups
+                .restore(&disk, path, node(), &options, &mut ignore_progress)
+                .expect("restored");
             assert!(is_new(&disk), "{directory}, {what}");
         });
-        assert!(before > 0 && after > 0, "{directory}: {before} images with the old, {after} with the new");
-        println!("backup: crash in a restore into {directory}: {images} images are the old or the new");
+        assert!(
+            before > 0 && after > 0,
+            "{directory}: {before} images with the old, {after} with the new"
+        );
+        println!(
+            "backup: crash in a restore into {directory}: {images} images are the old or the new"
+        );
     }
 }

@@ -11,7 +11,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::rig_test::{
-    BackupWorkload, MapStore, TestClock, from_environment, ignore_progress, new_engine, node, restore_options, small,
+    BackupWorkload, MapStore, TestClock, from_environment, ignore_progress, new_engine, node,
+    restore_options, small,
 };
 use super::{Backups, RestoreError, VerifyReport};
 use crate::engine::Engine;
@@ -23,7 +24,9 @@ fn chain(database: u128, seed: u64, grows: bool) -> Objects {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
     let time = TestClock::default();
     // Give each chain different backup ids.
-    time.pass(std::time::Duration::from_secs(seed * 3600 + database as u64));
+    time.pass(std::time::Duration::from_secs(
+        seed * 3600 + database as u64,
+    ));
     let mut workload = BackupWorkload::new(new_engine(&disk, database), seed);
     let store = Arc::new(MapStore::default());
     let backups = Backups::with(store.clone(), Arc::new(time.clone()), small());
@@ -32,20 +35,31 @@ fn chain(database: u128, seed: u64, grows: bool) -> Objects {
         workload.engine.clone()
     };
     backups.full(&write(25), &mut ignore_progress).unwrap();
-    let backup = backups.incremental(&write(1), &mut ignore_progress).unwrap();
+    let backup = backups
+        .incremental(&write(1), &mut ignore_progress)
+        .unwrap();
     assert_eq!(backup.full_because, None);
     if grows {
         let engine = write(1);
-        let mut follower = backups.follow(&engine, std::time::Duration::ZERO).unwrap().expect("can follow");
+        let mut follower = backups
+            .follow(&engine, std::time::Duration::ZERO)
+            .unwrap()
+            .expect("can follow");
         while follower.step(std::time::Duration::ZERO).unwrap() != super::Followed::Nothing {}
     } else {
-        backups.incremental(&write(1), &mut ignore_progress).unwrap();
+        backups
+            .incremental(&write(1), &mut ignore_progress)
+            .unwrap();
     }
     store.0.lock().clone()
 }
 
 fn with(objects: Objects) -> Backups {
-    Backups::with(Arc::new(MapStore(Arc::new(Mutex::new(objects)))), Arc::new(TestClock::default()), small())
+    Backups::with(
+        Arc::new(MapStore(Arc::new(Mutex::new(objects)))),
+        Arc::new(TestClock::default()),
+        small(),
+    )
 }
 
 /// Verifies and restores the objects. A failed restore must not leave a database.
@@ -54,15 +68,28 @@ fn verify_and_restore(objects: Objects) -> (VerifyReport, Result<(), RestoreErro
     let report = backups.verify(&mut ignore_progress).expect("readable");
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let path = Path::new("/new");
-    let restored = backups.restore(&disk, path, node(), &restore_options(), &mut ignore_progress);
-    assert_eq!(restored.is_ok(), Engine::exists(&*disk, path).unwrap(), "{restored:?}");
+    let restored = backups.restore(
+        &disk,
+        path,
+        node(),
+        &restore_options(),
+        &mut ignore_progress,
+    );
+    assert_eq!(
+        restored.is_ok(),
+        Engine::exists(&*disk, path).unwrap(),
+        "{restored:?}"
+    );
     (report, restored.map(drop))
 }
 
 fn assert_rejected(what: &str, objects: Objects) {
     let (report, restored) = verify_and_restore(objects);
     assert!(!report.is_sound(), "{what}: verification found nothing");
-    assert!(matches!(restored, Err(RestoreError::Chain(_))), "{what}: {restored:?}");
+    assert!(
+        matches!(restored, Err(RestoreError::Chain(_))),
+        "{what}: {restored:?}"
+    );
 }
 
 fn seed_of(number: u64) -> (u64, StdRng) {
@@ -75,7 +102,10 @@ fn every_changed_byte_is_rejected() {
     let chains = [chain(9, 4, false), chain(9, 4, true)];
     for objects in &chains {
         let (report, restored) = verify_and_restore(objects.clone());
-        assert!(report.is_sound() && restored.is_ok() && report.backups == 3, "{report:?} {restored:?}");
+        assert!(
+            report.is_sound() && restored.is_ok() && report.backups == 3,
+            "{report:?} {restored:?}"
+        );
     }
     let count = from_environment("CALAMUS_DAMAGES", 150);
     for number in 0..count {
@@ -117,8 +147,15 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
             }
             1 => {
                 // A copy under an unused name.
-                let parts = names.iter().filter(|name| name.starts_with(&format!("{}/part-", folder(&other)))).count();
-                let double = format!("{}/part-{:06}", folder(&other), parts + random.random_range(1..3));
+                let parts = names
+                    .iter()
+                    .filter(|name| name.starts_with(&format!("{}/part-", folder(&other))))
+                    .count();
+                let double = format!(
+                    "{}/part-{:06}",
+                    folder(&other),
+                    parts + random.random_range(1..3)
+                );
                 objects.insert(double.clone(), before[&one].clone());
                 format!("{one} is copied to {double}")
             }
@@ -131,7 +168,10 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
             3 => {
                 // A whole backup under another name.
                 let copy = format!("{}00000000", &folder(&one)[..24]);
-                for (name, bytes) in before.iter().filter(|(name, _)| folder(name) == folder(&one)) {
+                for (name, bytes) in before
+                    .iter()
+                    .filter(|(name, _)| folder(name) == folder(&one))
+                {
                     objects.insert(name.replace(&folder(&one), &copy), bytes.clone());
                 }
                 format!("the folder of {one} is copied to {copy}")
@@ -154,7 +194,10 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
             continue;
         }
         kinds[kind] += 1;
-        assert_rejected(&format!("{what} (CALAMUS_SEED={seed} CALAMUS_DAMAGES=1)"), objects);
+        assert_rejected(
+            &format!("{what} (CALAMUS_SEED={seed} CALAMUS_DAMAGES=1)"),
+            objects,
+        );
     }
     println!(
         "backup: {count} objects missing, duplicated, swapped, copied, foreign, next to a foreign chain: {kinds:?} were rejected"

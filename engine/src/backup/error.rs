@@ -43,7 +43,10 @@ impl From<StoreError> for ChainError {
 
 impl ChainError {
     pub(super) fn damaged(object: impl Into<String>, what: impl Into<String>) -> Self {
-        Self::Damaged { object: object.into(), what: what.into() }
+        Self::Damaged {
+            object: object.into(),
+            what: what.into(),
+        }
     }
 }
 
@@ -92,7 +95,9 @@ pub enum BackupError {
     #[error("the backup was stopped; run it again to resume")]
     Stopped,
     /// Another writer has changed or continued this backup.
-    #[error("backup {0} was changed by another writer: only one node at a time may write to a backup location")]
+    #[error(
+        "backup {0} was changed by another writer: only one node at a time may write to a backup location"
+    )]
     Taken(String),
 }
 
@@ -149,7 +154,9 @@ pub enum RestoreError {
     #[error("{} is in use by another process; stop that first", .0.display())]
     Locked(PathBuf),
     /// The restored state does not match the manifest.
-    #[error("the restored state is not the one that was backed up: {0}. The directory is unchanged")]
+    #[error(
+        "the restored state is not the one that was backed up: {0}. The directory is unchanged"
+    )]
     Differs(String),
     /// The restored state failed to open.
     #[error("the restored state cannot be opened: {0}")]

@@ -70,7 +70,11 @@ impl Backups {
     ///
     /// # Errors
     /// See [`Self::incremental`].
-    pub fn follow(&self, engine: &Engine, every: Duration) -> Result<Result<Follower<'_>, WhyFull>, BackupError> {
+    pub fn follow(
+        &self,
+        engine: &Engine,
+        every: Duration,
+    ) -> Result<Result<Follower<'_>, WhyFull>, BackupError> {
         let catalog = self.list_for(engine)?;
         let (parent, pin) = match self.next_parent(engine, &catalog)? {
             Ok((newest, pin)) => (self.seal(newest)?, pin),
@@ -101,21 +105,32 @@ impl<'f> Follower<'f> {
     /// [`BackupError::Taken`] if another writer uses the store. Also fails if the node or the store does. After an
     /// error the follower is unusable, and the next backup picks up the unsaved frames.
     pub fn step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
-        if self.increment_bytes + self.growing.as_ref().map_or(0, BackupWriter::stored_bytes) > self.full_bytes / 2 {
+        if self.increment_bytes + self.growing.as_ref().map_or(0, BackupWriter::stored_bytes)
+            > self.full_bytes / 2
+        {
             self.end()?;
             let (increment_bytes, full_bytes) = (self.increment_bytes, self.full_bytes);
-            return Ok(Followed::FullDue(WhyFull::ChainIsLong { increment_bytes, full_bytes }));
+            return Ok(Followed::FullDue(WhyFull::ChainIsLong {
+                increment_bytes,
+                full_bytes,
+            }));
         }
         let clock = &self.backups.clock;
         let (asked_at, asked_micros) = (clock.elapsed(), clock.wall_micros());
-        let timeout = self.due.map_or(timeout, |due| timeout.min(due.saturating_sub(asked_at)));
+        let timeout = self
+            .due
+            .map_or(timeout, |due| timeout.min(due.saturating_sub(asked_at)));
         let mut part_complete = false;
         match self.tail.next_within(timeout)? {
             TailNext::Frame(frame) => {
                 if self.growing.is_none() {
                     self.growing = Some(self.begin()?);
                 }
-                part_complete = self.growing.as_mut().expect("started above").push_frame(&frame)?;
+                part_complete = self
+                    .growing
+                    .as_mut()
+                    .expect("started above")
+                    .push_frame(&frame)?;
                 self.due.get_or_insert(asked_at + self.every);
             }
             TailNext::TimedOut => self.as_of_micros = asked_micros,
@@ -140,10 +155,19 @@ impl<'f> Follower<'f> {
             self.save()?;
         }
         self.check_unchanged()?;
-        let (Some(growing), Some(written)) = (self.growing.take(), self.last_manifest.take()) else { return Ok(()) };
-        let manifest = Manifest { sealed: false, ..growing.manifest(self.as_of_micros) };
+        let (Some(growing), Some(written)) = (self.growing.take(), self.last_manifest.take())
+        else {
+            return Ok(());
+        };
+        let manifest = Manifest {
+            sealed: false,
+            ..growing.manifest(self.as_of_micros)
+        };
         self.increment_bytes += manifest.stored_bytes;
-        self.parent = self.backups.seal(&Backup { manifest, manifest_hash: xxh3_128(&written) })?;
+        self.parent = self.backups.seal(&Backup {
+            manifest,
+            manifest_hash: xxh3_128(&written),
+        })?;
         Ok(())
     }
 
@@ -165,7 +189,12 @@ impl<'f> Follower<'f> {
         if catalog.chains.last().map(|chain| chain.newest()) != Some(&self.parent) {
             return Err(BackupError::Taken(self.parent.manifest.id.clone()));
         }
-        BackupWriter::after(self.backups, &self.engine, &self.parent, &self.backups.new_id(&catalog))
+        BackupWriter::after(
+            self.backups,
+            &self.engine,
+            &self.parent,
+            &self.backups.new_id(&catalog),
+        )
     }
 
     /// Writes the part, then the manifest.
@@ -173,7 +202,10 @@ impl<'f> Follower<'f> {
         self.check_unchanged()?;
         let growing = self.growing.as_mut().expect("frames are buffered");
         growing.flush()?;
-        let manifest = Manifest { sealed: false, ..growing.manifest(self.as_of_micros) };
+        let manifest = Manifest {
+            sealed: false,
+            ..growing.manifest(self.as_of_micros)
+        };
         let bytes = manifest.encode();
         let store = &*self.backups.store;
         store.put(&growing.id.manifest_name(), &bytes)?;
@@ -187,11 +219,21 @@ impl<'f> Follower<'f> {
 
     /// Fails if another writer has changed the manifest.
     fn check_unchanged(&self) -> Result<(), BackupError> {
-        let (Some(growing), Some(written)) = (&self.growing, &self.last_manifest) else { return Ok(()) };
-        let found = match self.backups.store.read(&growing.id.manifest_name(), 0, written.len() + 1) {
+        let (Some(growing), Some(written)) = (&self.growing, &self.last_manifest) else {
+            return Ok(());
+        };
+        let found = match self
+            .backups
+            .store
+            .read(&growing.id.manifest_name(), 0, written.len() + 1)
+        {
             Err(StoreError::NotFound { .. }) => Vec::new(),
             read => read?,
         };
-        if found == *written { Ok(()) } else { Err(BackupError::Taken(growing.id.as_str().to_owned())) }
+        if found == *written {
+            Ok(())
+        } else {
+            Err(BackupError::Taken(growing.id.as_str().to_owned()))
+        }
     }
 }

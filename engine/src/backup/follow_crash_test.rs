@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 
 use super::crash_test::choices;
 use super::rig_test::{
-    BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress, node, open_backups,
-    restore_options, trees_of,
+    BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress, node,
+    open_backups, restore_options, trees_of,
 };
 use super::{Backups, Followed, Position};
 use crate::engine::rig_test::{catch_up, check, identity};
@@ -35,8 +35,14 @@ const STEPS: usize = 100;
 
 /// Uses small segments, so that each checkpoint purges the unpinned frames.
 fn options() -> EngineOptions {
-    let journal = JournalOptions { segment_bytes: 128 << 10, ..engine_options().journal };
-    EngineOptions { journal, ..engine_options() }
+    let journal = JournalOptions {
+        segment_bytes: 128 << 10,
+        ..engine_options().journal
+    };
+    EngineOptions {
+        journal,
+        ..engine_options()
+    }
 }
 
 /// The expectations for a crash at this instant.
@@ -52,8 +58,17 @@ struct Promise {
 impl Promise {
     /// Catches up with the workload. Each state is copied only once.
     fn update(&mut self, workload: &BackupWorkload) {
-        self.applied = workload.engine.applied().log_id.map(|log_id| log_id.index.0);
-        self.moments.extend(workload.moments[self.moments.len()..].iter().cloned().map(Arc::new));
+        self.applied = workload
+            .engine
+            .applied()
+            .log_id
+            .map(|log_id| log_id.index.0);
+        self.moments.extend(
+            workload.moments[self.moments.len()..]
+                .iter()
+                .cloned()
+                .map(Arc::new),
+        );
     }
 }
 
@@ -116,8 +131,10 @@ impl CrashChecker {
                 count.tried += 1;
                 count.distinct += distinct;
             }
-            let what =
-                format!("after {step}, before operation {number} ({operation} of {}), {choice:?}", path.display());
+            let what = format!(
+                "after {step}, before operation {number} ({operation} of {}), {choice:?}",
+                path.display()
+            );
             check_image(&image, &promise, &self.time, &what);
         }
     }
@@ -125,12 +142,19 @@ impl CrashChecker {
 
 /// The role of a file, for the report.
 fn role_of(path: &Path) -> String {
-    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default();
     if !path.starts_with("/backups") {
         return format!("node: {:?}", FileClass::of(path)).to_lowercase();
     }
     let object = name.trim_end_matches(".partial");
-    let object = if object.starts_with("part-") { "part" } else { object };
+    let object = if object.starts_with("part-") {
+        "part"
+    } else {
+        object
+    };
     match object {
         "part" | "manifest" | "progress" => format!("backup: {object}"),
         _ => "backup: folder".to_owned(),
@@ -147,7 +171,10 @@ impl DiskInFront for CheckedDisk {
         if mode == OpenMode::CreateNew {
             self.0.before("create", path);
         }
-        Ok(Arc::new(CheckedFile { inner: self.0.sim.open(path, mode)?, checker: self.0.clone() }))
+        Ok(Arc::new(CheckedFile {
+            inner: self.0.sim.open(path, mode)?,
+            checker: self.0.clone(),
+        }))
     }
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
         self.0.before("create directory", path);
@@ -201,8 +228,15 @@ impl FileInFront for CheckedFile {
 /// Restores the newest state to a new disk, and returns its position and trees.
 fn restored(backups: &Backups) -> (Position, super::rig_test::Trees) {
     let fresh: Arc<dyn Disk> = Arc::new(SimDisk::new(3));
-    let report =
-        backups.restore(&fresh, Path::new("/r"), node(), &restore_options(), &mut ignore_progress).expect("restored");
+    let report = backups
+        .restore(
+            &fresh,
+            Path::new("/r"),
+            node(),
+            &restore_options(),
+            &mut ignore_progress,
+        )
+        .expect("restored");
     let (engine, _) = Engine::open(fresh, Path::new("/r"), engine_options()).expect("opens");
     check(&engine);
     (report.restored, trees_of(&engine))
@@ -217,35 +251,66 @@ fn check_image(image: &SimDisk, promise: &Promise, time: &TestClock, what: &str)
     let report = backups.verify(&mut ignore_progress).expect("readable");
     assert!(report.is_sound(), "{what}: {report:?}");
     let (end, trees) = restored(&backups);
-    let model = promise.moments.iter().rev().find(|moment| moment.txn_id.0 == end.txn_id);
+    let model = promise
+        .moments
+        .iter()
+        .rev()
+        .find(|moment| moment.txn_id.0 == end.txn_id);
     let model = model.unwrap_or_else(|| panic!("{what}: the node was never at txn {}", end.txn_id));
-    assert!(model.digest.0 == end.digest && model.trees == trees, "{what}: not the state of txn {}", end.txn_id);
+    assert!(
+        model.digest.0 == end.digest && model.trees == trees,
+        "{what}: not the state of txn {}",
+        end.txn_id
+    );
     let archived = promise.archived;
-    assert!(end.index >= archived, "{what}: archived {archived:?}, but restored {:?}", end.index);
-    assert!(end.index <= promise.applied, "{what}: restored {:?}, but applied {:?}", end.index, promise.applied);
+    assert!(
+        end.index >= archived,
+        "{what}: archived {archived:?}, but restored {:?}",
+        end.index
+    );
+    assert!(
+        end.index <= promise.applied,
+        "{what}: restored {:?}, but applied {:?}",
+        end.index,
+        promise.applied
+    );
 
     let (engine, _) = Engine::open(disk.clone(), Path::new("/db"), options()).expect("opens");
     catch_up(&engine);
     check(&engine);
     let applied = engine.applied().log_id.map(|log_id| log_id.index.0);
-    assert!(applied >= promise.applied, "{what}: the node lost frames: {applied:?} of {:?}", promise.applied);
+    assert!(
+        applied >= promise.applied,
+        "{what}: the node lost frames: {applied:?} of {:?}",
+        promise.applied
+    );
 
     let mut workload = BackupWorkload::new(engine, 77);
     workload.change(2, &time);
     follow_to_the_end(&mut workload, &backups, &time, what);
     let report = backups.verify(&mut ignore_progress).expect("readable");
     assert!(report.is_sound(), "{what}, resumed: {report:?}");
-    assert!(restored(&backups).1 == workload.now().trees, "{what}, resumed: wrong final state");
+    assert!(
+        restored(&backups).1 == workload.now().trees,
+        "{what}, resumed: wrong final state"
+    );
     workload.engine.close();
 }
 
 /// Archives all frames of a recovered node. Takes a full backup when the chain is long.
-fn follow_to_the_end(workload: &mut BackupWorkload, backups: &Backups, time: &TestClock, what: &str) {
+fn follow_to_the_end(
+    workload: &mut BackupWorkload,
+    backups: &Backups,
+    time: &TestClock,
+    what: &str,
+) {
     loop {
         let mut follower = match backups.follow(&workload.engine, EVERY).unwrap() {
             Ok(follower) => follower,
             Err(super::WhyFull::ChainIsLong { .. }) => {
-                backups.full(&workload.engine, &mut ignore_progress).unwrap();
+                backups
+                    .full(&workload.engine, &mut ignore_progress)
+                    .unwrap();
                 continue;
             }
             Err(why) => panic!("{what}: the backup cannot resume: {why}"),
@@ -253,11 +318,15 @@ fn follow_to_the_end(workload: &mut BackupWorkload, backups: &Backups, time: &Te
         loop {
             match follower.step(NO_WAIT).unwrap() {
                 Followed::FullDue(_) => break,
-                _ if follower.next_index() == workload.engine.stable_end() => return follower.end().unwrap(),
+                _ if follower.next_index() == workload.engine.stable_end() => {
+                    return follower.end().unwrap();
+                }
                 _ => time.pass(EVERY / 3),
             }
         }
-        backups.full(&workload.engine, &mut ignore_progress).unwrap();
+        backups
+            .full(&workload.engine, &mut ignore_progress)
+            .unwrap();
     }
 }
 
@@ -266,15 +335,30 @@ fn follow_to_the_end(workload: &mut BackupWorkload, backups: &Backups, time: &Te
 fn run_workload(checker: &Arc<CrashChecker>) {
     let disk: Arc<dyn Disk> = Arc::new(CheckedDisk(checker.clone()));
     let time = &checker.time;
-    let engine = Engine::create(disk.clone(), Path::new("/db"), &identity(1), DatabaseId(9), options()).unwrap();
+    let engine = Engine::create(
+        disk.clone(),
+        Path::new("/db"),
+        &identity(1),
+        DatabaseId(9),
+        options(),
+    )
+    .unwrap();
     let mut workload = BackupWorkload::new(engine, 23);
     let backups = open_backups(&disk, "/backups", time);
     workload.change(120, time);
-    let backup = backups.full(&workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+    let backup = backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
     checker.points.lock().promise.archived = backup.end.index;
     checker.points.lock().promise.update(&workload);
-    let set_archived = |next: LogIndex| checker.points.lock().promise.archived = next.0.checked_sub(1);
-    let mut follower = backups.follow(&workload.engine, EVERY).unwrap().expect("an increment can follow");
+    let set_archived =
+        |next: LogIndex| checker.points.lock().promise.archived = next.0.checked_sub(1);
+    let mut follower = backups
+        .follow(&workload.engine, EVERY)
+        .unwrap()
+        .expect("an increment can follow");
     {
         let mut points = checker.points.lock();
         (points.follows, points.step) = (true, "start".to_owned());
@@ -287,9 +371,16 @@ fn run_workload(checker: &Arc<CrashChecker>) {
                 Followed::Saved(end) => checker.points.lock().promise.archived = end.index,
                 Followed::Nothing => {}
                 Followed::FullDue(_) => {
-                    let backup = backups.full(&workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+                    let backup = backups
+                        .full(&workload.engine, &mut ignore_progress)
+                        .unwrap()
+                        .backup
+                        .unwrap();
                     checker.points.lock().promise.archived = backup.end.index;
-                    follower = backups.follow(&workload.engine, EVERY).unwrap().expect("an increment can follow");
+                    follower = backups
+                        .follow(&workload.engine, EVERY)
+                        .unwrap()
+                        .expect("an increment can follow");
                 }
                 Followed::Closed => unreachable!("the engine is open"),
             }
@@ -314,8 +405,15 @@ fn run_workload(checker: &Arc<CrashChecker>) {
 }
 
 fn checker(one_in: u64) -> Arc<CrashChecker> {
-    let points = Mutex::new(CrashPoints { one_in, ..CrashPoints::default() });
-    Arc::new(CrashChecker { sim: SimDisk::new(1), points, time: TestClock::default() })
+    let points = Mutex::new(CrashPoints {
+        one_in,
+        ..CrashPoints::default()
+    });
+    Arc::new(CrashChecker {
+        sim: SimDisk::new(1),
+        points,
+        time: TestClock::default(),
+    })
 }
 
 /// `CALAMUS_CRASH_MOMENTS` sets the approximate number of crash points, and `CALAMUS_CRASH_SEEDS` the random images for
@@ -332,15 +430,36 @@ fn a_continuous_backup_survives_power_cuts() {
     assert_eq!(points.boundaries, count, "the workload is deterministic");
     println!("| step | moments | disks tried | distinct |\n| --- | ---: | ---: | ---: |");
     let mut all = Count::default();
-    for (step, Count { boundaries, tried, distinct }) in &points.steps {
+    for (
+        step,
+        Count {
+            boundaries,
+            tried,
+            distinct,
+        },
+    ) in &points.steps
+    {
         println!("| {step} | {boundaries} | {tried} | {distinct} |");
         all.boundaries += boundaries;
         all.tried += tried;
         all.distinct += distinct;
     }
-    println!("| all | {} | {} | {} |", all.boundaries, all.tried, all.distinct);
-    for step in ["part write", "part sync", "part rename", "manifest write", "manifest rename", "progress remove"] {
-        assert!(points.steps.contains_key(&format!("backup: {step}")), "{step} is not covered by the workload");
+    println!(
+        "| all | {} | {} | {} |",
+        all.boundaries, all.tried, all.distinct
+    );
+    for step in [
+        "part write",
+        "part sync",
+        "part rename",
+        "manifest write",
+        "manifest rename",
+        "progress remove",
+    ] {
+        assert!(
+            points.steps.contains_key(&format!("backup: {step}")),
+            "{step} is not covered by the workload"
+        );
     }
     assert!(all.tried >= most.min(count) / 2, "{} disks", all.tried);
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use calamus_disk::{Disk, SimDisk};
 
 use super::rig_test::{
-    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node, restore_options, small,
-    trees_of,
+    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node,
+    restore_options, small, trees_of,
 };
 use super::{BackupError, BackupOptions, BackupStore, Backups, Followed, WhyFull};
 use crate::engine::Engine;
@@ -29,17 +29,40 @@ fn rig() -> FollowRig {
     let time = TestClock::default();
     let mut workload = BackupWorkload::new(new_engine(&disk, 9), 5);
     let store = Arc::new(MapStore::default());
-    let backups = Backups::with(store.clone(), Arc::new(time.clone()), BackupOptions { compress: false, ..small() });
+    let backups = Backups::with(
+        store.clone(),
+        Arc::new(time.clone()),
+        BackupOptions {
+            compress: false,
+            ..small()
+        },
+    );
     workload.change(100, &time);
-    backups.full(&workload.engine, &mut ignore_progress).unwrap();
-    FollowRig { disk, time, workload, store, backups }
+    backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap();
+    FollowRig {
+        disk,
+        time,
+        workload,
+        store,
+        backups,
+    }
 }
 
 /// Restores the newest state. Returns its trees and the number of backups read.
 fn restored(rig: &FollowRig, name: &str) -> (super::rig_test::Trees, usize) {
     let path = Path::new(name);
-    let report =
-        rig.backups.restore(&rig.disk, path, node(), &restore_options(), &mut ignore_progress).expect("restored");
+    let report = rig
+        .backups
+        .restore(
+            &rig.disk,
+            path,
+            node(),
+            &restore_options(),
+            &mut ignore_progress,
+        )
+        .expect("restored");
     let (engine, _) = Engine::open(rig.disk.clone(), path, engine_options()).expect("opens");
     (trees_of(&engine), report.backups.len())
 }
@@ -48,7 +71,10 @@ fn restored(rig: &FollowRig, name: &str) -> (super::rig_test::Trees, usize) {
 fn commits_are_archived_within_the_interval() {
     let mut rig = rig();
     let backups = rig.backups.clone();
-    let mut follower = backups.follow(&rig.workload.engine, EVERY).unwrap().expect("an increment can follow");
+    let mut follower = backups
+        .follow(&rig.workload.engine, EVERY)
+        .unwrap()
+        .expect("an increment can follow");
     assert_eq!(follower.step(NO_WAIT).unwrap(), Followed::Nothing);
     let mut saved_at = rig.time.0.lock().0;
     let mut saves = 0;
@@ -56,14 +82,26 @@ fn commits_are_archived_within_the_interval() {
         rig.workload.step(&rig.time);
         loop {
             match follower.step(NO_WAIT).unwrap() {
-                Followed::Nothing if follower.next_index() == rig.workload.engine.stable_end() => break,
+                Followed::Nothing if follower.next_index() == rig.workload.engine.stable_end() => {
+                    break;
+                }
                 Followed::Nothing => {}
                 Followed::Saved(end) => {
                     saves += 1;
                     let at = rig.time.0.lock().0;
-                    assert!(at - saved_at < EVERY + Duration::from_secs(4), "round {round}: {at:?} {saved_at:?}");
+                    assert!(
+                        at - saved_at < EVERY + Duration::from_secs(4),
+                        "round {round}: {at:?} {saved_at:?}"
+                    );
                     saved_at = at;
-                    if end.index == rig.workload.engine.applied().log_id.map(|last| last.index.0) {
+                    if end.index
+                        == rig
+                            .workload
+                            .engine
+                            .applied()
+                            .log_id
+                            .map(|last| last.index.0)
+                    {
                         let (found, used) = restored(&rig, &format!("/at{round}"));
                         assert!(
                             found == rig.workload.now().trees && used == 2,
@@ -71,9 +109,17 @@ fn commits_are_archived_within_the_interval() {
                         );
                     }
                 }
-                Followed::FullDue(WhyFull::ChainIsLong { increment_bytes, full_bytes }) => {
+                Followed::FullDue(WhyFull::ChainIsLong {
+                    increment_bytes,
+                    full_bytes,
+                }) => {
                     assert!(increment_bytes > full_bytes / 2);
-                    assert!(rig.backups.verify(&mut ignore_progress).expect("readable").is_sound());
+                    assert!(
+                        rig.backups
+                            .verify(&mut ignore_progress)
+                            .expect("readable")
+                            .is_sound()
+                    );
                     assert!(saves > 2, "{saves} saves");
                     return;
                 }
@@ -91,7 +137,10 @@ fn commits_are_archived_within_the_interval() {
 fn the_next_backup_seals_a_growing_increment_and_its_follower_stops() {
     let mut rig = rig();
     let backups = rig.backups.clone();
-    let mut follower = backups.follow(&rig.workload.engine, EVERY).unwrap().expect("an increment can follow");
+    let mut follower = backups
+        .follow(&rig.workload.engine, EVERY)
+        .unwrap()
+        .expect("an increment can follow");
     rig.workload.change(1, &rig.time);
     let mut step = || follower.step(NO_WAIT).unwrap();
     while step() == Followed::Nothing {
@@ -103,19 +152,41 @@ fn the_next_backup_seals_a_growing_increment_and_its_follower_stops() {
     assert!(!grows.sealed);
     let (id, next) = (grows.backup_id(), grows.parts.len() + 1);
     let name = id.part_name(next);
-    rig.store.put(&name, &super::chunk::part_header(&id, next)).unwrap();
-    assert!(rig.backups.verify(&mut ignore_progress).expect("readable").is_sound());
+    rig.store
+        .put(&name, &super::chunk::part_header(&id, next))
+        .unwrap();
+    assert!(
+        rig.backups
+            .verify(&mut ignore_progress)
+            .expect("readable")
+            .is_sound()
+    );
     let before = rig.workload.now().clone();
     assert!(restored(&rig, "/crashed").0 == before.trees);
 
     rig.workload.change(2, &rig.time);
-    let next = rig.backups.incremental(&rig.workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+    let next = rig
+        .backups
+        .incremental(&rig.workload.engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
     assert_eq!(next.parent.expect("an increment").id, id.as_str());
-    assert!(rig.store.read(&name, 0, 1).is_err(), "the unlisted part was deleted");
-    assert!(rig.backups.verify(&mut ignore_progress).expect("readable").is_sound());
+    assert!(
+        rig.store.read(&name, 0, 1).is_err(),
+        "the unlisted part was deleted"
+    );
+    assert!(
+        rig.backups
+            .verify(&mut ignore_progress)
+            .expect("readable")
+            .is_sound()
+    );
     assert!(restored(&rig, "/next") == (rig.workload.now().trees.clone(), 3));
     rig.time.pass(EVERY);
-    let taken = std::iter::repeat_with(|| follower.step(NO_WAIT)).find(Result::is_err).unwrap();
+    let taken = std::iter::repeat_with(|| follower.step(NO_WAIT))
+        .find(Result::is_err)
+        .unwrap();
     assert!(matches!(taken, Err(BackupError::Taken(of)) if of == id.as_str()));
 }
 
@@ -123,7 +194,10 @@ fn the_next_backup_seals_a_growing_increment_and_its_follower_stops() {
 fn closing_the_engine_archives_all_commits_and_seals_the_backup() {
     let mut rig = rig();
     let backups = rig.backups.clone();
-    let mut follower = backups.follow(&rig.workload.engine, EVERY).unwrap().expect("an increment can follow");
+    let mut follower = backups
+        .follow(&rig.workload.engine, EVERY)
+        .unwrap()
+        .expect("an increment can follow");
     rig.workload.change(1, &rig.time);
     rig.workload.engine.close();
     let mut steps = std::iter::repeat_with(|| follower.step(NO_WAIT).unwrap());

@@ -26,7 +26,9 @@ impl BackupId {
         loop {
             let id = Self::at(micros, suffix);
             match newest {
-                Some(newest) if id.timestamp() <= newest.timestamp() => micros = newest.micros() + 1,
+                Some(newest) if id.timestamp() <= newest.timestamp() => {
+                    micros = newest.micros() + 1
+                }
                 _ => return id,
             }
         }
@@ -40,7 +42,11 @@ impl BackupId {
 
     /// An id between `parent` and this full backup, for the increment that closes the chain of `parent`.
     pub(super) fn before(&self, suffix: u128, parent: &Self) -> Self {
-        Self::new(self.micros().saturating_sub(GAP_MICROS), suffix, Some(parent))
+        Self::new(
+            self.micros().saturating_sub(GAP_MICROS),
+            suffix,
+            Some(parent),
+        )
     }
 
     fn at(micros: u64, suffix: u32) -> Self {
@@ -54,7 +60,11 @@ impl BackupId {
 
     /// Microseconds since 1970.
     pub(super) fn micros(&self) -> u64 {
-        let number = |range: std::ops::Range<usize>| self.0[range].parse::<u64>().expect("checked when it was parsed");
+        let number = |range: std::ops::Range<usize>| {
+            self.0[range]
+                .parse::<u64>()
+                .expect("checked when it was parsed")
+        };
         let days = days_until(number(0..4), number(4..6), number(6..8));
         let second = number(9..11) * 3600 + number(11..13) * 60 + number(13..15);
         (days * 86_400 + second) * 1_000_000 + number(16..22)
@@ -65,14 +75,18 @@ impl BackupId {
     pub fn parse(text: &str) -> Option<Self> {
         const PATTERN: &[u8; LENGTH] = b"00000000t000000.000000z-xxxxxxxx";
         let fits = text.len() == LENGTH
-            && text.bytes().zip(PATTERN).all(|(byte, pattern)| match pattern {
-                b'0' => byte.is_ascii_digit(),
-                b'x' => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
-                sign => byte == *sign,
-            });
+            && text
+                .bytes()
+                .zip(PATTERN)
+                .all(|(byte, pattern)| match pattern {
+                    b'0' => byte.is_ascii_digit(),
+                    b'x' => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
+                    sign => byte == *sign,
+                });
         let id = fits.then(|| Self(text.to_owned()))?;
         let suffix = u32::from_str_radix(&text[LENGTH - 8..], 16).ok()?;
-        let real = id.0[..4] >= *"1970" && (b"01"..=b"12").contains(&id.0.as_bytes()[4..6].first_chunk()?);
+        let real =
+            id.0[..4] >= *"1970" && (b"01"..=b"12").contains(&id.0.as_bytes()[4..6].first_chunk()?);
         (real && Self::at(id.micros(), suffix) == id).then_some(id)
     }
 
@@ -129,7 +143,11 @@ fn date(days: u64) -> (u64, u64, u64) {
     let day = day - (365 * year + year / 4 - year / 100);
     let shifted = (5 * day + 2) / 153;
     let day = day - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
+    let month = if shifted < 10 {
+        shifted + 3
+    } else {
+        shifted - 9
+    };
     (era * 400 + year + u64::from(month <= 2), month, day)
 }
 
@@ -150,10 +168,19 @@ mod tests {
     fn an_id_encodes_its_timestamp() {
         let id = BackupId::new(1_795_731_774_123_456, 0x1_1a2b_3c4d, None);
         assert_eq!(id.as_str(), "20261126t222254.123456z-1a2b3c4d");
-        assert_eq!(BackupId::new(951_782_400_000_000, 0, None).as_str(), "20000229t000000.000000z-00000000");
-        for micros in (0..4000).map(|step| step * 86_399_123_456 * 7).chain([0, LAST_MICROS]) {
+        assert_eq!(
+            BackupId::new(951_782_400_000_000, 0, None).as_str(),
+            "20000229t000000.000000z-00000000"
+        );
+        for micros in (0..4000)
+            .map(|step| step * 86_399_123_456 * 7)
+            .chain([0, LAST_MICROS])
+        {
             let id = BackupId::new(micros, 7, None);
-            assert_eq!((id.micros(), BackupId::parse(id.as_str())), (micros, Some(id.clone())));
+            assert_eq!(
+                (id.micros(), BackupId::parse(id.as_str())),
+                (micros, Some(id.clone()))
+            );
         }
     }
 
@@ -164,7 +191,10 @@ mod tests {
             let next = BackupId::new(wall, 1, Some(&first));
             assert!(next > first && next.micros() == 5_000_001, "{next}");
         }
-        assert_eq!(BackupId::new(6_000_000, 1, Some(&first)).micros(), 6_000_000);
+        assert_eq!(
+            BackupId::new(6_000_000, 1, Some(&first)).micros(),
+            6_000_000
+        );
     }
 
     #[test]

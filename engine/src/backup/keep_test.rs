@@ -7,12 +7,17 @@ use std::time::Duration;
 use calamus_disk::ids::TxnId;
 use calamus_disk::{Disk, SimDisk};
 
-use super::chunk::{CHUNK_HEADER_BYTES, ChunkHeader, ChunkKind, PART_HEADER_BYTES, RawChunk, encode};
-use super::rig_test::{
-    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node, restore_options, small,
-    trees_of,
+use super::chunk::{
+    CHUNK_HEADER_BYTES, ChunkHeader, ChunkKind, PART_HEADER_BYTES, RawChunk, encode,
 };
-use super::{BackupError, BackupOptions, Backups, Keep, NewNode, RestoreError, RestoreOptions, RestorePoint, WhyFull};
+use super::rig_test::{
+    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node,
+    restore_options, small, trees_of,
+};
+use super::{
+    BackupError, BackupOptions, Backups, Keep, NewNode, RestoreError, RestoreOptions, RestorePoint,
+    WhyFull,
+};
 use crate::database::Database;
 use crate::engine::Engine;
 
@@ -27,8 +32,17 @@ fn rig() -> ChainRig {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let time = TestClock::default();
     let workload = BackupWorkload::new(new_engine(&disk, 9), 5);
-    let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), small());
-    ChainRig { disk, time, workload, backups }
+    let backups = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(time.clone()),
+        small(),
+    );
+    ChainRig {
+        disk,
+        time,
+        workload,
+        backups,
+    }
 }
 
 impl ChainRig {
@@ -39,11 +53,16 @@ impl ChainRig {
     /// Takes a full backup and two increments, a day apart.
     fn chain(&mut self) {
         self.write(60);
-        self.backups.full(&self.workload.engine, &mut ignore_progress).unwrap();
+        self.backups
+            .full(&self.workload.engine, &mut ignore_progress)
+            .unwrap();
         for _ in 0..2 {
             self.time.pass(Duration::from_secs(86_400));
             self.write(1);
-            let backup = self.backups.incremental(&self.workload.engine, &mut ignore_progress).unwrap();
+            let backup = self
+                .backups
+                .incremental(&self.workload.engine, &mut ignore_progress)
+                .unwrap();
             assert_eq!(backup.full_because, None);
         }
     }
@@ -56,23 +75,82 @@ fn whole_chains_expire_oldest_first_and_never_the_newest() {
         rig.chain();
     }
     let chains = rig.backups.list().expect("readable").chains;
-    let fulls: Vec<_> = chains.iter().map(|chain| chain.full().backup_id()).collect();
+    let fulls: Vec<_> = chains
+        .iter()
+        .map(|chain| chain.full().backup_id())
+        .collect();
     assert!(chains.iter().all(|chain| chain.backups.len() == 3));
-    let plan = rig.backups.expire(Keep { chains: Some(2), age: None }, true).unwrap();
-    assert_eq!((plan.removed.len(), &plan.kept[..], plan.bytes), (3, &fulls[1..], chains[0].stored_bytes()));
-    assert!(plan.removed.is_sorted_by(|a, b| a > b), "newest first, so that the rest is always a chain");
-    assert_eq!(rig.backups.list().expect("readable").chains, chains, "a dry run changes nothing");
+    let plan = rig
+        .backups
+        .expire(
+            Keep {
+                chains: Some(2),
+                age: None,
+            },
+            true,
+        )
+        .unwrap();
+    assert_eq!(
+        (plan.removed.len(), &plan.kept[..], plan.bytes),
+        (3, &fulls[1..], chains[0].stored_bytes())
+    );
+    assert!(
+        plan.removed.is_sorted_by(|a, b| a > b),
+        "newest first, so that the rest is always a chain"
+    );
+    assert_eq!(
+        rig.backups.list().expect("readable").chains,
+        chains,
+        "a dry run changes nothing"
+    );
     // The first chain is needed for points until the second one begins.
-    let age = |days: u64| Keep { chains: None, age: Some(Duration::from_secs(days * 86_400)) };
+    let age = |days: u64| Keep {
+        chains: None,
+        age: Some(Duration::from_secs(days * 86_400)),
+    };
     assert_eq!(rig.backups.expire(age(5), true).unwrap().kept.len(), 3);
     assert_eq!(rig.backups.expire(age(3), true).unwrap().kept.len(), 2);
     assert_eq!(rig.backups.expire(age(0), true).unwrap().kept, fulls[2..]);
-    assert_eq!(rig.backups.expire(Keep::default(), true).unwrap().removed, []);
-    assert_eq!(rig.backups.expire(Keep { chains: Some(2), age: None }, false).unwrap(), plan);
+    assert_eq!(
+        rig.backups.expire(Keep::default(), true).unwrap().removed,
+        []
+    );
+    assert_eq!(
+        rig.backups
+            .expire(
+                Keep {
+                    chains: Some(2),
+                    age: None
+                },
+                false
+            )
+            .unwrap(),
+        plan
+    );
     let left = rig.backups.list().expect("readable");
-    assert_eq!((&left.chains[..], left.leftovers.len(), left.problems.len()), (&chains[1..], 0, 0));
-    assert_eq!(rig.backups.expire(Keep { chains: Some(0), age: None }, false).unwrap().kept, fulls[2..]);
-    assert!(rig.backups.verify(&mut ignore_progress).expect("readable").is_sound());
+    assert_eq!(
+        (&left.chains[..], left.leftovers.len(), left.problems.len()),
+        (&chains[1..], 0, 0)
+    );
+    assert_eq!(
+        rig.backups
+            .expire(
+                Keep {
+                    chains: Some(0),
+                    age: None
+                },
+                false
+            )
+            .unwrap()
+            .kept,
+        fulls[2..]
+    );
+    assert!(
+        rig.backups
+            .verify(&mut ignore_progress)
+            .expect("readable")
+            .is_sound()
+    );
 }
 
 #[test]
@@ -80,41 +158,98 @@ fn a_store_accepts_only_one_cluster() {
     let mut rig = rig();
     rig.chain();
     let path = Path::new("/new");
-    rig.backups.restore(&rig.disk, path, node(), &restore_options(), &mut ignore_progress).expect("restored");
+    rig.backups
+        .restore(
+            &rig.disk,
+            path,
+            node(),
+            &restore_options(),
+            &mut ignore_progress,
+        )
+        .expect("restored");
     let (restored, _) = Engine::open(rig.disk.clone(), path, engine_options()).expect("opens");
-    let rejected = rig.backups.incremental(&restored, &mut ignore_progress).expect_err("it is another cluster");
-    assert!(matches!(rejected, BackupError::OtherCluster { .. }), "{rejected}");
+    let rejected = rig
+        .backups
+        .incremental(&restored, &mut ignore_progress)
+        .expect_err("it is another cluster");
+    assert!(
+        matches!(rejected, BackupError::OtherCluster { .. }),
+        "{rejected}"
+    );
     let other = new_engine(&(Arc::new(SimDisk::new(2)) as Arc<dyn Disk>), 8);
-    let rejected = rig.backups.full(&other, &mut ignore_progress).expect_err("it is another database");
-    assert!(matches!(rejected, BackupError::OtherDatabase { .. }), "{rejected}");
+    let rejected = rig
+        .backups
+        .full(&other, &mut ignore_progress)
+        .expect_err("it is another database");
+    assert!(
+        matches!(rejected, BackupError::OtherDatabase { .. }),
+        "{rejected}"
+    );
     // The restored cluster can use its own store. Restoring from that store gives a second fork.
-    let own = Backups::with(Arc::new(MapStore::default()), Arc::new(rig.time.clone()), small());
+    let own = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(rig.time.clone()),
+        small(),
+    );
     let first = own.incremental(&restored, &mut ignore_progress).unwrap();
     assert_eq!(first.full_because, Some(WhyFull::First));
     let again = Path::new("/again");
-    own.restore(&rig.disk, again, node(), &restore_options(), &mut ignore_progress).expect("restored");
+    own.restore(
+        &rig.disk,
+        again,
+        node(),
+        &restore_options(),
+        &mut ignore_progress,
+    )
+    .expect("restored");
     let (twice, _) = Engine::open(rig.disk.clone(), again, engine_options()).expect("opens");
     let forks = crate::engine::rig_test::contents(&twice, "$timelines");
     assert_eq!(forks.len(), 2);
     let text = String::from_utf8(forks.into_values().next_back().unwrap()).unwrap();
-    assert!(text.contains(&format!("\"forked_from\":{}", restored.timeline().0)), "{text}");
+    assert!(
+        text.contains(&format!("\"forked_from\":{}", restored.timeline().0)),
+        "{text}"
+    );
     // A feed reader can find the shared history and the position to resume from.
     let forks = twice.forks().expect("readable");
-    let lines: Vec<_> = forks.iter().map(|fork| (fork.forked_from, fork.timeline)).collect();
+    let lines: Vec<_> = forks
+        .iter()
+        .map(|fork| (fork.forked_from, fork.timeline))
+        .collect();
     let (first, second) = (restored.timeline(), twice.timeline());
-    assert_eq!(lines, [(calamus_disk::ids::Timeline(1), first), (first, second)]);
-    assert_eq!(twice.forked_from(first).expect("readable"), Some(forks[1].txn_id));
+    assert_eq!(
+        lines,
+        [(calamus_disk::ids::Timeline(1), first), (first, second)]
+    );
+    assert_eq!(
+        twice.forked_from(first).expect("readable"),
+        Some(forks[1].txn_id)
+    );
     assert_eq!(twice.forked_from(second).expect("readable"), None);
-    assert_eq!(twice.feed_oldest().expect("readable").through(), forks[1].txn_id);
+    assert_eq!(
+        twice.feed_oldest().expect("readable").through(),
+        forks[1].txn_id
+    );
 }
 
 #[test]
 fn uncovered_points_and_occupied_directories_are_rejected() {
     let mut rig = rig();
     let restore = |rig: &ChainRig, options: &RestoreOptions| {
-        rig.backups.restore(&rig.disk, Path::new("/new"), node(), options, &mut ignore_progress).map(drop)
+        rig.backups
+            .restore(
+                &rig.disk,
+                Path::new("/new"),
+                node(),
+                options,
+                &mut ignore_progress,
+            )
+            .map(drop)
     };
-    assert!(matches!(restore(&rig, &restore_options()), Err(RestoreError::NoBackup)));
+    assert!(matches!(
+        restore(&rig, &restore_options()),
+        Err(RestoreError::NoBackup)
+    ));
     rig.chain();
     let end = rig.workload.now().clone();
     rig.write(30);
@@ -124,18 +259,48 @@ fn uncovered_points_and_occupied_directories_are_rejected() {
         RestorePoint::Time(0),
         RestorePoint::Time(u64::MAX),
     ] {
-        let rejected = restore(&rig, &RestoreOptions { point, ..restore_options() }).expect_err("not there");
+        let rejected = restore(
+            &rig,
+            &RestoreOptions {
+                point,
+                ..restore_options()
+            },
+        )
+        .expect_err("not there");
         assert!(matches!(rejected, RestoreError::Point(_)), "{rejected}");
     }
     // The destination is not empty.
-    let rejected = rig.backups.restore(&rig.disk, Path::new("/db"), node(), &restore_options(), &mut ignore_progress);
+    let rejected = rig.backups.restore(
+        &rig.disk,
+        Path::new("/db"),
+        node(),
+        &restore_options(),
+        &mut ignore_progress,
+    );
     assert!(matches!(rejected, Err(RestoreError::NotEmpty { .. })));
-    let replace = RestoreOptions { replace: true, ..restore_options() };
-    let rejected = rig.backups.restore(&rig.disk, Path::new("/db"), node(), &replace, &mut ignore_progress);
-    assert!(matches!(rejected, Err(RestoreError::Locked(_))), "a node runs there");
+    let replace = RestoreOptions {
+        replace: true,
+        ..restore_options()
+    };
+    let rejected = rig.backups.restore(
+        &rig.disk,
+        Path::new("/db"),
+        node(),
+        &replace,
+        &mut ignore_progress,
+    );
+    assert!(
+        matches!(rejected, Err(RestoreError::Locked(_))),
+        "a node runs there"
+    );
     rig.disk.create_dir_all(Path::new("/other/things")).unwrap();
-    let rejected =
-        rig.backups.restore(&rig.disk, Path::new("/other"), node(), &restore_options(), &mut ignore_progress);
+    let rejected = rig.backups.restore(
+        &rig.disk,
+        Path::new("/other"),
+        node(),
+        &restore_options(),
+        &mut ignore_progress,
+    );
     assert!(matches!(rejected, Err(RestoreError::NotEmpty { found, .. }) if found == "things"));
 }
 
@@ -144,23 +309,41 @@ fn the_rate_limit_holds_and_progress_is_monotonic() {
     let mut rig = rig();
     rig.write(60);
     rig.workload.engine.checkpoint().unwrap();
-    let options = BackupOptions { bytes_per_second: Some(10_000), ..small() };
-    let slow = Backups::with(Arc::new(MapStore::default()), Arc::new(rig.time.clone()), options);
+    let options = BackupOptions {
+        bytes_per_second: Some(10_000),
+        ..small()
+    };
+    let slow = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(rig.time.clone()),
+        options,
+    );
     let mut reports = Vec::new();
     let mut note = |progress: super::BackupProgress| {
         reports.push(progress);
         std::ops::ControlFlow::Continue(())
     };
     let before = rig.time.0.lock().0;
-    let backup = slow.full(&rig.workload.engine, &mut note).unwrap().backup.unwrap();
+    let backup = slow
+        .full(&rig.workload.engine, &mut note)
+        .unwrap()
+        .backup
+        .unwrap();
     let took = rig.time.0.lock().0 - before;
     let moved = backup.pages * 8192;
     let due = Duration::from_micros(moved * 100);
-    assert!(took >= due && took < due + Duration::from_secs(1), "{took:?} for {moved} bytes");
+    assert!(
+        took >= due && took < due + Duration::from_secs(1),
+        "{took:?} for {moved} bytes"
+    );
     let last = reports.last().expect("progress was reported");
     assert!(last.bytes_per_second.abs_diff(10_000) < 200, "{last:?}");
     assert!(reports.is_sorted_by_key(|progress| progress.done_bytes) && reports[0].left.is_some());
-    assert!(reports.iter().all(|progress| progress.done_bytes <= progress.total_bytes));
+    assert!(
+        reports
+            .iter()
+            .all(|progress| progress.done_bytes <= progress.total_bytes)
+    );
 }
 
 /// A stall must not be followed by a burst.
@@ -169,8 +352,15 @@ fn the_rate_limit_holds_after_a_stall() {
     let mut rig = rig();
     rig.write(60);
     rig.workload.engine.checkpoint().unwrap();
-    let options = BackupOptions { bytes_per_second: Some(10_000), ..small() };
-    let slow = Backups::with(Arc::new(MapStore::default()), Arc::new(rig.time.clone()), options);
+    let options = BackupOptions {
+        bytes_per_second: Some(10_000),
+        ..small()
+    };
+    let slow = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(rig.time.clone()),
+        options,
+    );
     let stall = Duration::from_secs(3600);
     let (time, mut chunks) = (rig.time.clone(), 0);
     let mut stall_once = |_| {
@@ -181,26 +371,56 @@ fn the_rate_limit_holds_after_a_stall() {
         std::ops::ControlFlow::Continue(())
     };
     let before = rig.time.0.lock().0;
-    let backup = slow.full(&rig.workload.engine, &mut stall_once).unwrap().backup.unwrap();
+    let backup = slow
+        .full(&rig.workload.engine, &mut stall_once)
+        .unwrap()
+        .backup
+        .unwrap();
     let took = rig.time.0.lock().0 - before;
     let due = stall + Duration::from_micros(backup.pages * 8192 * 100);
-    assert!(chunks > 10 && took >= due - Duration::from_millis(100), "{took:?} in {chunks} chunks, due {due:?}");
+    assert!(
+        chunks > 10 && took >= due - Duration::from_millis(100),
+        "{took:?} in {chunks} chunks, due {due:?}"
+    );
 }
 
 /// An embedded database normally uses term 1, but must continue in the restored log's term.
 #[test]
 fn an_embedded_database_continues_from_a_cluster_backup() {
     let mut rig = rig();
-    while rig.workload.engine.applied().log_id.is_none_or(|log_id| log_id.term.0 < 3) {
+    while rig
+        .workload
+        .engine
+        .applied()
+        .log_id
+        .is_none_or(|log_id| log_id.term.0 < 3)
+    {
         rig.write(1);
     }
-    rig.backups.full(&rig.workload.engine, &mut ignore_progress).unwrap();
-    let (path, node) = (Path::new("/new"), NewNode { membership: None, ..node() });
-    let report =
-        rig.backups.restore(&rig.disk, path, node, &restore_options(), &mut ignore_progress).expect("restored");
+    rig.backups
+        .full(&rig.workload.engine, &mut ignore_progress)
+        .unwrap();
+    let (path, node) = (
+        Path::new("/new"),
+        NewNode {
+            membership: None,
+            ..node()
+        },
+    );
+    let report = rig
+        .backups
+        .restore(
+            &rig.disk,
+            path,
+            node,
+            &restore_options(),
+            &mut ignore_progress,
+        )
+        .expect("restored");
     assert_eq!(report.applied.membership, None);
     for round in 0..2_u64 {
-        let database = Database::open_with(rig.disk.clone(), path, engine_options()).expect("opens");
+        let database =
+            Database::open_with(rig.disk.clone(), path, engine_options()).expect("opens");
         let mut found = trees_of(database.engine());
         found.remove("later");
         assert!(found == rig.workload.now().trees);
@@ -222,8 +442,11 @@ fn a_deep_check_restores_each_chain_and_leaves_nothing() {
     rig.chain();
     rig.chain();
     let scratch = Path::new("/scratch");
-    let check =
-        || rig.backups.verify_deep(&rig.disk, scratch, &restore_options(), &mut ignore_progress).expect("readable");
+    let check = || {
+        rig.backups
+            .verify_deep(&rig.disk, scratch, &restore_options(), &mut ignore_progress)
+            .expect("readable")
+    };
     let report = check();
     assert!(report.is_sound() && report.backups == 6, "{report:?}");
     assert!(!rig.disk.exists(scratch).unwrap());
@@ -235,7 +458,12 @@ fn a_deep_check_and_a_restore_detect_a_bad_page_under_valid_checksums() {
     let mut rig = rig();
     rig.write(30);
     rig.workload.engine.checkpoint().unwrap();
-    let mut backup = rig.backups.full(&rig.workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+    let mut backup = rig
+        .backups
+        .full(&rig.workload.engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
     let (store, id) = (rig.backups.store.clone(), backup.backup_id());
     let name = id.part_name(1);
     let part = store.read(&name, 0, usize::MAX >> 40).expect("readable");
@@ -248,19 +476,41 @@ fn a_deep_check_and_a_restore_detect_a_bad_page_under_valid_checksums() {
     *opened.last_mut().expect("a page") ^= 1;
     let mut raw = RawChunk::default();
     raw.push(&opened);
-    let changed = [&part[..PART_HEADER_BYTES], &encode(ChunkKind::Pages, raw, true), &part[end..]].concat();
+    let changed = [
+        &part[..PART_HEADER_BYTES],
+        &encode(ChunkKind::Pages, raw, true),
+        &part[end..],
+    ]
+    .concat();
     backup.stored_bytes = backup.stored_bytes + changed.len() as u64 - backup.parts[0].bytes;
     backup.parts[0].bytes = changed.len() as u64;
     backup.parts[0].hash = xxhash_rust::xxh3::xxh3_128(&changed);
     store.put(&name, &changed).unwrap();
     store.put(&id.manifest_name(), &backup.encode()).unwrap();
 
-    assert!(rig.backups.verify(&mut ignore_progress).expect("readable").is_sound());
+    assert!(
+        rig.backups
+            .verify(&mut ignore_progress)
+            .expect("readable")
+            .is_sound()
+    );
     let scratch = Path::new("/scratch");
-    let deep = rig.backups.verify_deep(&rig.disk, scratch, &restore_options(), &mut ignore_progress).expect("readable");
+    let deep = rig
+        .backups
+        .verify_deep(&rig.disk, scratch, &restore_options(), &mut ignore_progress)
+        .expect("readable");
     assert_eq!(deep.problems.len(), 1, "{deep:?}");
-    let rejected = rig.backups.restore(&rig.disk, scratch, node(), &restore_options(), &mut ignore_progress);
-    assert!(matches!(rejected, Err(RestoreError::Differs(_))), "{rejected:?}");
+    let rejected = rig.backups.restore(
+        &rig.disk,
+        scratch,
+        node(),
+        &restore_options(),
+        &mut ignore_progress,
+    );
+    assert!(
+        matches!(rejected, Err(RestoreError::Differs(_))),
+        "{rejected:?}"
+    );
     assert!(!Engine::exists(&*rig.disk, scratch).unwrap());
 }
 
@@ -277,9 +527,15 @@ fn free_pages_and_pages_never_used_are_not_stored() {
         assert!(batch.drop_tree("large").unwrap());
     });
     rig.workload.engine.checkpoint().unwrap();
-    let backup = rig.backups.full(&rig.workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
-    let used =
-        crate::care::verify::check_pages(&rig.workload.engine.read(), &mut |_| {}).expect("readable").allocated_pages;
+    let backup = rig
+        .backups
+        .full(&rig.workload.engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
+    let used = crate::care::verify::check_pages(&rig.workload.engine.read(), &mut |_| {})
+        .expect("readable")
+        .allocated_pages;
     assert_eq!(backup.pages, u64::from(used));
     rig.time.pass(Duration::from_secs(1));
 }

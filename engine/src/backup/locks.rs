@@ -66,10 +66,16 @@ impl Backups {
         let mut waiting_since = None;
         loop {
             let mut catalog = self.list()?;
-            catalog.chains.retain(|chain| !removed.contains(&chain.full().backup_id()));
-            let Some(full) = oldest_needed(&catalog) else { return Ok((catalog, None)) };
+            catalog
+                .chains
+                .retain(|chain| !removed.contains(&chain.full().backup_id()));
+            let Some(full) = oldest_needed(&catalog) else {
+                return Ok((catalog, None));
+            };
             match self.store.lock(&full.manifest_name(), LockMode::Shared) {
-                Ok(Some(lock)) if self.still_has(&catalog, &full)? => return Ok((catalog, Some(lock))),
+                Ok(Some(lock)) if self.still_has(&catalog, &full)? => {
+                    return Ok((catalog, Some(lock)));
+                }
                 Ok(_) | Err(StoreError::NotFound { .. }) => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot lock the backups; an expiry may remove them while they are read");
@@ -94,8 +100,12 @@ impl Backups {
     fn still_has(&self, catalog: &Catalog, first: &BackupId) -> Result<bool, ChainError> {
         let objects = self.store.list("")?;
         let names: BTreeSet<String> = objects.into_iter().map(|object| object.name).collect();
-        let mut needed = catalog.manifests().map(|manifest| manifest.backup_id()).filter(|id| id >= first);
-        Ok(needed.all(|id| names.contains(&id.manifest_name()) && !names.contains(&id.expired_name())))
+        let mut needed = catalog
+            .manifests()
+            .map(|manifest| manifest.backup_id())
+            .filter(|id| id >= first);
+        Ok(needed
+            .all(|id| names.contains(&id.manifest_name()) && !names.contains(&id.expired_name())))
     }
 }
 

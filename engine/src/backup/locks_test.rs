@@ -7,10 +7,15 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, LockMode, RealDisk, SimDisk};
 
-use super::rig_test::{BackupWorkload, TestClock, ignore_progress, new_engine, node, open_backups, restore_options};
+use super::rig_test::{
+    BackupWorkload, TestClock, ignore_progress, new_engine, node, open_backups, restore_options,
+};
 use super::{BackupId, Backups, ExpireReport, Keep, RestorePoint};
 
-const KEEP_ONE: Keep = Keep { chains: Some(1), age: None };
+const KEEP_ONE: Keep = Keep {
+    chains: Some(1),
+    age: None,
+};
 
 /// Three chains in a real directory.
 struct Place {
@@ -32,7 +37,13 @@ impl Place {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let backups = open_backups(&disk, folder.path().to_str().unwrap(), &time);
         let workload = BackupWorkload::new(new_engine(&memory(), 9), 5);
-        let mut place = Place { folder, time, workload, backups, fulls: Vec::new() };
+        let mut place = Place {
+            folder,
+            time,
+            workload,
+            backups,
+            fulls: Vec::new(),
+        };
         for _ in 0..3 {
             place.add_chain();
         }
@@ -41,7 +52,10 @@ impl Place {
 
     fn add_chain(&mut self) {
         self.workload.change(3, &self.time);
-        let report = self.backups.full(&self.workload.engine, &mut ignore_progress).unwrap();
+        let report = self
+            .backups
+            .full(&self.workload.engine, &mut ignore_progress)
+            .unwrap();
         self.fulls.push(report.backup.unwrap().backup_id());
     }
 
@@ -60,13 +74,20 @@ fn a_restore_keeps_its_chain_and_lets_older_ones_go() {
         reports.push(place.expire());
         ControlFlow::Continue(())
     };
-    place.backups.restore(&memory(), Path::new("/new"), node(), &options, &mut expire).unwrap();
+    place
+        .backups
+        .restore(&memory(), Path::new("/new"), node(), &options, &mut expire)
+        .unwrap();
     assert!(reports[0].removed.contains(&place.fulls[0]));
     for report in reports {
         assert_eq!(report.being_read.as_ref(), Some(&place.fulls[1]));
         assert_eq!(report.kept, place.fulls[1..]);
     }
-    assert_eq!(place.expire().kept, place.fulls[2..], "the lock ends with the restore");
+    assert_eq!(
+        place.expire().kept,
+        place.fulls[2..],
+        "the lock ends with the restore"
+    );
 }
 
 #[test]
@@ -79,11 +100,19 @@ fn a_verification_and_a_restore_by_time_keep_all_chains() {
         ControlFlow::Continue(())
     };
     assert!(place.backups.verify(&mut expire).unwrap().is_sound());
-    let deep = place.backups.verify_deep(&memory(), Path::new("/scratch"), &restore_options(), &mut expire);
+    let deep = place.backups.verify_deep(
+        &memory(),
+        Path::new("/scratch"),
+        &restore_options(),
+        &mut expire,
+    );
     assert!(deep.unwrap().is_sound());
     let mut options = restore_options();
     options.point = RestorePoint::Time(place.workload.now().wall_micros);
-    place.backups.restore(&memory(), Path::new("/new"), node(), &options, &mut expire).unwrap();
+    place
+        .backups
+        .restore(&memory(), Path::new("/new"), node(), &options, &mut expire)
+        .unwrap();
     assert!(expiries >= 3);
 }
 
@@ -100,7 +129,9 @@ fn a_seeding_keeps_its_chain_when_a_newer_one_appears() {
         assert_eq!(place.expire().kept, place.fulls[2..]);
         ControlFlow::Continue(())
     };
-    backups.seed(database, cluster, None, &mut on_piece).unwrap();
+    backups
+        .seed(database, cluster, None, &mut on_piece)
+        .unwrap();
     assert_eq!(place.expire().kept, place.fulls[3..]);
 }
 
@@ -109,7 +140,11 @@ fn a_reader_leaves_out_the_chain_that_a_stalled_expiry_holds() {
     let place = Place::new();
     let all = place.backups.verify(&mut ignore_progress).unwrap().backups;
     let oldest = place.backups.list().unwrap().chains[0].backups.len() as u64;
-    let lock = place.backups.store.lock(&place.fulls[0].manifest_name(), LockMode::Exclusive).unwrap();
+    let lock = place
+        .backups
+        .store
+        .lock(&place.fulls[0].manifest_name(), LockMode::Exclusive)
+        .unwrap();
     assert!(lock.is_some());
     let report = place.backups.verify(&mut ignore_progress).unwrap();
     assert!(report.is_sound());
@@ -119,7 +154,10 @@ fn a_reader_leaves_out_the_chain_that_a_stalled_expiry_holds() {
 #[test]
 fn a_listing_that_meets_an_expiry_finds_no_damage() {
     let place = Place::new();
-    let catalog = place.backups.list_reporting(&|| drop(place.expire())).unwrap();
+    let catalog = place
+        .backups
+        .list_reporting(&|| drop(place.expire()))
+        .unwrap();
     assert_eq!(catalog.problems, []);
     assert_eq!(catalog.chains.len(), 1);
 }
@@ -135,8 +173,11 @@ fn the_next_backup_discards_unfinished_writes_and_nothing_else() {
     let mut place = Place::new();
     let root = place.folder.path().to_owned();
     let never_begun = root.join("20200101t000000.000000z-00000000");
-    let abandoned =
-        [root.join(place.fulls[2].as_str()).join("part-000099.partial"), never_begun.join("progress.partial")];
+    let abandoned = [
+        root.join(place.fulls[2].as_str())
+            .join("part-000099.partial"),
+        never_begun.join("progress.partial"),
+    ];
     let foreign = root.join("notes/draft.partial");
     for path in abandoned.iter().chain([&foreign]) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -145,5 +186,11 @@ fn the_next_backup_discards_unfinished_writes_and_nothing_else() {
     place.add_chain();
     assert!(!abandoned[0].exists() && !never_begun.exists());
     assert!(foreign.exists());
-    assert!(place.backups.verify(&mut ignore_progress).unwrap().is_sound());
+    assert!(
+        place
+            .backups
+            .verify(&mut ignore_progress)
+            .unwrap()
+            .is_sound()
+    );
 }

@@ -12,7 +12,9 @@
 //! every byte of the chain, and a manifest from another chain never fits.
 
 use bytes::Bytes;
-use calamus_disk::ids::{ClusterId, DatabaseId, Digest, LogId, LogIndex, NEVER_REACHED, PageNumber, Timeline, TxnId};
+use calamus_disk::ids::{
+    ClusterId, DatabaseId, Digest, LogId, LogIndex, NEVER_REACHED, PageNumber, Timeline, TxnId,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -93,7 +95,10 @@ impl Position {
     }
 
     fn log_end(&self) -> LogEnd {
-        LogEnd { previous: self.log_id(), chain: self.chain }
+        LogEnd {
+            previous: self.log_id(),
+            chain: self.chain,
+        }
     }
 
     fn state(&self, membership: Option<&Membership>) -> AppliedState {
@@ -102,7 +107,8 @@ impl Position {
             txn_id: TxnId(self.txn_id),
             digest: Digest(self.digest),
             chain: self.chain,
-            membership: membership.map(|entry| (entry.log_id(), Bytes::copy_from_slice(&entry.bytes))),
+            membership: membership
+                .map(|entry| (entry.log_id(), Bytes::copy_from_slice(&entry.bytes))),
             wall_time_micros: self.wall_time_micros,
         }
     }
@@ -125,7 +131,11 @@ pub struct Membership {
 impl Membership {
     pub(super) fn of(state: &AppliedState) -> Option<Self> {
         let (log_id, bytes) = state.membership.as_ref()?;
-        Some(Self { term: log_id.term.0, index: log_id.index.0, bytes: bytes.to_vec() })
+        Some(Self {
+            term: log_id.term.0,
+            index: log_id.index.0,
+            bytes: bytes.to_vec(),
+        })
     }
 
     fn log_id(&self) -> LogId {
@@ -227,19 +237,34 @@ impl Manifest {
         let manifest: Self = decode_hashed(bytes)?;
         if manifest.format != FORMAT_VERSION {
             let found = manifest.format;
-            return Err(format!("it has format {found}, but this program supports format {FORMAT_VERSION}"));
+            return Err(format!(
+                "it has format {found}, but this program supports format {FORMAT_VERSION}"
+            ));
         }
         let full = manifest.kind == BackupKind::Full;
         let numbers = [&manifest.start, &manifest.end]
             .into_iter()
-            .flat_map(|position| [position.term.unwrap_or(0), position.index.unwrap_or(0), position.txn_id]);
+            .flat_map(|position| {
+                [
+                    position.term.unwrap_or(0),
+                    position.index.unwrap_or(0),
+                    position.txn_id,
+                ]
+            });
         if BackupId::parse(&manifest.id).is_none()
             || full == manifest.parent.is_some()
             || (full && !manifest.sealed)
             || (!full && manifest.pages > 0)
-            || [&manifest.start, &manifest.end].iter().any(|at| at.term.is_some() != at.index.is_some())
+            || [&manifest.start, &manifest.end]
+                .iter()
+                .any(|at| at.term.is_some() != at.index.is_some())
             || numbers.max() >= Some(NEVER_REACHED)
-            || manifest.end.next_index().0.checked_sub(manifest.start.next_index().0) != Some(manifest.frames)
+            || manifest
+                .end
+                .next_index()
+                .0
+                .checked_sub(manifest.start.next_index().0)
+                != Some(manifest.frames)
         {
             return Err("it contradicts itself".into());
         }
@@ -266,7 +291,11 @@ impl Manifest {
 
     /// The state before the first frame. Its membership is `None` if a frame of this backup replaces it.
     pub(super) fn start_state(&self) -> AppliedState {
-        self.start.state(self.membership.as_ref().filter(|entry| Some(entry.log_id()) <= self.start.log_id()))
+        self.start.state(
+            self.membership
+                .as_ref()
+                .filter(|entry| Some(entry.log_id()) <= self.start.log_id()),
+        )
     }
 
     /// The state after the last frame.
@@ -305,7 +334,13 @@ pub(super) struct BackupResume {
 
 impl BackupResume {
     /// A backup of `engine` that starts at `start` and has no parts yet.
-    pub(super) fn new(engine: &Engine, id: &BackupId, kind: BackupKind, start: &AppliedState, page_count: u32) -> Self {
+    pub(super) fn new(
+        engine: &Engine,
+        id: &BackupId,
+        kind: BackupKind,
+        start: &AppliedState,
+        page_count: u32,
+    ) -> Self {
         Self {
             format: FORMAT_VERSION,
             id: id.to_string(),
@@ -374,12 +409,16 @@ fn last_line(bytes: &[u8]) -> String {
 
 /// The inverse of [`encode_hashed`].
 fn decode_hashed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let split = bytes.len().checked_sub(LAST_LINE_BYTES).ok_or("it is truncated")?;
+    let split = bytes
+        .len()
+        .checked_sub(LAST_LINE_BYTES)
+        .ok_or("it is truncated")?;
     let (text, last) = bytes.split_at(split);
     if last != last_line(text).as_bytes() {
         return Err("it does not match its hash".into());
     }
-    serde_json::from_slice(text).map_err(|error| format!("its hash matches, but its format is unknown: {error}"))
+    serde_json::from_slice(text)
+        .map_err(|error| format!("its hash matches, but its format is unknown: {error}"))
 }
 
 /// Serializes a number as big-endian hexadecimal, because many JSON parsers round large numbers.
@@ -388,11 +427,16 @@ macro_rules! number_as_hex {
         mod $name {
             use serde::{Deserializer, Serializer};
 
-            pub(super) fn serialize<S: Serializer>(number: &$number, to: S) -> Result<S::Ok, S::Error> {
+            pub(super) fn serialize<S: Serializer>(
+                number: &$number,
+                to: S,
+            ) -> Result<S::Ok, S::Error> {
                 hex::serde::serialize(number.to_be_bytes(), to)
             }
 
-            pub(super) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<$number, D::Error> {
+            pub(super) fn deserialize<'d, D: Deserializer<'d>>(
+                from: D,
+            ) -> Result<$number, D::Error> {
                 hex::serde::deserialize(from).map(<$number>::from_be_bytes)
             }
         }

@@ -16,20 +16,30 @@ fn example() -> Manifest {
         id: "20261126t222254.123456z-1a2b3c4d".into(),
         kind: BackupKind::Incremental,
         sealed: true,
-        parent: Some(Parent { id: "20261126t212254.123456z-00000001".into(), manifest: 7 }),
+        parent: Some(Parent {
+            id: "20261126t212254.123456z-00000001".into(),
+            manifest: 7,
+        }),
         database_id: 9,
         cluster_id: 8,
         timeline: 1,
         start: at(10),
         end: at(12),
-        membership: Some(Membership { term: 1, index: 0, bytes: vec![0x0f, 0xa0] }),
+        membership: Some(Membership {
+            term: 1,
+            index: 0,
+            bytes: vec![0x0f, 0xa0],
+        }),
         as_of_micros: 6,
         page_count: 0,
         pages: 0,
         frames: 2,
         raw_bytes: 144,
         stored_bytes: 200,
-        parts: vec![PartInfo { bytes: 200, hash: 3 }],
+        parts: vec![PartInfo {
+            bytes: 200,
+            hash: 3,
+        }],
     }
 }
 
@@ -85,7 +95,10 @@ const GOLDEN: &str = r#"{
 fn golden_bytes() {
     let bytes = example().encode();
     let hash = xxhash_rust::xxh3::xxh3_128(GOLDEN.as_bytes());
-    assert_eq!(String::from_utf8(bytes.clone()).unwrap(), format!("{GOLDEN}xxh3-128 {hash:032x}\n"));
+    assert_eq!(
+        String::from_utf8(bytes.clone()).unwrap(),
+        format!("{GOLDEN}xxh3-128 {hash:032x}\n")
+    );
     assert_eq!(Manifest::decode(&bytes), Ok(example()));
 }
 
@@ -98,7 +111,10 @@ fn every_changed_or_missing_byte_is_detected() {
             bad[offset] ^= bit;
             assert!(Manifest::decode(&bad).is_err(), "byte {offset}");
         }
-        assert!(Manifest::decode(&bytes[..offset]).is_err(), "{offset} bytes");
+        assert!(
+            Manifest::decode(&bytes[..offset]).is_err(),
+            "{offset} bytes"
+        );
     }
     assert!(Manifest::decode(&[&bytes[..], b"\n"].concat()).is_err());
 }

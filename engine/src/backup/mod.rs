@@ -116,7 +116,13 @@ pub struct BackupOptions {
 
 impl Default for BackupOptions {
     fn default() -> Self {
-        Self { part_bytes: 32 << 20, chunk_bytes: 1 << 20, compress: true, bytes_per_second: None, hold_bytes: 8 << 30 }
+        Self {
+            part_bytes: 32 << 20,
+            chunk_bytes: 1 << 20,
+            compress: true,
+            bytes_per_second: None,
+            hold_bytes: 8 << 30,
+        }
     }
 }
 
@@ -143,8 +149,20 @@ impl Backups {
     /// # Panics
     /// See [`Self::new`].
     #[must_use]
-    pub fn with(store: Arc<dyn BackupStore>, clock: Arc<dyn Clock>, options: BackupOptions) -> Self {
-        assert!((1..=8 << 20).contains(&options.chunk_bytes), "chunks of {} bytes", options.chunk_bytes);
-        Self { store, clock, options }
+    pub fn with(
+        store: Arc<dyn BackupStore>,
+        clock: Arc<dyn Clock>,
+        options: BackupOptions,
+    ) -> Self {
+        assert!(
+            (1..=8 << 20).contains(&options.chunk_bytes),
+            "chunks of {} bytes",
+            options.chunk_bytes
+        );
+        Self {
+            store,
+            clock,
+            options,
+        }
     }
 }

@@ -9,10 +9,12 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::rig_test::{
-    BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress, new_engine, node,
-    open_backups, restore_options, trees_of,
+    BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress,
+    new_engine, node, open_backups, restore_options, trees_of,
 };
-use super::{BackupKind, BackupReport, Backups, RestoreOptions, RestorePoint, RestoreReport, WhyFull};
+use super::{
+    BackupKind, BackupReport, Backups, RestoreOptions, RestorePoint, RestoreReport, WhyFull,
+};
 use crate::engine::rig_test::{append, check, frame_of};
 use crate::engine::{Engine, Vote};
 use crate::journal::Frame;
@@ -25,22 +27,44 @@ fn restore_to(
     options: &RestoreOptions,
     expected: &Moment,
 ) -> RestoreReport {
-    let report = backups.restore(disk, directory, node(), options, &mut ignore_progress).expect("restored");
+    let report = backups
+        .restore(disk, directory, node(), options, &mut ignore_progress)
+        .expect("restored");
     assert_eq!(report.restored.txn_id, expected.txn_id.0);
     assert_eq!(report.restored.digest, expected.digest.0);
     let (engine, _) = Engine::open(disk.clone(), directory, engine_options()).expect("opens");
     assert_eq!(engine.applied(), report.applied);
-    assert!(trees_of(&engine) == expected.trees, "the trees differ at txn {}", expected.txn_id);
+    assert!(
+        trees_of(&engine) == expected.trees,
+        "the trees differ at txn {}",
+        expected.txn_id
+    );
     check(&engine);
     assert_eq!(engine.identity(), report.identity);
-    assert_eq!((engine.timeline(), engine.database_id()), (report.timeline, DatabaseId(9)));
+    assert_eq!(
+        (engine.timeline(), engine.database_id()),
+        (report.timeline, DatabaseId(9))
+    );
     assert_ne!(report.timeline, report.forked_from);
     // The consensus layer finds a log with a purged prefix, and this node as the only member.
-    let (log, last) = (engine.log_state(), report.applied.log_id.expect("the first record"));
-    assert_eq!(log.last_purged.map(|log_id| log_id.index.next()), Some(last.index));
+    let (log, last) = (
+        engine.log_state(),
+        report.applied.log_id.expect("the first record"),
+    );
+    assert_eq!(
+        log.last_purged.map(|log_id| log_id.index.next()),
+        Some(last.index)
+    );
     assert_eq!(log.last, Some(last));
-    assert_eq!(report.applied.membership.as_ref().unwrap().1, format!("only {}", report.identity.raft_id));
-    let vote = Vote { term: last.term, node: Some(report.identity.raft_id), committed: false };
+    assert_eq!(
+        report.applied.membership.as_ref().unwrap().1,
+        format!("only {}", report.identity.raft_id)
+    );
+    let vote = Vote {
+        term: last.term,
+        node: Some(report.identity.raft_id),
+        committed: false,
+    };
     assert_eq!(engine.vote(), Some(vote));
     // The restored database accepts writes.
     let staged = {
@@ -51,8 +75,20 @@ fn restore_to(
         batch.seal(1).unwrap().expect("changed")
     };
     let frame = frame_of(&engine, &staged);
-    let (next, payload) = (LogId { term: last.term, index: last.index.next() }, frame.payload().clone());
-    let frame = Frame::encode(frame.kind(), next, frame.commit(), engine.last_chain(), payload);
+    let (next, payload) = (
+        LogId {
+            term: last.term,
+            index: last.index.next(),
+        },
+        frame.payload().clone(),
+    );
+    let frame = Frame::encode(
+        frame.kind(),
+        next,
+        frame.commit(),
+        engine.last_chain(),
+        payload,
+    );
     append(&engine, vec![frame.clone()]);
     engine.apply(&frame).expect("applies");
     engine.checkpoint().unwrap();
@@ -72,9 +108,19 @@ fn a_full_backup_restores_the_state_applied_at_its_end() {
     for _ in 0..60 {
         workload.step(&time);
     }
-    let report = backups.full(&workload.engine, &mut ignore_progress).unwrap().backup.unwrap();
+    let report = backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
     assert!(report.parts.len() > 1, "{report:?}");
-    restore_to(&backups, &disk, Path::new("/new"), &restore_options(), workload.now());
+    restore_to(
+        &backups,
+        &disk,
+        Path::new("/new"),
+        &restore_options(),
+        workload.now(),
+    );
 }
 
 #[test]
@@ -83,8 +129,16 @@ fn an_empty_database_is_restored_too() {
     let time = TestClock::default();
     let workload = BackupWorkload::new(new_engine(&disk, 9), 3);
     let backups = open_backups(&disk, "/backups", &time);
-    backups.full(&workload.engine, &mut ignore_progress).unwrap();
-    let report = restore_to(&backups, &disk, Path::new("/new"), &restore_options(), workload.now());
+    backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap();
+    let report = restore_to(
+        &backups,
+        &disk,
+        Path::new("/new"),
+        &restore_options(),
+        workload.now(),
+    );
     assert_eq!(report.restored.log_id(), None);
 }
 
@@ -120,22 +174,35 @@ fn case(seed: u64) -> Tally {
         };
         let report = backup.unwrap_or_else(|error| panic!("the backup failed: {error}"));
         tally.note(&report);
-        if let Some(manifest) = report.backup.filter(|manifest| manifest.kind == BackupKind::Full) {
+        if let Some(manifest) = report
+            .backup
+            .filter(|manifest| manifest.kind == BackupKind::Full)
+        {
             first = Some(manifest.end.txn_id);
         }
     }
     let catalog = backups.list().expect("readable");
-    assert!(catalog.problems.is_empty() && catalog.leftovers.is_empty(), "{catalog:?}");
+    assert!(
+        catalog.problems.is_empty() && catalog.leftovers.is_empty(),
+        "{catalog:?}"
+    );
     let chain = catalog.chains.last().expect("the first backup is full");
     assert_eq!(first, Some(chain.full().end.txn_id));
     let last = chain.newest().manifest.end;
     // The model has one state for each batch, not for each transaction.
     let at = |txn_id: u64| {
-        let reached = workload.moments.iter().rev().find(|moment| moment.txn_id.0 <= txn_id);
+        let reached = workload
+            .moments
+            .iter()
+            .rev()
+            .find(|moment| moment.txn_id.0 <= txn_id);
         reached.expect("the initial state is the earliest").clone()
     };
     let mut restore = |point: RestorePoint, expected: &Moment, name: &str| {
-        let options = RestoreOptions { point, ..restore_options() };
+        let options = RestoreOptions {
+            point,
+            ..restore_options()
+        };
         restore_to(&backups, &disk, Path::new(name), &options, expected);
         tally.restores += 1;
     };
@@ -146,7 +213,13 @@ fn case(seed: u64) -> Tally {
     let begin = at(first.unwrap()).wall_micros;
     let micros = random.random_range(begin..=chain.newest().manifest.as_of_micros.max(begin));
     let reached = |moment: &&Moment| moment.wall_micros <= micros && moment.txn_id.0 <= last.txn_id;
-    let expected = workload.moments.iter().rev().find(reached).expect("the initial state is the earliest").clone();
+    let expected = workload
+        .moments
+        .iter()
+        .rev()
+        .find(reached)
+        .expect("the initial state is the earliest")
+        .clone();
     restore(RestorePoint::Time(micros), &expected, "/time");
     tally.moments = workload.moments.len();
     tally
@@ -207,5 +280,8 @@ fn restored_states_match_the_model() {
         }
     }
     println!("backup: {cases} cases from seed {first} agree: {tally:?}");
-    assert!(cases < 12 || (tally.increments > 0 && tally.full > 0 && tally.restores > 0), "{tally:?}");
+    assert!(
+        cases < 12 || (tally.increments > 0 && tally.full > 0 && tally.restores > 0),
+        "{tally:?}"
+    );
 }

@@ -16,12 +16,33 @@ fn ages_of_kept_chains(every: Duration, count: usize, chains: usize) -> Vec<Vec<
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let time = TestClock::default();
     let workload = BackupWorkload::new(new_engine(&disk, 9), 5);
-    let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), small());
+    let backups = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(time.clone()),
+        small(),
+    );
     let mut ages = Vec::new();
     for _ in 0..count {
-        backups.full(&workload.engine, &mut ignore_progress).unwrap();
-        let report = backups.expire_by_period(Keep { chains: Some(chains), age: None }, WEEK, false).unwrap();
-        ages.push(report.kept.iter().map(|full| Duration::from_micros(time.wall_micros() - full.micros())).collect());
+        backups
+            .full(&workload.engine, &mut ignore_progress)
+            .unwrap();
+        let report = backups
+            .expire_by_period(
+                Keep {
+                    chains: Some(chains),
+                    age: None,
+                },
+                WEEK,
+                false,
+            )
+            .unwrap();
+        ages.push(
+            report
+                .kept
+                .iter()
+                .map(|full| Duration::from_micros(time.wall_micros() - full.micros()))
+                .collect(),
+        );
         time.pass(every);
     }
     ages

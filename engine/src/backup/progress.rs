@@ -58,9 +58,21 @@ pub(super) struct Meter<'m> {
 }
 
 impl<'m> Meter<'m> {
-    pub(super) fn new(clock: &'m dyn Clock, bytes_per_second: Option<u64>, on_progress: OnProgress<'m>) -> Self {
+    pub(super) fn new(
+        clock: &'m dyn Clock,
+        bytes_per_second: Option<u64>,
+        on_progress: OnProgress<'m>,
+    ) -> Self {
         let limiter = bytes_per_second.map(|limit| RateLimiter::new(limit.max(1)));
-        Self { clock, on_progress, began: clock.elapsed(), limiter, total_bytes: 0, moved_bytes: 0, skipped_bytes: 0 }
+        Self {
+            clock,
+            on_progress,
+            began: clock.elapsed(),
+            limiter,
+            total_bytes: 0,
+            moved_bytes: 0,
+            skipped_bytes: 0,
+        }
     }
 
     pub(super) fn add_total(&mut self, bytes: u64) {
@@ -85,12 +97,23 @@ impl<'m> Meter<'m> {
             }
         }
         let elapsed = elapsed();
-        let rate = (u128::from(self.moved_bytes) * 1_000_000_000).checked_div(elapsed.as_nanos()).unwrap_or(0);
+        let rate = (u128::from(self.moved_bytes) * 1_000_000_000)
+            .checked_div(elapsed.as_nanos())
+            .unwrap_or(0);
         let bytes_per_second = u64::try_from(rate).unwrap_or(u64::MAX);
         let done_bytes = self.moved_bytes + self.skipped_bytes;
         let total_bytes = self.total_bytes.max(done_bytes);
-        let left = (total_bytes - done_bytes).checked_div(bytes_per_second).map(Duration::from_secs);
-        let progress = BackupProgress { stage, done_bytes, total_bytes, elapsed, bytes_per_second, left };
+        let left = (total_bytes - done_bytes)
+            .checked_div(bytes_per_second)
+            .map(Duration::from_secs);
+        let progress = BackupProgress {
+            stage,
+            done_bytes,
+            total_bytes,
+            elapsed,
+            bytes_per_second,
+            left,
+        };
         (self.on_progress)(progress).continue_value().ok_or(Stopped)
     }
 }
@@ -115,7 +138,9 @@ pub struct SystemClock {
 
 impl Default for SystemClock {
     fn default() -> Self {
-        Self { began: Instant::now() }
+        Self {
+            began: Instant::now(),
+        }
     }
 }
 
@@ -125,7 +150,9 @@ impl Clock for SystemClock {
     }
 
     fn wall_micros(&self) -> u64 {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
     }
 

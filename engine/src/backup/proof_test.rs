@@ -6,7 +6,9 @@ use std::sync::Arc;
 use calamus_disk::{Disk, Fault, SimDisk, Trouble};
 
 use super::error::RestoreError;
-use super::rig_test::{TestClock, ignore_progress, new_engine, node, open_backups, restore_options};
+use super::rig_test::{
+    TestClock, ignore_progress, new_engine, node, open_backups, restore_options,
+};
 use crate::engine::Engine;
 use crate::tree::page::PAGE_BYTES;
 
@@ -18,22 +20,39 @@ fn a_lost_or_misdirected_page_write_is_detected() {
     crate::engine::rig_test::commit(&engine, |batch| {
         batch.create_tree("t").unwrap();
         for key in 0..60_u32 {
-            batch.put("t", &key.to_be_bytes(), &[key as u8; 3_000]).unwrap();
+            batch
+                .put("t", &key.to_be_bytes(), &[key as u8; 3_000])
+                .unwrap();
         }
     });
     engine.checkpoint().unwrap();
     let backups = open_backups(&source, "/backups", &TestClock::default());
-    let backup = backups.full(&engine, &mut ignore_progress).unwrap().backup.unwrap();
-    assert!(backup.pages > 20 && backup.frames == 0, "no frame may overwrite the pages: {backup:?}");
+    let backup = backups
+        .full(&engine, &mut ignore_progress)
+        .unwrap()
+        .backup
+        .unwrap();
+    assert!(
+        backup.pages > 20 && backup.frames == 0,
+        "no frame may overwrite the pages: {backup:?}"
+    );
     for fault in [Fault::LostWrite, Fault::MisdirectedWrite(PAGE_BYTES as u64)] {
         for page in 0..backup.pages {
             let disk = SimDisk::new(2);
             disk.plan(Trouble::new(fault).of("data").after(page));
             let target: Arc<dyn Disk> = Arc::new(disk.clone());
-            let rejected =
-                backups.restore(&target, Path::new("/new"), node(), &restore_options(), &mut ignore_progress);
+            let rejected = backups.restore(
+                &target,
+                Path::new("/new"),
+                node(),
+                &restore_options(),
+                &mut ignore_progress,
+            );
             assert_eq!(disk.faults_happened(), 1, "{fault:?} of write {page}");
-            assert!(matches!(rejected, Err(RestoreError::Differs(_))), "{fault:?} of write {page}: {rejected:?}");
+            assert!(
+                matches!(rejected, Err(RestoreError::Differs(_))),
+                "{fault:?} of write {page}: {rejected:?}"
+            );
             assert!(!Engine::exists(&*target, Path::new("/new")).unwrap());
         }
     }

@@ -42,7 +42,10 @@ pub(super) type ReplaySink<'s> = &'s mut dyn FnMut(ReplayItem<'_>) -> Result<(),
 
 /// The state before the first frame of a backup.
 pub(super) fn start_of(manifest: &Manifest) -> StateTracker {
-    StateTracker { state: manifest.start_state(), timeline: manifest.timeline() }
+    StateTracker {
+        state: manifest.start_state(),
+        timeline: manifest.timeline(),
+    }
 }
 
 /// Passes the pages and records of one backup to `sink`, and advances `tracker` over its frames.
@@ -56,7 +59,12 @@ pub(super) fn replay(
     meter: &mut Meter<'_>,
     sink: ReplaySink<'_>,
 ) -> Result<ControlFlow<()>, RestoreError> {
-    let damaged = |what: String| RestoreError::from(ChainError::damaged(manifest.backup_id().manifest_name(), what));
+    let damaged = |what: String| {
+        RestoreError::from(ChainError::damaged(
+            manifest.backup_id().manifest_name(),
+            what,
+        ))
+    };
     let rejected = |error, item: String| match error {
         PutError::Storage(error) => error.into(),
         PutError::Record(error) => damaged(format!("{item}: {error}")),
@@ -67,11 +75,17 @@ pub(super) fn replay(
             ChunkContent::Pages(runs) => {
                 for (first, bytes) in runs {
                     let (start, count) = (u64::from(first.0), (bytes.len() / PAGE_BYTES) as u64);
-                    if !pages_allowed || start < next_page || start + count > u64::from(manifest.page_count) {
-                        return Err(damaged(format!("the pages from {first} are out of order or past the end")));
+                    if !pages_allowed
+                        || start < next_page
+                        || start + count > u64::from(manifest.page_count)
+                    {
+                        return Err(damaged(format!(
+                            "the pages from {first} are out of order or past the end"
+                        )));
                     }
                     (pages, next_page) = (pages + count, start + count);
-                    sink(ReplayItem::Pages(first, bytes)).map_err(|error| rejected(error, format!("page {first}")))?;
+                    sink(ReplayItem::Pages(first, bytes))
+                        .map_err(|error| rejected(error, format!("page {first}")))?;
                 }
                 meter.moved(Stage::Pages, stored_bytes)?;
             }
@@ -79,10 +93,16 @@ pub(super) fn replay(
                 pages_allowed = false;
                 for frame in &frames {
                     let before = tracker.state.clone();
-                    let Some(record) = tracker.accept(frame).map_err(damaged)? else { continue };
+                    let Some(record) = tracker.accept(frame).map_err(damaged)? else {
+                        continue;
+                    };
                     if until.is_some_and(|until| record.header.last_txn > until) {
                         // The pages of a full backup are consistent only after all of its frames.
-                        assert_eq!(manifest.kind, BackupKind::Incremental, "the full backup ends by the restore point");
+                        assert_eq!(
+                            manifest.kind,
+                            BackupKind::Incremental,
+                            "the full backup ends by the restore point"
+                        );
                         tracker.state = before;
                         return Ok(Break(()));
                     }
@@ -119,16 +139,35 @@ pub(super) fn read_chunks(
     std::thread::scope(|scope| {
         // An early return drops `blocks`, which stops the thread after its current read.
         let (sender, blocks) = sync_channel(1);
-        let read = move || read_ahead(store, manifest, &sender).or_else(|error| sender.send(Err(error))).ok();
-        std::thread::Builder::new().name("read-ahead".into()).spawn_scoped(scope, read).map_err(|error| {
-            let message = format!("cannot start a thread: {error}");
-            StoreError::Other { operation: "reading", name: manifest.id.clone(), message }
-        })?;
+        let read = move || {
+            read_ahead(store, manifest, &sender)
+                .or_else(|error| sender.send(Err(error)))
+                .ok()
+        };
+        std::thread::Builder::new()
+            .name("read-ahead".into())
+            .spawn_scoped(scope, read)
+            .map_err(|error| {
+                let message = format!("cannot start a thread: {error}");
+                StoreError::Other {
+                    operation: "reading",
+                    name: manifest.id.clone(),
+                    message,
+                }
+            })?;
         for (number, info) in (1..).zip(&manifest.parts) {
             let name = id.part_name(number);
-            let mut part = PartReader { name, blocks: &blocks, left: info.bytes, buffer: Bytes::new(), hash: 0 };
+            let mut part = PartReader {
+                name,
+                blocks: &blocks,
+                left: info.bytes,
+                buffer: Bytes::new(),
+                hash: 0,
+            };
             if part.take(PART_HEADER_BYTES)?[..] != chunk::part_header(&id, number) {
-                return Err(ChainError::damaged(part.name, "its header does not match its name").into());
+                return Err(
+                    ChainError::damaged(part.name, "its header does not match its name").into(),
+                );
             }
             while part.left > 0 {
                 let left = part.left;
@@ -137,7 +176,11 @@ pub(super) fn read_chunks(
                 }
             }
             if part.hash != info.hash {
-                return Err(ChainError::damaged(part.name, "it does not match the hash in the manifest").into());
+                return Err(ChainError::damaged(
+                    part.name,
+                    "it does not match the hash in the manifest",
+                )
+                .into());
             }
         }
         Ok(Continue(()))
@@ -157,10 +200,15 @@ fn read_ahead(
     for (number, part) in (1..).zip(&manifest.parts) {
         let (name, mut offset, mut hash) = (id.part_name(number), 0, Xxh3::new());
         while offset < part.bytes {
-            let length = usize::try_from(part.bytes - offset).unwrap_or(usize::MAX).min(READ_BYTES);
+            let length = usize::try_from(part.bytes - offset)
+                .unwrap_or(usize::MAX)
+                .min(READ_BYTES);
             let block = store.read(&name, offset, length)?;
             if block.is_empty() {
-                return Err(ChainError::damaged(name, format!("it ends after {offset} of {} bytes", part.bytes)));
+                return Err(ChainError::damaged(
+                    name,
+                    format!("it ends after {offset} of {} bytes", part.bytes),
+                ));
             }
             hash.update(&block);
             offset += block.len() as u64;
@@ -190,9 +238,14 @@ impl PartReader<'_> {
         let mut joined = Vec::new();
         while joined.len() < count {
             if self.buffer.is_empty() {
-                (self.buffer, self.hash) = self.blocks.recv().expect("the read-ahead thread panicked")?;
+                (self.buffer, self.hash) = self
+                    .blocks
+                    .recv()
+                    .expect("the read-ahead thread panicked")?;
             }
-            let bytes = self.buffer.split_to(self.buffer.len().min(count - joined.len()));
+            let bytes = self
+                .buffer
+                .split_to(self.buffer.len().min(count - joined.len()));
             if bytes.len() == count {
                 return Ok(bytes);
             }
@@ -204,14 +257,17 @@ impl PartReader<'_> {
 
     /// Decodes the next chunk. Its `offset` in the part is for error messages.
     fn next_chunk(&mut self, offset: u64) -> Result<ChunkContent, ChainError> {
-        let damaged = |name: &str, what: &str| ChainError::damaged(name, format!("byte {offset}: {what}"));
+        let damaged =
+            |name: &str, what: &str| ChainError::damaged(name, format!("byte {offset}: {what}"));
         let header_bytes = array_at(&self.take(CHUNK_HEADER_BYTES)?, 0);
         let header = ChunkHeader::parse(&header_bytes).map_err(|what| damaged(&self.name, what))?;
         let stored = self.take(header.stored_bytes)?;
-        let content = header.open(&header_bytes, &stored).and_then(|raw| match header.kind {
-            ChunkKind::Pages => Ok(ChunkContent::Pages(chunk::pages_of(&raw)?)),
-            ChunkKind::Frames => Ok(ChunkContent::Frames(chunk::frames_of(&raw)?)),
-        });
+        let content = header
+            .open(&header_bytes, &stored)
+            .and_then(|raw| match header.kind {
+                ChunkKind::Pages => Ok(ChunkContent::Pages(chunk::pages_of(&raw)?)),
+                ChunkKind::Frames => Ok(ChunkContent::Frames(chunk::frames_of(&raw)?)),
+            });
         content.map_err(|what| damaged(&self.name, &what))
     }
 }

@@ -7,19 +7,28 @@ use std::sync::Arc;
 use calamus_disk::{Disk, SimDisk};
 
 use super::rig_test::{
-    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node, restore_options, small,
-    trees_of,
+    BackupWorkload, MapStore, TestClock, engine_options, ignore_progress, new_engine, node,
+    restore_options, small, trees_of,
 };
 use super::{BackupError, BackupOptions, Backups, Keep};
 use crate::engine::Engine;
 
 /// Cancels a full backup under write load after `chunks` chunks. Returns `false` if it finished first.
-fn stopped_after(backups: &Backups, workload: &mut BackupWorkload, time: &TestClock, chunks: usize) -> bool {
+fn stopped_after(
+    backups: &Backups,
+    workload: &mut BackupWorkload,
+    time: &TestClock,
+    chunks: usize,
+) -> bool {
     let (engine, mut count) = (workload.engine.clone(), 0);
     let mut on_progress = |_| {
         workload.step(time);
         count += 1;
-        if count > chunks { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if count > chunks {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     };
     match backups.full(&engine, &mut on_progress) {
         Err(BackupError::Stopped) => true,
@@ -35,30 +44,69 @@ fn an_interrupted_backup_resumes_and_restores_the_same_state() {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let time = TestClock::default();
         let mut workload = BackupWorkload::new(new_engine(&disk, 9), 7);
-        let options = BackupOptions { part_bytes: 4 << 10, compress: false, ..small() };
-        let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), options);
+        let options = BackupOptions {
+            part_bytes: 4 << 10,
+            compress: false,
+            ..small()
+        };
+        let backups = Backups::with(
+            Arc::new(MapStore::default()),
+            Arc::new(time.clone()),
+            options,
+        );
         for _ in 0..60 {
             workload.step(&time);
         }
         // A cancelled backup releases its pin. This pin plays the role of the node's retention.
-        let keep =
-            workload.engine.pin("test", workload.engine.log_state().last.expect("not empty").index, u64::MAX).unwrap();
+        let keep = workload
+            .engine
+            .pin(
+                "test",
+                workload.engine.log_state().last.expect("not empty").index,
+                u64::MAX,
+            )
+            .unwrap();
         workload.engine.checkpoint().unwrap();
         for again in 0..2 {
             if !stopped_after(&backups, &mut workload, &time, chunks + again) {
                 break;
             }
             let catalog = backups.list().expect("readable");
-            assert!(catalog.chains.is_empty() && catalog.problems.is_empty(), "{catalog:?}");
-            assert_eq!((catalog.leftovers.len(), catalog.leftovers[0].expired), (1, false));
+            assert!(
+                catalog.chains.is_empty() && catalog.problems.is_empty(),
+                "{catalog:?}"
+            );
+            assert_eq!(
+                (catalog.leftovers.len(), catalog.leftovers[0].expired),
+                (1, false)
+            );
         }
         drop(keep);
-        let report = backups.full(&workload.engine, &mut ignore_progress).unwrap();
+        let report = backups
+            .full(&workload.engine, &mut ignore_progress)
+            .unwrap();
         resumed += usize::from(report.resumed);
-        assert!(backups.verify(&mut ignore_progress).expect("readable").is_sound());
-        assert!(backups.list().expect("readable").leftovers.is_empty(), "the backup resumed");
-        backups.restore(&disk, Path::new("/new"), node(), &restore_options(), &mut ignore_progress).expect("restored");
-        let (engine, _) = Engine::open(disk.clone(), Path::new("/new"), engine_options()).expect("opens");
+        assert!(
+            backups
+                .verify(&mut ignore_progress)
+                .expect("readable")
+                .is_sound()
+        );
+        assert!(
+            backups.list().expect("readable").leftovers.is_empty(),
+            "the backup resumed"
+        );
+        backups
+            .restore(
+                &disk,
+                Path::new("/new"),
+                node(),
+                &restore_options(),
+                &mut ignore_progress,
+            )
+            .expect("restored");
+        let (engine, _) =
+            Engine::open(disk.clone(), Path::new("/new"), engine_options()).expect("opens");
         assert!(trees_of(&engine) == workload.now().trees, "{chunks} chunks");
     }
     assert!(resumed >= 5, "{resumed} were resumed");
@@ -69,7 +117,11 @@ fn a_backup_that_cannot_resume_restarts_and_reports_why() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let time = TestClock::default();
     let mut workload = BackupWorkload::new(new_engine(&disk, 9), 7);
-    let backups = Backups::with(Arc::new(MapStore::default()), Arc::new(time.clone()), small());
+    let backups = Backups::with(
+        Arc::new(MapStore::default()),
+        Arc::new(time.clone()),
+        small(),
+    );
     for _ in 0..60 {
         workload.step(&time);
     }
@@ -81,17 +133,30 @@ fn a_backup_that_cannot_resume_restarts_and_reports_why() {
         workload.step(&time);
     }
     workload.engine.checkpoint().unwrap();
-    let report = backups.full(&workload.engine, &mut ignore_progress).unwrap();
+    let report = backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap();
     assert!(!report.resumed);
     let why = report.begun_anew_because.unwrap();
-    assert!(why.contains(id.as_str()) && why.contains("the journal begins with frame"), "{why}");
+    assert!(
+        why.contains(id.as_str()) && why.contains("the journal begins with frame"),
+        "{why}"
+    );
     let catalog = backups.list().expect("readable");
     assert_eq!((catalog.chains.len(), &catalog.leftovers[0].id), (1, &id));
     // The leftover is older than the newest backup, so it can never resume.
-    assert_eq!(backups.expire(Keep::default(), true).unwrap().removed, std::slice::from_ref(&id));
+    assert_eq!(
+        backups.expire(Keep::default(), true).unwrap().removed,
+        std::slice::from_ref(&id)
+    );
     backups.remove_leftover(&id).unwrap();
     assert!(backups.list().expect("readable").leftovers.is_empty());
-    assert!(backups.remove_leftover(&catalog.chains[0].full().backup_id()).is_err(), "no leftover");
+    assert!(
+        backups
+            .remove_leftover(&catalog.chains[0].full().backup_id())
+            .is_err(),
+        "no leftover"
+    );
 }
 
 #[test]
@@ -100,7 +165,11 @@ fn a_backup_whose_parts_another_writer_has_removed_fails_and_leaves_nothing() {
     let time = TestClock::default();
     let mut workload = BackupWorkload::new(new_engine(&disk, 9), 7);
     let store = Arc::new(MapStore::default());
-    let options = BackupOptions { part_bytes: 4 << 10, compress: false, ..small() };
+    let options = BackupOptions {
+        part_bytes: 4 << 10,
+        compress: false,
+        ..small()
+    };
     let backups = Backups::with(store.clone(), Arc::new(time.clone()), options);
     for _ in 0..60 {
         workload.step(&time);

@@ -14,8 +14,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    BackupOptions, BackupProgress, BackupStore, Backups, Clock, DirectoryStore, NewNode, ObjectInfo, ObjectWriter,
-    RestoreOptions, StoreError,
+    BackupOptions, BackupProgress, BackupStore, Backups, Clock, DirectoryStore, NewNode,
+    ObjectInfo, ObjectWriter, RestoreOptions, StoreError,
 };
 use crate::engine::rig_test::{append, frame_of, options};
 use crate::engine::{Engine, EngineOptions};
@@ -43,17 +43,25 @@ pub(crate) struct MapStore(pub(crate) Arc<Mutex<BTreeMap<String, Bytes>>>);
 
 impl BackupStore for MapStore {
     fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError> {
-        Ok(Box::new(MapWriter { objects: self.0.clone(), name: name.to_owned(), bytes: Vec::new() }))
+        Ok(Box::new(MapWriter {
+            objects: self.0.clone(),
+            name: name.to_owned(),
+            bytes: Vec::new(),
+        }))
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
-        self.0.lock().insert(name.to_owned(), Bytes::copy_from_slice(bytes));
+        self.0
+            .lock()
+            .insert(name.to_owned(), Bytes::copy_from_slice(bytes));
         Ok(())
     }
 
     fn read(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
         let objects = self.0.lock();
-        let object = objects.get(name).ok_or_else(|| StoreError::NotFound { name: name.to_owned() })?;
+        let object = objects.get(name).ok_or_else(|| StoreError::NotFound {
+            name: name.to_owned(),
+        })?;
         let rest = object.get(offset as usize..).unwrap_or_default();
         Ok(rest[..length.min(rest.len())].to_vec())
     }
@@ -61,7 +69,12 @@ impl BackupStore for MapStore {
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         let objects = self.0.lock();
         let found = objects.iter().filter(|(name, _)| name.starts_with(prefix));
-        Ok(found.map(|(name, bytes)| ObjectInfo { name: name.clone(), bytes: bytes.len() as u64 }).collect())
+        Ok(found
+            .map(|(name, bytes)| ObjectInfo {
+                name: name.clone(),
+                bytes: bytes.len() as u64,
+            })
+            .collect())
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
@@ -113,7 +126,12 @@ impl Clock for TestClock {
 }
 
 pub(crate) fn small() -> BackupOptions {
-    BackupOptions { part_bytes: 24 << 10, chunk_bytes: 16 << 10, hold_bytes: u64::MAX, ..BackupOptions::default() }
+    BackupOptions {
+        part_bytes: 24 << 10,
+        chunk_bytes: 16 << 10,
+        hold_bytes: u64::MAX,
+        ..BackupOptions::default()
+    }
 }
 
 pub(crate) fn open_backups(disk: &Arc<dyn Disk>, root: &str, time: &TestClock) -> Backups {
@@ -131,27 +149,52 @@ fn membership_of(identity: &NodeIdentity) -> Bytes {
 
 /// The node that tests restore.
 pub(crate) fn node() -> NewNode<'static> {
-    NewNode { name: "restored", listen: "127.0.0.1:1", advertise: "127.0.0.1:1", membership: Some(&membership_of) }
+    NewNode {
+        name: "restored",
+        listen: "127.0.0.1:1",
+        advertise: "127.0.0.1:1",
+        membership: Some(&membership_of),
+    }
 }
 
 pub(crate) fn engine_options() -> EngineOptions {
-    let journal = JournalOptions { segment_bytes: 512 << 10, ..options().journal };
-    EngineOptions { journal, retention_bytes: 0, ..options() }
+    let journal = JournalOptions {
+        segment_bytes: 512 << 10,
+        ..options().journal
+    };
+    EngineOptions {
+        journal,
+        retention_bytes: 0,
+        ..options()
+    }
 }
 
 pub(crate) fn restore_options() -> RestoreOptions {
-    RestoreOptions { engine: engine_options(), ..RestoreOptions::default() }
+    RestoreOptions {
+        engine: engine_options(),
+        ..RestoreOptions::default()
+    }
 }
 
 /// A number from the environment.
 pub(crate) fn from_environment(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    std::env::var(name).map_or(default, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number"))
+    })
 }
 
 /// The engine that tests back up.
 pub(crate) fn new_engine(disk: &Arc<dyn Disk>, database: u128) -> Engine {
     let (path, identity) = (Path::new("/db"), crate::engine::rig_test::identity(1));
-    Engine::create(disk.clone(), path, &identity, DatabaseId(database), engine_options()).unwrap()
+    Engine::create(
+        disk.clone(),
+        path,
+        &identity,
+        DatabaseId(database),
+        engine_options(),
+    )
+    .unwrap()
 }
 
 /// Trees by name, as plain maps.
@@ -185,7 +228,12 @@ impl BackupWorkload {
             trees: trees_of(&engine),
         };
         let term = engine.log_state().last.map_or(1, |last| last.term.0);
-        Self { engine, random: StdRng::seed_from_u64(seed), moments: vec![moment], term }
+        Self {
+            engine,
+            random: StdRng::seed_from_u64(seed),
+            moments: vec![moment],
+            term,
+        }
     }
 
     pub(crate) fn now(&self) -> &Moment {
@@ -194,7 +242,9 @@ impl BackupWorkload {
 
     /// Performs one random action: a batch of transactions, another kind of entry, or a checkpoint.
     pub(crate) fn step(&mut self, time: &TestClock) {
-        time.pass(Duration::from_micros(self.random.random_range(0..2_000_000)));
+        time.pass(Duration::from_micros(
+            self.random.random_range(0..2_000_000),
+        ));
         match self.random.random_range(0..20) {
             0 => self.commit_non_record(FrameKind::Blank, Bytes::new()),
             1 => {
@@ -218,10 +268,20 @@ impl BackupWorkload {
 
     fn commit_non_record(&mut self, kind: FrameKind, bytes: Bytes) {
         self.term += u64::from(kind == FrameKind::Blank);
-        let last = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
+        let last = self
+            .engine
+            .log_state()
+            .last
+            .map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
         let (log_id, chain) = (LogId::new(self.term, last), self.engine.last_chain());
-        self.commit(&Frame::encode(kind, log_id, commit, chain, Payload::new(bytes)));
+        self.commit(&Frame::encode(
+            kind,
+            log_id,
+            commit,
+            chain,
+            Payload::new(bytes),
+        ));
     }
 
     fn commit(&self, frame: &Frame) {
@@ -254,8 +314,12 @@ impl BackupWorkload {
                     }
                     _ => {
                         let length = [20, 600, 3_000, 12_000][self.random.random_range(0..4)];
-                        let mut value = vec![self.random.random::<u8>(); self.random.random_range(0..length)];
-                        value.iter_mut().step_by(13).for_each(|byte| *byte = self.random.random());
+                        let mut value =
+                            vec![self.random.random::<u8>(); self.random.random_range(0..length)];
+                        value
+                            .iter_mut()
+                            .step_by(13)
+                            .for_each(|byte| *byte = self.random.random());
                         batch.put(tree, &key, &value).unwrap();
                         entries.insert(key, value);
                     }
@@ -263,14 +327,26 @@ impl BackupWorkload {
             }
             batch.commit_txn();
         }
-        let Some(staged) = batch.seal(time.wall_micros()).unwrap() else { return };
+        let Some(staged) = batch.seal(time.wall_micros()).unwrap() else {
+            return;
+        };
         let frame = frame_of(&self.engine, &staged);
         let (last, chain) = (frame.log_id().index.0, self.engine.last_chain());
         let payload = frame.payload().clone();
-        self.commit(&Frame::encode(FrameKind::Record, LogId::new(self.term, last), frame.commit(), chain, payload));
+        self.commit(&Frame::encode(
+            FrameKind::Record,
+            LogId::new(self.term, last),
+            frame.commit(),
+            chain,
+            payload,
+        ));
         let applied = self.engine.applied();
-        let moment =
-            Moment { txn_id: applied.txn_id, digest: applied.digest, wall_micros: applied.wall_time_micros, trees };
+        let moment = Moment {
+            txn_id: applied.txn_id,
+            digest: applied.digest,
+            wall_micros: applied.wall_time_micros,
+            trees,
+        };
         self.moments.push(moment);
     }
 }
@@ -278,6 +354,16 @@ impl BackupWorkload {
 /// All trees except `$timelines`, which a restore adds.
 pub(crate) fn trees_of(engine: &Engine) -> Trees {
     let names = engine.read().list_trees().expect("readable");
-    let names = names.into_iter().map(|tree| tree.name).filter(|name| name != "$timelines");
-    names.map(|name| (name.clone(), crate::engine::rig_test::contents(engine, &name))).collect()
+    let names = names
+        .into_iter()
+        .map(|tree| tree.name)
+        .filter(|name| name != "$timelines");
+    names
+        .map(|name| {
+            (
+                name.clone(),
+                crate::engine::rig_test::contents(engine, &name),
+            )
+        })
+        .collect()
 }

@@ -8,7 +8,9 @@ use calamus_disk::ids::{ClusterId, DatabaseId, LogIndex};
 use calamus_disk::{Disk, SimDisk};
 
 use super::error::RestoreError;
-use super::rig_test::{BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, open_backups, trees_of};
+use super::rig_test::{
+    BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, open_backups, trees_of,
+};
 use crate::backup::Backups;
 use crate::engine::{Engine, Pin};
 use crate::replica::seed::{SeedChunk, SeedReceiver};
@@ -30,12 +32,19 @@ impl SeedRig {
         let (engine, time) = (new_engine(&disk, DATABASE), TestClock::default());
         let pin = engine.pin("test", LogIndex(0), u64::MAX).ok();
         let backups = open_backups(&disk, "/backups", &time);
-        let mut rig = Self { workload: BackupWorkload::new(engine, seed), time, backups, pin };
+        let mut rig = Self {
+            workload: BackupWorkload::new(engine, seed),
+            time,
+            backups,
+            pin,
+        };
         rig.workload.change(40, &rig.time);
         rig.full();
         for _ in 0..seed % 3 {
             rig.workload.change(3, &rig.time);
-            rig.backups.incremental(&rig.workload.engine, &mut ignore_progress).unwrap();
+            rig.backups
+                .incremental(&rig.workload.engine, &mut ignore_progress)
+                .unwrap();
         }
         rig.workload.change(5, &rig.time);
         rig
@@ -43,7 +52,8 @@ impl SeedRig {
 
     /// Takes a full backup with concurrent writes and checkpoints.
     fn full(&mut self) {
-        let (engine, workload, time) = (self.workload.engine.clone(), &mut self.workload, &self.time);
+        let (engine, workload, time) =
+            (self.workload.engine.clone(), &mut self.workload, &self.time);
         let mut calls = 0;
         let mut on_progress = |_| {
             calls += 1;
@@ -64,7 +74,10 @@ impl SeedRig {
         let received = receiver.resume();
         let mut count = 0;
         let mut on_chunk = |chunk: SeedChunk| {
-            assert!(!matches!(chunk, SeedChunk::Done { .. }), "only a node ends the stream");
+            assert!(
+                !matches!(chunk, SeedChunk::Done { .. }),
+                "only a node ends the stream"
+            );
             if count == chunks {
                 return ControlFlow::Break(());
             }
@@ -72,7 +85,12 @@ impl SeedRig {
             receiver.feed(chunk).expect("a good chain");
             ControlFlow::Continue(())
         };
-        let seeded = self.backups.seed(DatabaseId(DATABASE), self.cluster(), received.as_ref(), &mut on_chunk);
+        let seeded = self.backups.seed(
+            DatabaseId(DATABASE),
+            self.cluster(),
+            received.as_ref(),
+            &mut on_chunk,
+        );
         seeded.expect("a good chain");
         count < chunks
     }
@@ -80,22 +98,38 @@ impl SeedRig {
     /// Finishes the seed from the node, and asserts that both have the same state.
     fn finish_from_node(&self, target: &Engine, mut receiver: SeedReceiver) {
         let resume = receiver.resume().unwrap();
-        let mut source = self.workload.engine.resume_seed_source(resume, u64::MAX).unwrap().frames_beside();
+        let mut source = self
+            .workload
+            .engine
+            .resume_seed_source(resume, u64::MAX)
+            .unwrap()
+            .frames_beside();
         while let Some(chunk) = source.next(32 << 10).expect("readable") {
             receiver.feed(chunk).expect("a good stream");
         }
         receiver.finish().unwrap();
         assert_eq!(target.applied(), self.workload.engine.applied());
         assert_eq!(trees_of(target), self.workload.now().trees);
-        let report = crate::care::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
-        assert!(report.is_clean() && report.digest == target.applied().digest, "{report:?}");
+        let report =
+            crate::care::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
+        assert!(
+            report.is_clean() && report.digest == target.applied().digest,
+            "{report:?}"
+        );
     }
 }
 
 fn replica(raft_id: u64) -> Engine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(raft_id));
     let identity = crate::engine::rig_test::identity(raft_id);
-    Engine::create(disk, Path::new("/db"), &identity, DatabaseId(DATABASE), engine_options()).unwrap()
+    Engine::create(
+        disk,
+        Path::new("/db"),
+        &identity,
+        DatabaseId(DATABASE),
+        engine_options(),
+    )
+    .unwrap()
 }
 
 /// An interrupted seed reaches the same state whether it resumes from the backups or from the node.
@@ -111,10 +145,21 @@ fn a_replica_seeded_from_backups_resumes_from_a_node() {
             if !whole && cut % 2 == 0 {
                 // Interrupt it again, then read to the end.
                 rig.feed(&mut receiver, 2);
-                assert!(rig.feed(&mut receiver, usize::MAX), "seed {seed}, cut {cut}");
+                assert!(
+                    rig.feed(&mut receiver, usize::MAX),
+                    "seed {seed}, cut {cut}"
+                );
                 let resume = receiver.resume().unwrap();
-                let chain_end = rig.backups.list().unwrap().chains[0].newest().manifest.end.log_id();
-                assert_eq!((resume.next_page.0, resume.last), (resume.page_count, chain_end), "seed {seed}, cut {cut}");
+                let chain_end = rig.backups.list().unwrap().chains[0]
+                    .newest()
+                    .manifest
+                    .end
+                    .log_id();
+                assert_eq!(
+                    (resume.next_page.0, resume.last),
+                    (resume.page_count, chain_end),
+                    "seed {seed}, cut {cut}"
+                );
                 // Nothing is left to send.
                 assert!(rig.feed(&mut receiver, 1));
             }
@@ -136,31 +181,52 @@ fn an_interrupted_seed_resumes_from_backups() {
         let (engine, time) = (new_engine(&disk, DATABASE), TestClock::default());
         let pin = engine.pin("test", LogIndex(0), u64::MAX).ok();
         let backups = open_backups(&disk, "/backups", &time);
-        let mut rig = SeedRig { workload: BackupWorkload::new(engine, seed), time, backups, pin };
+        let mut rig = SeedRig {
+            workload: BackupWorkload::new(engine, seed),
+            time,
+            backups,
+            pin,
+        };
         rig.workload.change(40, &rig.time);
         rig.workload.engine.checkpoint().unwrap();
         let target = replica(2);
         let mut receiver = target.seed_receiver().unwrap();
-        let mut source = rig.workload.engine.seed_source(u64::MAX).unwrap().frames_beside();
+        let mut source = rig
+            .workload
+            .engine
+            .seed_source(u64::MAX)
+            .unwrap()
+            .frames_beside();
         let engine = rig.workload.engine.clone();
         rig.backups.full(&engine, &mut ignore_progress).unwrap();
         rig.workload.change(30, &rig.time);
         rig.workload.engine.checkpoint().unwrap();
         for _ in 0..4 + seed % 20 {
-            let Some(chunk) = source.next(16 << 10).expect("readable") else { break };
+            let Some(chunk) = source.next(16 << 10).expect("readable") else {
+                break;
+            };
             if matches!(chunk, SeedChunk::Done { .. }) {
                 break;
             }
             receiver.feed(chunk).expect("a good stream");
         }
         let received = receiver.resume();
-        let has_pages = received.as_ref().is_some_and(|received| received.next_page.0 < received.page_count);
+        let has_pages = received
+            .as_ref()
+            .is_some_and(|received| received.next_page.0 < received.page_count);
         both += u32::from(has_pages);
         let mut on_chunk = |chunk| {
-            receiver.feed(chunk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            receiver
+                .feed(chunk)
+                .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             ControlFlow::Continue(())
         };
-        let seeded = rig.backups.seed(DatabaseId(DATABASE), rig.cluster(), received.as_ref(), &mut on_chunk);
+        let seeded = rig.backups.seed(
+            DatabaseId(DATABASE),
+            rig.cluster(),
+            received.as_ref(),
+            &mut on_chunk,
+        );
         seeded.expect("a good chain");
         rig.finish_from_node(&target, receiver);
     }
@@ -174,16 +240,31 @@ fn unusable_backups_are_rejected() {
     let mut receiver = target.seed_receiver().unwrap();
     let mut never = |chunk: SeedChunk| panic!("{chunk:?} was sent");
     let (database, cluster) = (DatabaseId(DATABASE), rig.cluster());
-    let foreign = rig.backups.seed(database, ClusterId(cluster.0 + 1), None, &mut never);
-    assert!(matches!(foreign, Err(RestoreError::Foreign { .. })), "{foreign:?}");
+    let foreign = rig
+        .backups
+        .seed(database, ClusterId(cluster.0 + 1), None, &mut never);
+    assert!(
+        matches!(foreign, Err(RestoreError::Foreign { .. })),
+        "{foreign:?}"
+    );
     let foreign = rig.backups.seed(DatabaseId(8), cluster, None, &mut never);
-    assert!(matches!(foreign, Err(RestoreError::Foreign { .. })), "{foreign:?}");
+    assert!(
+        matches!(foreign, Err(RestoreError::Foreign { .. })),
+        "{foreign:?}"
+    );
     // The received data belongs to an older chain.
     rig.feed(&mut receiver, 3);
     rig.workload.change(9, &rig.time);
     rig.full();
-    let older = rig.backups.seed(database, cluster, receiver.resume().as_ref(), &mut never);
-    assert!(older.expect_err("another chain").to_string().contains("newest chain"));
+    let older = rig
+        .backups
+        .seed(database, cluster, receiver.resume().as_ref(), &mut never);
+    assert!(
+        older
+            .expect_err("another chain")
+            .to_string()
+            .contains("newest chain")
+    );
     // The backups are too old: the node has purged the frames after them.
     drop(receiver);
     let mut receiver = target.seed_receiver().unwrap();
@@ -191,7 +272,14 @@ fn unusable_backups_are_rejected() {
     rig.pin = None;
     rig.workload.change(40, &rig.time);
     rig.workload.engine.checkpoint().unwrap();
-    let rejected = rig.workload.engine.resume_seed_source(receiver.resume().unwrap(), u64::MAX).err();
+    let rejected = rig
+        .workload
+        .engine
+        .resume_seed_source(receiver.resume().unwrap(), u64::MAX)
+        .err();
     let rejected = rejected.expect("the journal is purged").to_string();
-    assert!(rejected.contains("the journal begins with frame"), "{rejected}");
+    assert!(
+        rejected.contains("the journal begins with frame"),
+        "{rejected}"
+    );
 }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::{
-    BLOCK_BYTES, Disk, DiskFile, LockMode, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable,
+    BLOCK_BYTES, Disk, DiskFile, LockMode, OpenMode, WriteBehind, belongs_to_file_system,
+    create_dir_durable,
 };
 
 /// An entry in a listing.
@@ -111,7 +112,10 @@ const PARTIAL: &str = "partial";
 /// The size of one write, which a journal sync may have to wait for. A disk that wrote 2.3 GB/s in pieces of 1 MiB
 /// wrote 1.6 GB/s at this size, with a much shorter wait. Tiny in tests, so that their parts have several pieces.
 const PIECE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 256 << 10 };
-const _: () = assert!((PIECE_BYTES as u64).is_multiple_of(BLOCK_BYTES), "only whole blocks bypass the page cache");
+const _: () = assert!(
+    (PIECE_BYTES as u64).is_multiple_of(BLOCK_BYTES),
+    "only whole blocks bypass the page cache"
+);
 
 /// A backup store in a directory.
 ///
@@ -134,39 +138,65 @@ impl DirectoryStore {
     /// Opens the store in `root`. The first backup creates the directory.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
-        Self { disk, root: root.to_path_buf() }
+        Self {
+            disk,
+            root: root.to_path_buf(),
+        }
     }
 
     fn path_of(&self, name: &str) -> PathBuf {
-        name.split('/').fold(self.root.clone(), |path, part| path.join(part))
+        name.split('/')
+            .fold(self.root.clone(), |path, part| path.join(part))
     }
 
     /// Lists a directory. Returns `None` if `path` is missing or is not a directory.
     fn names(&self, path: &Path) -> Result<Option<Vec<String>>, StoreError> {
         match self.disk.list_dir(path) {
             Ok(names) => Ok(Some(names)),
-            Err(StorageError::Io { kind: ErrorKind::NotFound | ErrorKind::NotADirectory, .. }) => Ok(None),
+            Err(StorageError::Io {
+                kind: ErrorKind::NotFound | ErrorKind::NotADirectory,
+                ..
+            }) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, StoreError> {
         match self.disk.open(&self.path_of(name), OpenMode::Read) {
-            Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => {
-                Err(StoreError::NotFound { name: name.to_owned() })
-            }
+            Err(StorageError::Io {
+                kind: ErrorKind::NotFound,
+                ..
+            }) => Err(StoreError::NotFound {
+                name: name.to_owned(),
+            }),
             opened => Ok(opened?),
         }
     }
 
-    fn list_in(&self, path: &Path, within: &str, found: &mut Vec<ObjectInfo>) -> Result<(), StoreError> {
-        for entry in self.names(path)?.into_iter().flatten().filter(|entry| !belongs_to_file_system(entry)) {
+    fn list_in(
+        &self,
+        path: &Path,
+        within: &str,
+        found: &mut Vec<ObjectInfo>,
+    ) -> Result<(), StoreError> {
+        for entry in self
+            .names(path)?
+            .into_iter()
+            .flatten()
+            .filter(|entry| !belongs_to_file_system(entry))
+        {
             let (target, name) = (path.join(&entry), format!("{within}{entry}"));
             if self.names(&target)?.is_some() {
                 self.list_in(&target, &format!("{name}/"), found)?;
-            } else if target.extension().is_none_or(|extension| extension != PARTIAL) {
+            } else if target
+                .extension()
+                .is_none_or(|extension| extension != PARTIAL)
+            {
                 match self.open(&name) {
-                    Ok(file) => found.push(ObjectInfo { name, bytes: file.len()? }),
+                    Ok(file) => found.push(ObjectInfo {
+                        name,
+                        bytes: file.len()?,
+                    }),
                     // Another process has just removed it.
                     Err(StoreError::NotFound { .. }) => {}
                     Err(error) => return Err(error),
@@ -177,12 +207,20 @@ impl DirectoryStore {
     }
 
     /// Removes the abandoned partial files of one folder, and the folder if it has nothing else.
-    fn discard_in(&self, folder: &str, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
+    fn discard_in(
+        &self,
+        folder: &str,
+        is_abandoned: &dyn Fn(&str) -> bool,
+    ) -> Result<(), StoreError> {
         let path = self.path_of(folder);
-        let Some(entries) = self.names(&path)? else { return Ok(()) };
+        let Some(entries) = self.names(&path)? else {
+            return Ok(());
+        };
         let mut left = entries.len();
         for entry in &entries {
-            let Some(object) = entry.strip_suffix(".partial") else { continue };
+            let Some(object) = entry.strip_suffix(".partial") else {
+                continue;
+            };
             if is_abandoned(&format!("{folder}/{object}")) {
                 unless_gone(self.disk.remove_file(&path.join(entry)))?;
                 left -= 1;
@@ -198,7 +236,10 @@ impl DirectoryStore {
 /// Ignores that another process was first to remove a file or folder.
 fn unless_gone(result: Result<(), StorageError>) -> Result<(), StorageError> {
     match result {
-        Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => Ok(()),
+        Err(StorageError::Io {
+            kind: ErrorKind::NotFound,
+            ..
+        }) => Ok(()),
         other => other,
     }
 }
@@ -241,7 +282,9 @@ impl BackupStore for DirectoryStore {
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         let mut found = Vec::new();
         match prefix.rsplit_once('/') {
-            Some((folder, _)) => self.list_in(&self.path_of(folder), &format!("{folder}/"), &mut found)?,
+            Some((folder, _)) => {
+                self.list_in(&self.path_of(folder), &format!("{folder}/"), &mut found)?
+            }
             None => self.list_in(&self.root, "", &mut found)?,
         }
         found.retain(|object| object.name.starts_with(prefix));
@@ -257,20 +300,26 @@ impl BackupStore for DirectoryStore {
                 unless_gone(self.disk.remove_file(&path))?;
             }
         }
-        let Some(left) = self.names(folder)? else { return Ok(()) };
+        let Some(left) = self.names(folder)? else {
+            return Ok(());
+        };
         self.disk.sync_dir(folder)?;
         if left.iter().all(|name| name.ends_with(".partial")) && folder != self.root {
             unless_gone(self.disk.remove_dir_all(folder))?;
-            self.disk.sync_dir(folder.parent().expect("folders are inside the root"))?;
+            self.disk
+                .sync_dir(folder.parent().expect("folders are inside the root"))?;
         }
         Ok(())
     }
 
     fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
         match self.disk.lock_file(&self.path_of(name), mode) {
-            Err(StorageError::Io { kind: ErrorKind::NotFound, .. }) => {
-                Err(StoreError::NotFound { name: name.to_owned() })
-            }
+            Err(StorageError::Io {
+                kind: ErrorKind::NotFound,
+                ..
+            }) => Err(StoreError::NotFound {
+                name: name.to_owned(),
+            }),
             locked => Ok(locked?),
         }
     }
@@ -324,12 +373,14 @@ impl ObjectWriter for FileWriter {
             self.file.write_past_cache(blocks, self.offset)?;
         }
         if !rest.is_empty() {
-            self.file.write_at(&[IoSlice::new(rest)], self.offset + blocks.len() as u64)?;
+            self.file
+                .write_at(&[IoSlice::new(rest)], self.offset + blocks.len() as u64)?;
         }
         self.file.sync_data()?;
         self.finished = true;
         self.disk.rename(&self.partial, &self.target)?;
-        self.disk.sync_dir(self.target.parent().expect("objects are inside the root"))?;
+        self.disk
+            .sync_dir(self.target.parent().expect("objects are inside the root"))?;
         Ok(())
     }
 }

@@ -8,7 +8,9 @@ use calamus_disk::ids::LogId;
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 
 use super::crash_test::{as_disk, at_every_moment};
-use super::rig_test::{BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, node, trees_of};
+use super::rig_test::{
+    BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, node, trees_of,
+};
 use super::{RestoreError, examine, recover};
 use crate::care::check_directory;
 use crate::engine::rig_test::{append, check};
@@ -28,9 +30,15 @@ fn crashed_node(time: &TestClock) -> (SimDisk, super::rig_test::Trees) {
         let left = disk.crash(CrashChoice::KeepAll);
         let found = examine(&as_disk(&left), Path::new(DIRECTORY)).expect("readable");
         if found.undecided_txns.is_some() {
-            assert!(found.last.map(|last| last.index) > found.committed, "{found:?}");
+            assert!(
+                found.last.map(|last| last.index) > found.committed,
+                "{found:?}"
+            );
             let now = workload.now();
-            assert_eq!((found.last_txn, found.wall_time_micros), (now.txn_id, now.wall_micros));
+            assert_eq!(
+                (found.last_txn, found.wall_time_micros),
+                (now.txn_id, now.wall_micros)
+            );
             return (left, now.trees.clone());
         }
     }
@@ -42,16 +50,28 @@ fn an_interrupted_recovery_leaves_the_old_node_or_the_new_one() {
     let (left, new) = crashed_node(&time);
     let found = examine(&as_disk(&left), path).expect("readable");
     let open = |disk: &Arc<dyn Disk>, what: &str| {
-        let (engine, _) =
-            Engine::open(disk.clone(), path, engine_options()).unwrap_or_else(|error| panic!("{what}: {error}"));
+        let (engine, _) = Engine::open(disk.clone(), path, engine_options())
+            .unwrap_or_else(|error| panic!("{what}: {error}"));
         check(&engine);
         engine
     };
-    let old = trees_of(&open(&as_disk(&left.crash(CrashChoice::KeepAll)), "the old one"));
+    let old = trees_of(&open(
+        &as_disk(&left.crash(CrashChoice::KeepAll)),
+        "the old one",
+    ));
     assert!(old != new, "nothing was undecided");
     let act = |disk: SimDisk| {
         let disk = as_disk(&disk);
-        recover(&disk, path, &found, node().membership, &engine_options(), &time, &mut ignore_progress).is_ok()
+        recover(
+            &disk,
+            path,
+            &found,
+            node().membership,
+            &engine_options(),
+            &time,
+            &mut ignore_progress,
+        )
+        .is_ok()
     };
     let (mut before, mut after) = (0, 0);
     let images = at_every_moment(&left, act, |image, what| {
@@ -61,13 +81,23 @@ fn an_interrupted_recovery_leaves_the_old_node_or_the_new_one() {
         let engine = open(&disk, what);
         let identity = engine.identity();
         let is_new = identity.raft_id != found.identity.raft_id;
-        assert_eq!(is_new, identity.cluster_id != found.identity.cluster_id, "{what}");
+        assert_eq!(
+            is_new,
+            identity.cluster_id != found.identity.cluster_id,
+            "{what}"
+        );
         assert_eq!(is_new, engine.timeline().0 != 1, "{what}");
         assert_eq!(identity.name, found.identity.name, "{what}");
-        assert!(trees_of(&engine) == *if is_new { &new } else { &old }, "{what}: wrong trees (new: {is_new})");
+        assert!(
+            trees_of(&engine) == *if is_new { &new } else { &old },
+            "{what}: wrong trees (new: {is_new})"
+        );
         if is_new { after += 1 } else { before += 1 }
     });
-    assert!(before > 0 && after > 0, "{before} images with the old, {after} with the new");
+    assert!(
+        before > 0 && after > 0,
+        "{before} images with the old, {after} with the new"
+    );
     println!("recover: {images} images are sound");
 }
 
@@ -77,30 +107,72 @@ fn a_locked_changed_or_damaged_directory_is_not_touched() {
     let (left, _) = crashed_node(&time);
     let found = examine(&as_disk(&left), path).expect("readable");
     let attempt = |disk: &Arc<dyn Disk>| {
-        recover(disk, path, &found, node().membership, &engine_options(), &time, &mut ignore_progress)
-            .map(|report| report.identity)
+        recover(
+            disk,
+            path,
+            &found,
+            node().membership,
+            &engine_options(),
+            &time,
+            &mut ignore_progress,
+        )
+        .map(|report| report.identity)
     };
     let disk = as_disk(&left.crash(CrashChoice::KeepAll));
     let (engine, _) = Engine::open(disk.clone(), path, engine_options()).expect("opens");
     assert!(matches!(attempt(&disk), Err(RestoreError::Locked(_))));
     assert!(matches!(examine(&disk, path), Err(RestoreError::Locked(_))));
     let last = engine.log_state().last.expect("it has a log");
-    let next = LogId { index: last.index.next(), ..last };
-    append(&engine, vec![Frame::encode(FrameKind::Blank, next, None, engine.last_chain(), Payload::new(Bytes::new()))]);
+    let next = LogId {
+        index: last.index.next(),
+        ..last
+    };
+    append(
+        &engine,
+        vec![Frame::encode(
+            FrameKind::Blank,
+            next,
+            None,
+            engine.last_chain(),
+            Payload::new(Bytes::new()),
+        )],
+    );
     engine.close();
     drop(engine);
-    assert!(matches!(attempt(&disk), Err(RestoreError::Differs(_))), "the journal has grown since it was examined");
+    assert!(
+        matches!(attempt(&disk), Err(RestoreError::Differs(_))),
+        "the journal has grown since it was examined"
+    );
 
     let disk = as_disk(&left.crash(CrashChoice::KeepAll));
-    let meta = disk.open(&path.join("node.meta"), calamus_disk::OpenMode::Write).unwrap();
-    meta.write_at(&[std::io::IoSlice::new(&vec![7; usize::try_from(meta.len().unwrap()).unwrap()])], 0)
-        .expect("written");
-    assert!(matches!(attempt(&disk), Err(RestoreError::Open(_))), "its node.meta is damaged");
+    let meta = disk
+        .open(&path.join("node.meta"), calamus_disk::OpenMode::Write)
+        .unwrap();
+    meta.write_at(
+        &[std::io::IoSlice::new(&vec![
+            7;
+            usize::try_from(
+                meta.len().unwrap()
+            )
+            .unwrap()
+        ])],
+        0,
+    )
+    .expect("written");
+    assert!(
+        matches!(attempt(&disk), Err(RestoreError::Open(_))),
+        "its node.meta is damaged"
+    );
 
     let nothing: Arc<dyn Disk> = Arc::new(SimDisk::new(3));
     match examine(&nothing, Path::new("/nowhere")) {
-        Err(RestoreError::Open(error)) => assert!(matches!(*error, OpenError::Missing(_)), "{error}"),
+        Err(RestoreError::Open(error)) => {
+            assert!(matches!(*error, OpenError::Missing(_)), "{error}")
+        }
         other => panic!("{other:?}"),
     }
-    assert!(!nothing.exists(Path::new("/nowhere")).unwrap(), "examine created the directory");
+    assert!(
+        !nothing.exists(Path::new("/nowhere")).unwrap(),
+        "examine created the directory"
+    );
 }

@@ -74,14 +74,26 @@ impl std::fmt::Display for WhyFull {
         match self {
             Self::Asked => f.write_str("a full one was asked for"),
             Self::First => f.write_str("there was none that it could follow"),
-            Self::ChainIsLong { increment_bytes, full_bytes } => {
-                write!(f, "the increments take {increment_bytes} bytes, more than half of the full one's {full_bytes}")
+            Self::ChainIsLong {
+                increment_bytes,
+                full_bytes,
+            } => {
+                write!(
+                    f,
+                    "the increments take {increment_bytes} bytes, more than half of the full one's {full_bytes}"
+                )
             }
             Self::JournalPurged { from, oldest } => {
-                write!(f, "the journal begins with frame {oldest}, and an increment would begin with frame {from}")
+                write!(
+                    f,
+                    "the journal begins with frame {oldest}, and an increment would begin with frame {from}"
+                )
             }
             Self::NotInJournal { index } => {
-                write!(f, "frame {index}, with which the newest backup ends, is not what this node's journal has there")
+                write!(
+                    f,
+                    "frame {index}, with which the newest backup ends, is not what this node's journal has there"
+                )
             }
         }
     }
@@ -111,7 +123,11 @@ impl Backups {
     ///
     /// # Errors
     /// [`BackupError::Stopped`] if `on_progress` cancels the backup. Also fails if the node or the store does.
-    pub fn full(&self, engine: &Engine, on_progress: OnProgress<'_>) -> Result<BackupReport, BackupError> {
+    pub fn full(
+        &self,
+        engine: &Engine,
+        on_progress: OnProgress<'_>,
+    ) -> Result<BackupReport, BackupError> {
         self.write_full(engine, &self.list_for(engine)?, WhyFull::Asked, on_progress)
     }
 
@@ -122,7 +138,11 @@ impl Backups {
     ///
     /// # Errors
     /// See [`Self::full`].
-    pub fn incremental(&self, engine: &Engine, on_progress: OnProgress<'_>) -> Result<BackupReport, BackupError> {
+    pub fn incremental(
+        &self,
+        engine: &Engine,
+        on_progress: OnProgress<'_>,
+    ) -> Result<BackupReport, BackupError> {
         let catalog = self.list_for(engine)?;
         let (parent, pin) = match self.next_parent(engine, &catalog)? {
             Ok((parent, pin)) => (self.seal(parent)?, pin),
@@ -139,7 +159,13 @@ impl Backups {
             self.publish(backup.insert(writer.manifest(as_of_micros)))?;
         }
         let found_leftovers = !catalog.leftovers.is_empty();
-        Ok(BackupReport { backup, full_because: None, resumed: false, begun_anew_because: None, found_leftovers })
+        Ok(BackupReport {
+            backup,
+            full_because: None,
+            resumed: false,
+            begun_anew_because: None,
+            found_leftovers,
+        })
     }
 
     /// Lists the backups. Fails if they belong to another database or cluster.
@@ -148,10 +174,16 @@ impl Backups {
         let (database, cluster) = (engine.database_id(), engine.identity().cluster_id);
         for manifest in catalog.manifests() {
             if manifest.database_id() != database {
-                return Err(BackupError::OtherDatabase { expected: database, found: manifest.database_id() });
+                return Err(BackupError::OtherDatabase {
+                    expected: database,
+                    found: manifest.database_id(),
+                });
             }
             if manifest.cluster_id() != cluster || manifest.timeline() != engine.timeline() {
-                return Err(BackupError::OtherCluster { expected: cluster, found: manifest.cluster_id() });
+                return Err(BackupError::OtherCluster {
+                    expected: cluster,
+                    found: manifest.cluster_id(),
+                });
             }
         }
         Ok(catalog)
@@ -170,7 +202,10 @@ impl Backups {
             match engine.resume_seed_source(point.resume(), self.options.hold_bytes) {
                 Ok(source) => resumable = Some((point, source)),
                 Err(SeedError::CannotResume(why)) => {
-                    begun_anew_because = Some(format!("backup {} was interrupted and cannot resume: {why}", point.id));
+                    begun_anew_because = Some(format!(
+                        "backup {} was interrupted and cannot resume: {why}",
+                        point.id
+                    ));
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -179,9 +214,22 @@ impl Backups {
         let (point, source) = match resumable {
             Some(resumable) => resumable,
             None => {
-                let id = BackupId::of_full(self.clock.wall_micros(), self.clock.draw(), catalog.newest_id().as_ref());
+                let id = BackupId::of_full(
+                    self.clock.wall_micros(),
+                    self.clock.draw(),
+                    catalog.newest_id().as_ref(),
+                );
                 let source = engine.seed_source(self.options.hold_bytes)?;
-                (BackupResume::new(engine, &id, BackupKind::Full, source.checkpoint(), source.page_count()), source)
+                (
+                    BackupResume::new(
+                        engine,
+                        &id,
+                        BackupKind::Full,
+                        source.checkpoint(),
+                        source.page_count(),
+                    ),
+                    source,
+                )
             }
         };
         let mut source = source.until_applied();
@@ -204,9 +252,17 @@ impl Backups {
     }
 
     /// The newest interrupted full backup of this cluster, if it is newer than every complete backup.
-    fn newest_interrupted(&self, engine: &Engine, catalog: &Catalog) -> Result<Option<BackupResume>, BackupError> {
+    fn newest_interrupted(
+        &self,
+        engine: &Engine,
+        catalog: &Catalog,
+    ) -> Result<Option<BackupResume>, BackupError> {
         let newest = catalog.manifests().map(Manifest::backup_id).max();
-        let unfinished = catalog.leftovers.iter().rev().filter(|leftover| !leftover.expired);
+        let unfinished = catalog
+            .leftovers
+            .iter()
+            .rev()
+            .filter(|leftover| !leftover.expired);
         for leftover in unfinished.take_while(|leftover| Some(&leftover.id) > newest.as_ref()) {
             if let Some(point) = BackupResume::read(&*self.store, &leftover.id)?
                 && point.kind == BackupKind::Full
@@ -221,25 +277,45 @@ impl Backups {
     }
 
     pub(super) fn new_id(&self, catalog: &Catalog) -> BackupId {
-        BackupId::new(self.clock.wall_micros(), self.clock.draw(), catalog.newest_id().as_ref())
+        BackupId::new(
+            self.clock.wall_micros(),
+            self.clock.draw(),
+            catalog.newest_id().as_ref(),
+        )
     }
 
     /// Finds the parent of the next increment, and pins the journal after it.
-    pub(super) fn next_parent<'c>(&self, engine: &Engine, catalog: &'c Catalog) -> Result<ChainEnd<'c>, BackupError> {
+    pub(super) fn next_parent<'c>(
+        &self,
+        engine: &Engine,
+        catalog: &'c Catalog,
+    ) -> Result<ChainEnd<'c>, BackupError> {
         if let Some(chain) = open_chain(catalog).filter(|chain| chain.is_long()) {
-            let (increment_bytes, full_bytes) = (chain.increment_bytes(), chain.full().stored_bytes);
-            return Ok(Err(WhyFull::ChainIsLong { increment_bytes, full_bytes }));
+            let (increment_bytes, full_bytes) =
+                (chain.increment_bytes(), chain.full().stored_bytes);
+            return Ok(Err(WhyFull::ChainIsLong {
+                increment_bytes,
+                full_bytes,
+            }));
         }
         self.chain_end(engine, catalog)
     }
 
     /// Like [`Self::next_parent`], but ignores the length of the chain.
-    fn chain_end<'c>(&self, engine: &Engine, catalog: &'c Catalog) -> Result<ChainEnd<'c>, BackupError> {
-        let Some(chain) = open_chain(catalog) else { return Ok(Err(WhyFull::First)) };
+    fn chain_end<'c>(
+        &self,
+        engine: &Engine,
+        catalog: &'c Catalog,
+    ) -> Result<ChainEnd<'c>, BackupError> {
+        let Some(chain) = open_chain(catalog) else {
+            return Ok(Err(WhyFull::First));
+        };
         let end = &chain.newest().manifest.end;
         let pin = match engine.pin("backup", end.next_index(), self.options.hold_bytes) {
             Ok(pin) => pin,
-            Err(PinError::Purged { from, oldest, .. }) => return Ok(Err(WhyFull::JournalPurged { from, oldest })),
+            Err(PinError::Purged { from, oldest, .. }) => {
+                return Ok(Err(WhyFull::JournalPurged { from, oldest }));
+            }
             Err(error) => return Err(error.into()),
         };
         if let Some(last) = end.log_id()
@@ -265,8 +341,14 @@ impl Backups {
         }
         let parent = self.seal(parent)?;
         let (from, until) = (parent.manifest.end.next_index(), full.end.next_index());
-        meter.add_total(engine.journal_bytes_from(from).saturating_sub(engine.journal_bytes_from(until)));
-        let id = full.backup_id().before(self.clock.draw(), &parent.manifest.backup_id());
+        meter.add_total(
+            engine
+                .journal_bytes_from(from)
+                .saturating_sub(engine.journal_bytes_from(until)),
+        );
+        let id = full
+            .backup_id()
+            .before(self.clock.draw(), &parent.manifest.backup_id());
         let mut writer = BackupWriter::after(self, engine, &parent, &id)?;
         match writer.copy_frames(engine, until, pin, meter) {
             Ok(()) => self.publish(&writer.manifest(full.as_of_micros)),
@@ -282,7 +364,9 @@ impl Backups {
     /// Steps 4 to 7.
     fn publish(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let id = manifest.backup_id();
-        let mut keep: BTreeSet<String> = (1..=manifest.parts.len()).map(|number| id.part_name(number)).collect();
+        let mut keep: BTreeSet<String> = (1..=manifest.parts.len())
+            .map(|number| id.part_name(number))
+            .collect();
         let objects = self.store.list(&format!("{id}/"))?;
         let found: BTreeSet<String> = objects.into_iter().map(|object| object.name).collect();
         // A writer that has finished a newer backup meanwhile takes this one for interrupted, and removes it.
@@ -298,7 +382,9 @@ impl Backups {
         self.store.put(&id.manifest_name(), &manifest.encode())?;
         self.store.delete(&id.progress_name())?;
         let is_abandoned = |name: &str| {
-            let owner = name.split_once('/').and_then(|(folder, _)| BackupId::parse(folder));
+            let owner = name
+                .split_once('/')
+                .and_then(|(folder, _)| BackupId::parse(folder));
             // An expiry may be writing its mark right now.
             owner.is_some_and(|owner| owner <= id && name != owner.expired_name())
         };
@@ -313,9 +399,15 @@ impl Backups {
         if backup.manifest.sealed {
             return Ok(backup.clone());
         }
-        let manifest = Manifest { sealed: true, ..backup.manifest.clone() };
+        let manifest = Manifest {
+            sealed: true,
+            ..backup.manifest.clone()
+        };
         self.publish(&manifest)?;
-        Ok(Backup { manifest_hash: xxh3_128(&manifest.encode()), manifest })
+        Ok(Backup {
+            manifest_hash: xxh3_128(&manifest.encode()),
+            manifest,
+        })
     }
 }
 
@@ -323,7 +415,11 @@ impl Backups {
 fn open_chain(catalog: &Catalog) -> Option<&Chain> {
     let chain = catalog.chains.last()?;
     let newest = chain.newest().manifest.backup_id();
-    catalog.problems.iter().all(|problem| problem.id < newest).then_some(chain)
+    catalog
+        .problems
+        .iter()
+        .all(|problem| problem.id < newest)
+        .then_some(chain)
 }
 
 fn page_bytes(pages: u32) -> u64 {
@@ -347,12 +443,30 @@ pub(super) struct BackupWriter<'w> {
 
 impl<'w> BackupWriter<'w> {
     /// Step 1: starts or resumes a backup at `point`.
-    fn begin(backups: &'w Backups, point: BackupResume, parent: Option<Parent>) -> Result<Self, BackupError> {
-        let id = BackupId::parse(&point.id).expect("the id was generated, or checked when it was read");
+    fn begin(
+        backups: &'w Backups,
+        point: BackupResume,
+        parent: Option<Parent>,
+    ) -> Result<Self, BackupError> {
+        let id =
+            BackupId::parse(&point.id).expect("the id was generated, or checked when it was read");
         point.put(&*backups.store, &id)?;
-        let tracker = StateTracker { state: point.start_state(), timeline: Timeline(point.timeline) };
+        let tracker = StateTracker {
+            state: point.start_state(),
+            timeline: Timeline(point.timeline),
+        };
         let (pages, frames) = (PageBuffer::default(), RawChunk::default());
-        Ok(Self { backups, id, parent, point, saved: tracker.next_index(), tracker, pages, frames, part: None })
+        Ok(Self {
+            backups,
+            id,
+            parent,
+            point,
+            saved: tracker.next_index(),
+            tracker,
+            pages,
+            frames,
+            part: None,
+        })
     }
 
     /// Starts an increment. [`Backups::list_for`] has checked that `parent` is a backup of this cluster.
@@ -362,19 +476,41 @@ impl<'w> BackupWriter<'w> {
         parent: &Backup,
         id: &BackupId,
     ) -> Result<Self, BackupError> {
-        assert!(parent.manifest.sealed, "a manifest that is referred to by hash must not change");
-        let point = BackupResume::new(engine, id, BackupKind::Incremental, &parent.manifest.end_state(), 0);
-        Self::begin(backups, point, Some(Parent { id: parent.manifest.id.clone(), manifest: parent.manifest_hash }))
+        assert!(
+            parent.manifest.sealed,
+            "a manifest that is referred to by hash must not change"
+        );
+        let point = BackupResume::new(
+            engine,
+            id,
+            BackupKind::Incremental,
+            &parent.manifest.end_state(),
+            0,
+        );
+        Self::begin(
+            backups,
+            point,
+            Some(Parent {
+                id: parent.manifest.id.clone(),
+                manifest: parent.manifest_hash,
+            }),
+        )
     }
 
     /// Step 2 of a full backup: stores the rest of a seed stream.
-    fn copy_stream(&mut self, source: &mut SeedSource, meter: &mut Meter<'_>) -> Result<Manifest, BackupError> {
+    fn copy_stream(
+        &mut self,
+        source: &mut SeedSource,
+        meter: &mut Meter<'_>,
+    ) -> Result<Manifest, BackupError> {
         let chunk_bytes = self.backups.options.chunk_bytes;
         let (mut as_of_micros, mut counted_bytes) = (0, 0);
         loop {
             // Read the clock before the source chooses the last frame.
             let now_micros = self.backups.clock.wall_micros();
-            let Some(chunk) = source.next(chunk_bytes)? else { return Ok(self.manifest(as_of_micros)) };
+            let Some(chunk) = source.next(chunk_bytes)? else {
+                return Ok(self.manifest(as_of_micros));
+            };
             match chunk {
                 SeedChunk::Manifest(_) => {}
                 SeedChunk::Pages { first, bytes, .. } => {
@@ -412,15 +548,26 @@ impl<'w> BackupWriter<'w> {
             let from = self.tracker.next_index();
             let read = engine.read_frames(from, until, self.backups.options.chunk_bytes);
             // The journal may have been purged since the pin was checked.
-            let frames = read.or_else(|error| pin.check().map_err(BackupError::from).and(Err(error.into())))?;
-            assert!(!frames.is_empty(), "the journal is pinned from frame {from} on");
+            let frames = read.or_else(|error| {
+                pin.check()
+                    .map_err(BackupError::from)
+                    .and(Err(error.into()))
+            })?;
+            assert!(
+                !frames.is_empty(),
+                "the journal is pinned from frame {from} on"
+            );
             self.push_frames(frames, meter)?;
             pin.advance(self.saved)?;
         }
         Ok(self.flush()?)
     }
 
-    fn push_frames(&mut self, frames: Vec<Frame>, meter: &mut Meter<'_>) -> Result<(), BackupError> {
+    fn push_frames(
+        &mut self,
+        frames: Vec<Frame>,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), BackupError> {
         for frame in frames {
             self.push_frame(&frame)?;
             meter.moved(Stage::Frames, frame.frame_bytes() as u64)?;
@@ -431,7 +578,9 @@ impl<'w> BackupWriter<'w> {
     /// Adds the next frame. Returns whether it completed a part.
     pub(super) fn push_frame(&mut self, frame: &Frame) -> Result<bool, StoreError> {
         // The journal has already checked the frame, so a mismatch is a bug rather than damage.
-        self.tracker.accept(frame).unwrap_or_else(|what| panic!("the journal is out of order: {what}"));
+        self.tracker
+            .accept(frame)
+            .unwrap_or_else(|what| panic!("the journal is out of order: {what}"));
         self.frames.push_frame(frame);
         Ok(self.frames.len() >= self.backups.options.chunk_bytes && self.flush_frames()?)
     }
@@ -450,11 +599,15 @@ impl<'w> BackupWriter<'w> {
     }
 
     fn flush_pages(&mut self, source: &SeedSource) -> Result<(), BackupError> {
-        let Some(end) = self.pages.end() else { return Ok(()) };
+        let Some(end) = self.pages.end() else {
+            return Ok(());
+        };
         let raw = self.pages.take();
         if self.write_chunk(ChunkKind::Pages, raw)? {
             // The target is read after the pages, so no stored page is newer than it.
-            self.point.target = source.target()?.map(|log_id| (log_id.term.0, log_id.index.0));
+            self.point.target = source
+                .target()?
+                .map(|log_id| (log_id.term.0, log_id.index.0));
             self.point.next_page = end.0;
             self.point.put(&*self.backups.store, &self.id)?;
         }
@@ -468,7 +621,13 @@ impl<'w> BackupWriter<'w> {
         if self.part.is_none() {
             let number = self.point.parts.len() + 1;
             let object = self.backups.store.create(&self.id.part_name(number))?;
-            self.part.insert(OpenPart { object, hash: Xxh3::new(), bytes: 0 }).write(&part_header(&self.id, number))?;
+            self.part
+                .insert(OpenPart {
+                    object,
+                    hash: Xxh3::new(),
+                    bytes: 0,
+                })
+                .write(&part_header(&self.id, number))?;
         }
         let part = self.part.as_mut().expect("opened above");
         part.write(&bytes)?;
@@ -480,9 +639,14 @@ impl<'w> BackupWriter<'w> {
     }
 
     fn finish_part(&mut self) -> Result<(), StoreError> {
-        let Some(part) = self.part.take() else { return Ok(()) };
+        let Some(part) = self.part.take() else {
+            return Ok(());
+        };
         part.object.finish()?;
-        self.point.parts.push(PartInfo { bytes: part.bytes, hash: part.hash.digest128() });
+        self.point.parts.push(PartInfo {
+            bytes: part.bytes,
+            hash: part.hash.digest128(),
+        });
         self.saved = self.tracker.next_index();
         Ok(())
     }
@@ -497,7 +661,11 @@ impl<'w> BackupWriter<'w> {
     /// # Panics
     /// If frames have not been flushed.
     pub(super) fn manifest(&self, as_of_micros: u64) -> Manifest {
-        assert_eq!(self.saved, self.tracker.next_index(), "a manifest covers only complete parts");
+        assert_eq!(
+            self.saved,
+            self.tracker.next_index(),
+            "a manifest covers only complete parts"
+        );
         Manifest {
             format: self.point.format,
             id: self.point.id.clone(),

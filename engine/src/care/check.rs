@@ -76,9 +76,15 @@ pub fn check_directory(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<DirectoryReport, OpenError> {
     let lock = lock_existing(&**disk, directory)?;
-    let mut check = DirectoryCheck { disk, directory, findings: Vec::new() };
+    let mut check = DirectoryCheck {
+        disk,
+        directory,
+        findings: Vec::new(),
+    };
     let meta = check.slots(&Paths::meta(directory), SLOT_BYTES, NodeMeta::decode);
-    let vote = check.slots(&Paths::vote(directory), VOTE_SLOT_BYTES, Vote::decode).flatten();
+    let vote = check
+        .slots(&Paths::vote(directory), VOTE_SLOT_BYTES, Vote::decode)
+        .flatten();
     let generation = find_generation(&**disk, directory, meta.as_ref())?;
     let (mut journal, mut pages, mut checked_at) = (None, None, None);
     if let Some(generation) = generation {
@@ -88,8 +94,20 @@ pub fn check_directory(
             (pages, checked_at) = (Some(report), at);
         }
     }
-    let (findings, unlisted) = (check.findings, pages.as_ref().map_or(0, |pages| pages.unlisted_problems));
-    Ok(DirectoryReport { meta, vote, generation, journal, checked_at, pages, findings, unlisted })
+    let (findings, unlisted) = (
+        check.findings,
+        pages.as_ref().map_or(0, |pages| pages.unlisted_problems),
+    );
+    Ok(DirectoryReport {
+        meta,
+        vote,
+        generation,
+        journal,
+        checked_at,
+        pages,
+        findings,
+        unlisted,
+    })
 }
 
 struct DirectoryCheck<'c> {
@@ -105,13 +123,27 @@ impl DirectoryCheck<'_> {
 
     /// Turns an error into a finding.
     fn ok_or_find<T>(&mut self, kind: FindingKind, result: Result<T, StorageError>) -> Option<T> {
-        result.inspect_err(|error| self.findings.push(Finding::of(kind, error))).ok()
+        result
+            .inspect_err(|error| self.findings.push(Finding::of(kind, error)))
+            .ok()
     }
 
     /// Checks a slot file and returns its value.
-    fn slots<T>(&mut self, file: &Path, slot_bytes: u64, decode: fn(&[u8]) -> Result<T, &'static str>) -> Option<T> {
-        let survey = self.ok_or_find(FindingKind::Slots, SlotsSurvey::read(&**self.disk, file, slot_bytes))?;
-        let bad = survey.newest.as_ref().ok().and_then(|newest| newest.damage.as_ref());
+    fn slots<T>(
+        &mut self,
+        file: &Path,
+        slot_bytes: u64,
+        decode: fn(&[u8]) -> Result<T, &'static str>,
+    ) -> Option<T> {
+        let survey = self.ok_or_find(
+            FindingKind::Slots,
+            SlotsSurvey::read(&**self.disk, file, slot_bytes),
+        )?;
+        let bad = survey
+            .newest
+            .as_ref()
+            .ok()
+            .and_then(|newest| newest.damage.as_ref());
         for part in &survey.unsound {
             let kind = match (&survey.newest, bad) {
                 (Err(_), _) => FindingKind::Slots,
@@ -121,14 +153,21 @@ impl DirectoryCheck<'_> {
             self.find(kind, file, part.offset, &part.what);
         }
         // A slot whose parts are all valid may still have lost a write.
-        if let Some(slot) = bad.filter(|slot| survey.unsound.iter().all(|part| part.slot_offset != slot.offset)) {
+        if let Some(slot) = bad.filter(|slot| {
+            survey
+                .unsound
+                .iter()
+                .all(|part| part.slot_offset != slot.offset)
+        }) {
             self.find(FindingKind::OneSlot, file, slot.offset, &slot.what);
         }
         if survey.newest.is_err() && !survey.unsound.is_empty() {
             return None;
         }
         let newest = self.ok_or_find(FindingKind::Slots, survey.newest)?;
-        decode(&newest.payload).inspect_err(|what| self.find(FindingKind::Slots, file, 0, *what)).ok()
+        decode(&newest.payload)
+            .inspect_err(|what| self.find(FindingKind::Slots, file, 0, *what))
+            .ok()
     }
 
     /// Reads the whole journal, and compares it with `node.meta` and `vote`.
@@ -143,14 +182,20 @@ impl DirectoryCheck<'_> {
         let (mut count, mut anchors, mut bad_records) = (0_u64, Vec::new(), Vec::new());
         let found = survey(self.disk, &path, &mut |frame, _, _| {
             let index = frame.log_id().index;
-            let is_at = |state: &AppliedState| state.log_id.is_some_and(|log_id| log_id.index == index);
+            let is_at =
+                |state: &AppliedState| state.log_id.is_some_and(|log_id| log_id.index == index);
             if meta.is_some_and(|meta| is_at(&meta.checkpoint) || is_at(&meta.target)) {
                 anchors.push((frame.log_id(), frame.chain()));
             }
             if frame.kind() == FrameKind::Record
                 && let Err(error) = Record::decode(frame.payload().bytes())
             {
-                bad_records.push(Finding::new(FindingKind::Journal, &path, 0, format!("frame {index}: {error}")));
+                bad_records.push(Finding::new(
+                    FindingKind::Journal,
+                    &path,
+                    0,
+                    format!("frame {index}: {error}"),
+                ));
             }
             count += 1;
             if count.is_multiple_of(PROGRESS_FRAMES) {
@@ -173,8 +218,16 @@ impl DirectoryCheck<'_> {
         if let (Some(vote), Some(last)) = (vote, found.last)
             && vote.term < last.term
         {
-            let what = format!("the vote is of term {}, and the journal has frames of term {}", vote.term, last.term);
-            self.find(FindingKind::Disagreement, &Paths::vote(self.directory), 0, what);
+            let what = format!(
+                "the vote is of term {}, and the journal has frames of term {}",
+                vote.term, last.term
+            );
+            self.find(
+                FindingKind::Disagreement,
+                &Paths::vote(self.directory),
+                0,
+                what,
+            );
         }
         Some(found)
     }
@@ -186,17 +239,38 @@ impl DirectoryCheck<'_> {
         let Some(first) = found.first else { return };
         let frame_at = |wanted: LogId| {
             let before_first = (first.previous == Some(wanted)).then_some((wanted, first.chain));
-            anchors.iter().copied().find(|(log_id, _)| log_id.index == wanted.index).or(before_first)
+            anchors
+                .iter()
+                .copied()
+                .find(|(log_id, _)| log_id.index == wanted.index)
+                .or(before_first)
         };
-        match decide(&Observed::new(meta, first, found.last.or(first.previous), found.commit, frame_at)) {
+        match decide(&Observed::new(
+            meta,
+            first,
+            found.last.or(first.previous),
+            found.commit,
+            frame_at,
+        )) {
             // The journal ends at damage that is already reported.
             Decision::Damaged(DirectoryDamage::JournalEndsEarly) if !found.damage.is_empty() => {}
-            Decision::Damaged(damage) => self.find(FindingKind::Disagreement, &file, 0, damage.to_string()),
+            Decision::Damaged(damage) => {
+                self.find(FindingKind::Disagreement, &file, 0, damage.to_string())
+            }
             Decision::Clean { .. } | Decision::FinishCheckpoint { .. } => {}
         }
-        let sizes = found.segments.iter().filter_map(|segment| segment.header.as_ref().ok());
-        if let Some(other) = sizes.map(|header| header.segment_bytes).find(|bytes| *bytes != meta.segment_bytes) {
-            let what = format!("it says that segments have {} bytes, and there is one of {other}", meta.segment_bytes);
+        let sizes = found
+            .segments
+            .iter()
+            .filter_map(|segment| segment.header.as_ref().ok());
+        if let Some(other) = sizes
+            .map(|header| header.segment_bytes)
+            .find(|bytes| *bytes != meta.segment_bytes)
+        {
+            let what = format!(
+                "it says that segments have {} bytes, and there is one of {other}",
+                meta.segment_bytes
+            );
             self.find(FindingKind::Disagreement, &file, 0, what);
         }
     }
@@ -209,44 +283,65 @@ impl DirectoryCheck<'_> {
         lock: Arc<dyn Send + Sync>,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Option<(CheckReport, Option<LogId>)>, StorageError> {
-        let (from, target) = meta.map(|meta| (meta.checkpoint.clone(), meta.target.log_id)).unwrap_or_default();
+        let (from, target) = meta
+            .map(|meta| (meta.checkpoint.clone(), meta.target.log_id))
+            .unwrap_or_default();
         let until = target.map(|log_id| log_id.index);
         let built = OfflineState::build(self.disk, home, from, until, lock);
-        let Some((state, stop)) = self.ok_or_find(FindingKind::Page, built) else { return Ok(None) };
+        let Some((state, stop)) = self.ok_or_find(FindingKind::Page, built) else {
+            return Ok(None);
+        };
         let data = Paths::data(home);
         // The journal check has already reported the other reasons to stop.
         if let Some(ReplayStop::Record(index, what)) = &stop {
-            self.find(FindingKind::Journal, &Paths::journal(home), 0, format!("frame {index}: {what}"));
+            self.find(
+                FindingKind::Journal,
+                &Paths::journal(home),
+                0,
+                format!("frame {index}: {what}"),
+            );
         }
         let complete = meta.is_some() && stop.is_none() && state.applied.log_id == target;
         let checked = match &state.superblock {
             Ok(_) => check_pages(&state, progress),
             Err(_) => check_pages_alone(&state, state.page_count()?, progress),
         };
-        let checked = checked.inspect_err(|error| self.find(FindingKind::Unreadable, &data, 0, error.to_string()));
+        let checked = checked
+            .inspect_err(|error| self.find(FindingKind::Unreadable, &data, 0, error.to_string()));
         let Ok(report) = checked else { return Ok(None) };
         if let Err(what) = &state.superblock {
             let what = format!("{what}; without it the trees cannot be walked");
             let page = Some(PageNumber(0));
-            self.findings.push(Finding { page, ..Finding::new(FindingKind::Page, &data, 0, what) });
+            self.findings.push(Finding {
+                page,
+                ..Finding::new(FindingKind::Page, &data, 0, what)
+            });
         }
         self.pages(&data, &report);
         if complete && let Ok(superblock) = &state.superblock {
             let mut sound = report.is_clean();
             if superblock.txn_id != state.applied.txn_id {
-                let what =
-                    format!("page 0 is of txn {}, the checkpoint of {}", superblock.txn_id, state.applied.txn_id);
+                let what = format!(
+                    "page 0 is of txn {}, the checkpoint of {}",
+                    superblock.txn_id, state.applied.txn_id
+                );
                 self.find(FindingKind::Disagreement, &data, 0, what);
                 sound = false;
             }
             // An interrupted checkpoint may leave the file at any length.
-            let (actual, expected) = (state.data.bytes()?, offset_of(PageNumber(superblock.page_count)));
+            let (actual, expected) = (
+                state.data.bytes()?,
+                offset_of(PageNumber(superblock.page_count)),
+            );
             if meta.is_some_and(|meta| !meta.checkpoint_running()) && actual != expected {
                 let what = format!("it has {actual} bytes, and should have {expected}");
                 self.find(FindingKind::Length, &data, actual.min(expected), what);
             }
             if sound && report.digest != state.applied.digest {
-                let what = format!("the digest is {} and should be {}", report.digest, state.applied.digest);
+                let what = format!(
+                    "the digest is {} and should be {}",
+                    report.digest, state.applied.digest
+                );
                 self.find(FindingKind::Digest, &data, 0, what);
             }
         }
@@ -260,8 +355,18 @@ impl DirectoryCheck<'_> {
                 ProblemKind::NotZero => FindingKind::FreePage,
                 ProblemKind::Unreached => FindingKind::LostPage,
             };
-            let (file, offset, page) = (data.to_path_buf(), offset_of(problem.page), Some(problem.page));
-            self.findings.push(Finding { kind, file, offset, page, what: problem.what.clone() });
+            let (file, offset, page) = (
+                data.to_path_buf(),
+                offset_of(problem.page),
+                Some(problem.page),
+            );
+            self.findings.push(Finding {
+                kind,
+                file,
+                offset,
+                page,
+                what: problem.what.clone(),
+            });
         }
     }
 }

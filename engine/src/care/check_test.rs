@@ -25,8 +25,14 @@ fn sample() -> SimDisk {
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let engine = create(&disk, directory(), 1);
     for term in 1..3 {
-        let vote = Vote { term: Term(term), node: Some(RaftId(1)), committed: false };
-        engine.save_vote(vote, Box::new(|saved| saved.expect("saved"))).expect("queued");
+        let vote = Vote {
+            term: Term(term),
+            node: Some(RaftId(1)),
+            committed: false,
+        };
+        engine
+            .save_vote(vote, Box::new(|saved| saved.expect("saved")))
+            .expect("queued");
     }
     let put = |round: u8| {
         commit(&engine, |batch| {
@@ -34,7 +40,9 @@ fn sample() -> SimDisk {
                 batch.create_tree(tree).unwrap();
                 for key in 0..40_u8 {
                     let length = if key % 9 == 0 { 20_000 } else { 700 };
-                    batch.put(tree, &[key, round], &vec![key; length]).expect("fits");
+                    batch
+                        .put(tree, &[key, round], &vec![key; length])
+                        .expect("fits");
                 }
             }
         });
@@ -51,7 +59,8 @@ fn sample() -> SimDisk {
 fn check(disk: &SimDisk) -> DirectoryReport {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let before = disk.image_hash();
-    let report = check_directory(&shared, directory(), &mut |_| {}).expect("the directory is there");
+    let report =
+        check_directory(&shared, directory(), &mut |_| {}).expect("the directory is there");
     assert_eq!(disk.image_hash(), before, "a check changes nothing");
     report
 }
@@ -64,7 +73,8 @@ fn kinds(report: &DirectoryReport) -> Vec<FindingKind> {
 
 fn write(disk: &SimDisk, name: &str, offset: u64, bytes: &[u8]) {
     let open = disk.open(&file(name), OpenMode::Write).unwrap();
-    open.write_at(&[std::io::IoSlice::new(bytes)], offset).unwrap();
+    open.write_at(&[std::io::IoSlice::new(bytes)], offset)
+        .unwrap();
     open.sync_data().unwrap();
 }
 
@@ -75,7 +85,10 @@ fn truncate(disk: &SimDisk, name: &str, length: u64) {
 }
 
 fn length(disk: &SimDisk, name: &str) -> u64 {
-    disk.open(&file(name), OpenMode::Read).unwrap().len().unwrap()
+    disk.open(&file(name), OpenMode::Read)
+        .unwrap()
+        .len()
+        .unwrap()
 }
 
 const SEGMENT: &str = "g1/journal/00000000000000000001.seg";
@@ -92,15 +105,28 @@ fn one_report_lists_the_damage_of_all_files() {
     disk.flip_bit(&file("g1/data"), (pages - 1) * PAGE_BYTES as u64 + 77, 0);
     let report = check(&disk);
     let found = kinds(&report);
-    for kind in [FindingKind::OneSlot, FindingKind::UnusedPart, FindingKind::Journal, FindingKind::Page] {
+    for kind in [
+        FindingKind::OneSlot,
+        FindingKind::UnusedPart,
+        FindingKind::Journal,
+        FindingKind::Page,
+    ] {
         assert!(found.contains(&kind), "{kind:?} in {:#?}", report.findings);
     }
     for page in [5, pages - 1] {
         let page = Some(PageNumber(u32::try_from(page).unwrap()));
-        assert!(report.findings.iter().any(|finding| finding.page == page), "{page:?} in {:#?}", report.findings);
+        assert!(
+            report.findings.iter().any(|finding| finding.page == page),
+            "{page:?} in {:#?}",
+            report.findings
+        );
     }
     let journal = report.journal.unwrap();
-    assert_eq!((journal.frames, journal.frames_behind_damage), (0, 2), "the frames after the damaged one are read");
+    assert_eq!(
+        (journal.frames, journal.frames_behind_damage),
+        (0, 2),
+        "the frames after the damaged one are read"
+    );
 }
 
 #[test]
@@ -108,7 +134,11 @@ fn the_check_continues_without_node_meta() {
     let disk = sample();
     truncate(&disk, "node.meta", 0);
     let report = check(&disk);
-    assert!(report.meta.is_none() && kinds(&report) == [FindingKind::Slots], "{:#?}", report.findings);
+    assert!(
+        report.meta.is_none() && kinds(&report) == [FindingKind::Slots],
+        "{:#?}",
+        report.findings
+    );
     assert_eq!(report.journal.map(|journal| journal.frames), Some(3));
     assert_eq!(report.pages.map(|pages| pages.trees), Some(2));
     disk.flip_bit(&file("g1/data"), 5 * PAGE_BYTES as u64 + 77, 0);
@@ -121,8 +151,16 @@ fn without_a_superblock_pages_are_checked_individually() {
     write(&disk, "g1/data", 0, &[0; 512]);
     disk.flip_bit(&file("g1/data"), 6 * PAGE_BYTES as u64 + 77, 0);
     let report = check(&disk);
-    let pages: Vec<u32> = report.findings.iter().filter_map(|finding| finding.page.map(|page| page.0)).collect();
-    assert!(pages.contains(&0) && pages.contains(&6) && pages.len() <= 3, "{:#?}", report.findings);
+    let pages: Vec<u32> = report
+        .findings
+        .iter()
+        .filter_map(|finding| finding.page.map(|page| page.0))
+        .collect();
+    assert!(
+        pages.contains(&0) && pages.contains(&6) && pages.len() <= 3,
+        "{:#?}",
+        report.findings
+    );
 }
 
 #[test]
@@ -130,7 +168,12 @@ fn a_lost_bitmap_is_a_single_finding() {
     let disk = sample();
     disk.flip_bit(&file("g1/data"), PAGE_BYTES as u64 + 100, 0);
     let report = check(&disk);
-    assert_eq!((report.findings.len(), report.findings[0].page), (1, Some(PageNumber(1))), "{:#?}", report.findings);
+    assert_eq!(
+        (report.findings.len(), report.findings[0].page),
+        (1, Some(PageNumber(1))),
+        "{:#?}",
+        report.findings
+    );
 }
 
 #[test]
@@ -152,13 +195,19 @@ fn a_wrong_length_of_the_data_file_is_found() {
 fn a_stale_page_is_found_by_the_digest() {
     let disk = sample();
     let (engine, _) = Engine::open(Arc::new(disk.clone()), directory(), options()).expect("opens");
-    for frame in engine.read_frames(LogIndex(2), LogIndex(3), 1).expect("kept") {
+    for frame in engine
+        .read_frames(LogIndex(2), LogIndex(3), 1)
+        .expect("kept")
+    {
         engine.apply(&frame).expect("applies");
     }
     engine.checkpoint().unwrap();
     let data = |disk: &SimDisk| {
         let mut bytes = vec![0; usize::try_from(length(disk, "g1/data")).unwrap()];
-        disk.open(&file("g1/data"), OpenMode::Read).unwrap().read_exact_at(&mut bytes, 0).unwrap();
+        disk.open(&file("g1/data"), OpenMode::Read)
+            .unwrap()
+            .read_exact_at(&mut bytes, 0)
+            .unwrap();
         bytes
     };
     let before = data(&disk);
@@ -168,14 +217,25 @@ fn a_stale_page_is_found_by_the_digest() {
     engine.checkpoint().unwrap();
     drop(engine);
     let after = data(&disk);
-    let changed = |page: &usize| before.chunks(PAGE_BYTES).nth(*page) != after.chunks(PAGE_BYTES).nth(*page);
+    let changed =
+        |page: &usize| before.chunks(PAGE_BYTES).nth(*page) != after.chunks(PAGE_BYTES).nth(*page);
     let leaf = (2..before.len() / PAGE_BYTES)
         .filter(changed)
         .find(|page| before[page * PAGE_BYTES + 8] == crate::tree::page::PageKind::Leaf as u8)
         .expect("a leaf was changed");
-    write(&disk, "g1/data", (leaf * PAGE_BYTES) as u64, &before[leaf * PAGE_BYTES..(leaf + 1) * PAGE_BYTES]);
+    write(
+        &disk,
+        "g1/data",
+        (leaf * PAGE_BYTES) as u64,
+        &before[leaf * PAGE_BYTES..(leaf + 1) * PAGE_BYTES],
+    );
     let report = check(&disk);
-    assert_eq!(kinds(&report), [FindingKind::Digest], "{:#?}", report.findings);
+    assert_eq!(
+        kinds(&report),
+        [FindingKind::Digest],
+        "{:#?}",
+        report.findings
+    );
 }
 
 /// Simulates an acknowledged write of `vote` that the disk lost, followed by frames of that term.
@@ -184,15 +244,26 @@ fn a_vote_older_than_the_journal_is_found() {
     let sim = SimDisk::new(3);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let engine = create(&disk, directory(), 1);
-    let vote = Vote { term: Term(0), node: Some(RaftId(1)), committed: true };
-    engine.save_vote(vote, Box::new(|saved| saved.expect("saved"))).expect("queued");
+    let vote = Vote {
+        term: Term(0),
+        node: Some(RaftId(1)),
+        committed: true,
+    };
+    engine
+        .save_vote(vote, Box::new(|saved| saved.expect("saved")))
+        .expect("queued");
     commit(&engine, |batch| {
         batch.create_tree("t").unwrap();
     });
     engine.close();
     drop(engine);
     let report = check(&sim);
-    assert_eq!(kinds(&report), [FindingKind::Disagreement], "{:#?}", report.findings);
+    assert_eq!(
+        kinds(&report),
+        [FindingKind::Disagreement],
+        "{:#?}",
+        report.findings
+    );
     assert_eq!(report.findings[0].file, file("vote"));
 }
 
@@ -200,5 +271,8 @@ fn a_vote_older_than_the_journal_is_found() {
 fn a_directory_without_a_database_is_rejected() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let rejected = check_directory(&disk, directory(), &mut |_| {});
-    assert!(matches!(rejected, Err(OpenError::Missing(_))), "{rejected:?}");
+    assert!(
+        matches!(rejected, Err(OpenError::Missing(_))),
+        "{rejected:?}"
+    );
 }

@@ -59,11 +59,17 @@ impl FindingKind {
             Self::Slots => "the node does not start: its vote or its checkpoint is lost",
             Self::OneSlot => "no data is lost: the next start repairs this slot from the other one",
             Self::UnusedPart => "no data is lost, but the disk is unreliable",
-            Self::Disagreement => "one of the files lacks acknowledged writes; do not rely on this node",
-            Self::Journal => "the node does not start; transactions after the last checkpoint may be lost",
+            Self::Disagreement => {
+                "one of the files lacks acknowledged writes; do not rely on this node"
+            }
+            Self::Journal => {
+                "the node does not start; transactions after the last checkpoint may be lost"
+            }
             Self::Page => "reads that need the page fail; other reads are correct",
             Self::FreePage => "no data is lost, but the file differs from those of other replicas",
-            Self::LostPage => "no data is lost if this is the only finding; otherwise a damaged page may refer to it",
+            Self::LostPage => {
+                "no data is lost if this is the only finding; otherwise a damaged page may refer to it"
+            }
             Self::Length => "pages at the end are missing, or extra bytes waste space",
             Self::Digest => "a stale or foreign page has a valid checksum: reads may be wrong",
             Self::Unreadable => "the data at this position cannot be read from this disk",
@@ -103,20 +109,47 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub(super) fn new(kind: FindingKind, file: impl Into<PathBuf>, offset: u64, what: impl Into<String>) -> Self {
-        Self { kind, file: file.into(), offset, page: None, what: what.into() }
+    pub(super) fn new(
+        kind: FindingKind,
+        file: impl Into<PathBuf>,
+        offset: u64,
+        what: impl Into<String>,
+    ) -> Self {
+        Self {
+            kind,
+            file: file.into(),
+            offset,
+            page: None,
+            what: what.into(),
+        }
     }
 
     /// Converts a storage error. An I/O error becomes [`FindingKind::Unreadable`], whatever `kind` is.
     pub(super) fn of(kind: FindingKind, error: &StorageError) -> Self {
         if let Some((file, offset, what)) = error.damage() {
-            let page = if let StorageError::DamagedPage { page, .. } = error { Some(*page) } else { None };
-            return Self { page, ..Self::new(kind, file, offset, what) };
+            let page = if let StorageError::DamagedPage { page, .. } = error {
+                Some(*page)
+            } else {
+                None
+            };
+            return Self {
+                page,
+                ..Self::new(kind, file, offset, what)
+            };
         }
         match error {
-            StorageError::Io { file, offset, operation, message, .. } => {
-                Self::new(FindingKind::Unreadable, file, *offset, format!("{operation} failed: {message}"))
-            }
+            StorageError::Io {
+                file,
+                offset,
+                operation,
+                message,
+                ..
+            } => Self::new(
+                FindingKind::Unreadable,
+                file,
+                *offset,
+                format!("{operation} failed: {message}"),
+            ),
             other => Self::new(kind, PathBuf::new(), 0, other.to_string()),
         }
     }

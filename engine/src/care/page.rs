@@ -81,7 +81,11 @@ impl PageReport {
 
     fn of(number: PageNumber, page: &Page, checkpoint_under_way: bool) -> Self {
         let kind = page.kind();
-        let computed = if page.is_zero() { 0 } else { checksum::compute(number, page) };
+        let computed = if page.is_zero() {
+            0
+        } else {
+            checksum::compute(number, page)
+        };
         let mut content = PageContent::Opaque;
         let read = match kind {
             Some(PageKind::Superblock) => {
@@ -107,14 +111,25 @@ impl PageReport {
             None => Err("the page has no known kind"),
         };
         let (checksum, damage) = (page.checksum(), read.err().map(str::to_owned));
-        Self { number, offset: offset_of(number), kind, checksum, computed, checkpoint_under_way, content, damage }
+        Self {
+            number,
+            offset: offset_of(number),
+            kind,
+            checksum,
+            computed,
+            checkpoint_under_way,
+            content,
+            damage,
+        }
     }
 }
 
 fn allocated(number: PageNumber, page: &Page) -> u32 {
     let start = number.0 / PAGES_PER_GROUP * PAGES_PER_GROUP;
     let group = start..start.saturating_add(PAGES_PER_GROUP);
-    group.map(|page_number| u32::from(is_set(page, PageNumber(page_number)))).sum()
+    group
+        .map(|page_number| u32::from(is_set(page, PageNumber(page_number))))
+        .sum()
 }
 
 fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), PageDefect> {
@@ -122,7 +137,10 @@ fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), PageDefect> {
     for slot in 0..node.count() {
         let cell = node.leaf_cell(slot)?;
         let (value_bytes, run) = match cell.payload {
-            CellPayload::Inline(value) => (u32::try_from(value.len()).expect("shorter than a page"), None),
+            CellPayload::Inline(value) => (
+                u32::try_from(value.len()).expect("shorter than a page"),
+                None,
+            ),
             CellPayload::Overflow(first, length) => (length, Some(first)),
         };
         let many = cell.multi_values().ok();
@@ -131,7 +149,14 @@ fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), PageDefect> {
             _ => None,
         };
         let (key, many) = (cell.key.to_vec(), many.map(|values| values.count()));
-        entries.push(LeafEntry { key, version: cell.version, value_bytes, run, many, many_root });
+        entries.push(LeafEntry {
+            key,
+            version: cell.version,
+            value_bytes,
+            run,
+            many,
+            many_root,
+        });
     }
     Ok(())
 }
@@ -156,7 +181,14 @@ pub fn inspect_page(
     let _lock = take_read_lock(&**disk, directory)?;
     let meta = read_meta(&**disk, directory)?;
     let home = Paths::generation(directory, meta.generation);
-    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, super::state::MAP_BYTES)?;
+    let data = DataFile::open(
+        &**disk,
+        &Paths::data(&home),
+        OpenMode::Read,
+        super::state::MAP_BYTES,
+    )?;
     let under_way = meta.checkpoint.log_id != meta.target.log_id;
-    Ok(data.read_unverified(number)?.map(|page| PageReport::of(number, &page, under_way)))
+    Ok(data
+        .read_unverified(number)?
+        .map(|page| PageReport::of(number, &page, under_way)))
 }

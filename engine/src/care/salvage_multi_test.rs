@@ -28,11 +28,17 @@ fn contents(directory: &Path) -> MultiTrees {
     let mut all = MultiTrees::new();
     for info in read.list_trees().expect("readable") {
         let tree = all.entry(info.name.clone()).or_default();
-        let mut keys = read.keys(&info.name).expect("readable").expect("it was listed");
+        let mut keys = read
+            .keys(&info.name)
+            .expect("readable")
+            .expect("it was listed");
         while keys.next().expect("readable") {
             let found = tree.entry(keys.key().to_vec()).or_default();
             if info.kind == TreeKind::Plain {
-                let entry = read.get(&info.name, keys.key()).expect("readable").expect("a key of it");
+                let entry = read
+                    .get(&info.name, keys.key())
+                    .expect("readable")
+                    .expect("a key of it");
                 found.insert(entry.value.to_vec().expect("readable"));
                 continue;
             }
@@ -63,7 +69,11 @@ fn fixture() -> MultiFixture {
         txn.create_multi_tree("none")?;
         for key in 0..300_u32 {
             for number in 0..5 {
-                txn.add("many", format!("k{key:03}").as_bytes(), &value('w', key * 10 + number))?;
+                txn.add(
+                    "many",
+                    format!("k{key:03}").as_bytes(),
+                    &value('w', key * 10 + number),
+                )?;
             }
         }
         (0..BIG_VALUES).try_for_each(|number| txn.add("many", BIG, &value('v', number)).map(drop))
@@ -72,7 +82,12 @@ fn fixture() -> MultiFixture {
     database.engine().checkpoint().unwrap();
     drop(database);
     let all = contents(&from);
-    MultiFixture { _temp: temp, from, to, all }
+    MultiFixture {
+        _temp: temp,
+        from,
+        to,
+        all,
+    }
 }
 
 fn leaves_of_lists(fixture: &MultiFixture) -> Vec<PageNumber> {
@@ -107,15 +122,30 @@ fn branch(fixture: &MultiFixture, letter: u8) -> PageNumber {
 }
 
 fn run(fixture: &MultiFixture) -> (SalvageReport, MultiTrees) {
-    let report = salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).expect("something can be read");
-    assert!(check_directory(&real(), &fixture.to, &mut |_| {}).unwrap().is_clean());
+    let report =
+        salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).expect("something can be read");
+    assert!(
+        check_directory(&real(), &fixture.to, &mut |_| {})
+            .unwrap()
+            .is_clean()
+    );
     let found = contents(&fixture.to);
-    assert_eq!(found.keys().collect::<Vec<_>>(), report.trees.keys().collect::<Vec<_>>());
+    assert_eq!(
+        found.keys().collect::<Vec<_>>(),
+        report.trees.keys().collect::<Vec<_>>()
+    );
     for (name, tree) in &report.trees {
         let keys = &found[name];
         let values: usize = keys.values().map(BTreeSet::len).sum();
-        assert_eq!((tree.entries, tree.values), (keys.len() as u64, values as u64), "{name}");
-        let in_cells: usize = keys.iter().map(|(key, all)| key.len() + all.iter().map(Vec::len).sum::<usize>()).sum();
+        assert_eq!(
+            (tree.entries, tree.values),
+            (keys.len() as u64, values as u64),
+            "{name}"
+        );
+        let in_cells: usize = keys
+            .iter()
+            .map(|(key, all)| key.len() + all.iter().map(Vec::len).sum::<usize>())
+            .sum();
         assert_eq!(tree.bytes, in_cells as u64, "{name}");
     }
     (report, found)
@@ -130,7 +160,14 @@ fn a_sound_tree_is_copied_with_its_kind() {
     let fixture = fixture();
     let (report, found) = run(&fixture);
     assert!(report.is_complete(), "{:?}", report.lost);
-    assert!(report.trees.values().all(|tree| tree.kind == TreeKind::Multi), "{:?}", report.trees);
+    assert!(
+        report
+            .trees
+            .values()
+            .all(|tree| tree.kind == TreeKind::Multi),
+        "{:?}",
+        report.trees
+    );
     assert!(found == fixture.all);
 }
 
@@ -142,7 +179,10 @@ fn a_lost_leaf_costs_its_keys_and_their_lists() {
     let (report, found) = run(&fixture);
     assert_eq!(report.lost.len(), 1, "{:?}", report.lost);
     let lost = &report.lost[0];
-    assert_eq!((lost.tree.as_deref(), &lost.key, lost.page), (Some("many"), &None, Some(leaf)));
+    assert_eq!(
+        (lost.tree.as_deref(), &lost.key, lost.page),
+        (Some("many"), &None, Some(leaf))
+    );
     let mut expected = fixture.all.clone();
     let many = expected.get_mut("many").unwrap();
     many.retain(|key, _| !between(key, lost.from.as_ref(), lost.to.as_ref()));
@@ -156,13 +196,28 @@ fn the_values_of_a_lost_key_become_a_tree_of_their_own() {
     let fixture = fixture();
     break_page(&fixture.from, leaf_of_big(&fixture));
     let (report, found) = run(&fixture);
-    let lost = report.lost.iter().find(|lost| lost.tree.is_none()).expect("the loss is reported");
-    assert!(lost.reason.contains("tree \"many\", values of a key that is lost"), "{lost:?}");
+    let lost = report
+        .lost
+        .iter()
+        .find(|lost| lost.tree.is_none())
+        .expect("the loss is reported");
+    assert!(
+        lost.reason
+            .contains("tree \"many\", values of a key that is lost"),
+        "{lost:?}"
+    );
     assert!(!found["many"].contains_key(BIG));
-    let (_, kept) = found.iter().find(|(name, _)| name.starts_with("lost-page-")).unwrap();
+    let (_, kept) = found
+        .iter()
+        .find(|(name, _)| name.starts_with("lost-page-"))
+        .unwrap();
     let of_tree = |all: &MultiTrees| all["many"][BIG].iter().cloned().collect::<Vec<_>>();
     assert_eq!(found.len(), 3);
-    assert!(kept.keys().cloned().collect::<Vec<_>>() == of_tree(&fixture.all), "{} values", kept.len());
+    assert!(
+        kept.keys().cloned().collect::<Vec<_>>() == of_tree(&fixture.all),
+        "{} values",
+        kept.len()
+    );
 }
 
 #[test]
@@ -173,7 +228,10 @@ fn a_lost_leaf_of_values_costs_those_values() {
     let (report, found) = run(&fixture);
     assert_eq!(report.lost.len(), 1, "{:?}", report.lost);
     let lost = &report.lost[0];
-    assert_eq!((lost.tree.as_deref(), lost.key.as_deref(), lost.page), (Some("many"), Some(BIG), Some(leaf)));
+    assert_eq!(
+        (lost.tree.as_deref(), lost.key.as_deref(), lost.page),
+        (Some("many"), Some(BIG), Some(leaf))
+    );
     let mut expected = fixture.all.clone();
     let values = expected.get_mut("many").unwrap().get_mut(BIG).unwrap();
     let before = values.len();
@@ -191,7 +249,13 @@ fn pages_below_lost_branches_return_to_their_tree() {
         }
         let (report, found) = run(&fixture);
         assert_eq!(report.lost.len(), letters.len(), "{:?}", report.lost);
-        assert_eq!(report.lost.iter().any(|lost| lost.key.as_deref() == Some(BIG)), letters.contains(&b'v'));
+        assert_eq!(
+            report
+                .lost
+                .iter()
+                .any(|lost| lost.key.as_deref() == Some(BIG)),
+            letters.contains(&b'v')
+        );
         assert!(found == fixture.all, "{letters:?}");
     }
 }
@@ -206,8 +270,16 @@ fn orphaned_values_are_reattached_only_if_their_key_is_certain() {
     let of_values = leaves_of_values(&fixture)[3];
     break_page(&fixture.from, of_values);
     let (report, found) = run(&fixture);
-    assert!(report.lost.iter().any(|lost| lost.page == Some(of_values)), "{:?}", report.lost);
-    let lost = report.lost.iter().find(|lost| lost.page == Some(leaf)).expect("the loss is reported");
+    assert!(
+        report.lost.iter().any(|lost| lost.page == Some(of_values)),
+        "{:?}",
+        report.lost
+    );
+    let lost = report
+        .lost
+        .iter()
+        .find(|lost| lost.page == Some(leaf))
+        .expect("the loss is reported");
     let (mut named, mut values) = (BTreeSet::new(), BTreeSet::new());
     for (name, tree) in &found {
         if name == "many" {
@@ -220,7 +292,12 @@ fn orphaned_values_are_reattached_only_if_their_key_is_certain() {
     let big = expected.remove(BIG).unwrap();
     expected.retain(|key, _| !between(key, lost.from.as_ref(), lost.to.as_ref()));
     assert!(named == expected.into_iter().collect());
-    assert!(values.is_subset(&big) && values.len() + 200 > big.len(), "{} of {} values", values.len(), big.len());
+    assert!(
+        values.is_subset(&big) && values.len() + 200 > big.len(),
+        "{} of {} values",
+        values.len(),
+        big.len()
+    );
 }
 
 #[test]
@@ -228,7 +305,11 @@ fn the_kind_of_an_unnamed_tree_is_inferred_from_its_pages() {
     let fixture = fixture();
     break_page(&fixture.from, PageNumber(0));
     let (report, found) = run(&fixture);
-    let (name, _) = report.trees.iter().find(|(_, tree)| tree.kind == TreeKind::Multi).expect("the kind is inferred");
+    let (name, _) = report
+        .trees
+        .iter()
+        .find(|(_, tree)| tree.kind == TreeKind::Multi)
+        .expect("the kind is inferred");
     assert!(found[name] == fixture.all["many"]);
 }
 
@@ -242,15 +323,27 @@ fn an_invalid_list_costs_its_key() {
     let mut page = Page::zeroed();
     page.bytes_mut().copy_from_slice(&bytes[here.clone()]);
     // Search backwards to find the cell rather than the key prefix in its slot.
-    let at = page.bytes().windows(4).rposition(|found| found == b"k001").expect("its key");
+    let at = page
+        .bytes()
+        .windows(4)
+        .rposition(|found| found == b"k001")
+        .expect("its key");
     page.bytes_mut()[at + 4] = 9;
     checksum::seal(leaf, &mut page);
     bytes[here].copy_from_slice(page.bytes());
     fs::write(&path, bytes).expect("writable");
     let (report, found) = run(&fixture);
     let mut expected = fixture.all.clone();
-    expected.get_mut("many").unwrap().remove(&b"k001"[..]).unwrap();
-    let lost: Vec<_> = report.lost.iter().map(|lost| (lost.tree.as_deref(), lost.from.as_deref(), lost.page)).collect();
+    expected
+        .get_mut("many")
+        .unwrap()
+        .remove(&b"k001"[..])
+        .unwrap();
+    let lost: Vec<_> = report
+        .lost
+        .iter()
+        .map(|lost| (lost.tree.as_deref(), lost.from.as_deref(), lost.page))
+        .collect();
     assert_eq!(lost, [(Some("many"), Some(&b"k001"[..]), Some(leaf))]);
     assert!(found == expected);
 }

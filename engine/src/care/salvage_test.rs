@@ -16,8 +16,16 @@ use crate::tree::page::PAGE_BYTES;
 type PlainTrees = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 pub(super) fn options() -> EngineOptions {
-    let journal = JournalOptions { segment_bytes: 4 << 20, mode: JournalMode::Inline, ..JournalOptions::default() };
-    EngineOptions { journal, background: false, ..EngineOptions::default() }
+    let journal = JournalOptions {
+        segment_bytes: 4 << 20,
+        mode: JournalMode::Inline,
+        ..JournalOptions::default()
+    };
+    EngineOptions {
+        journal,
+        background: false,
+        ..EngineOptions::default()
+    }
 }
 
 pub(super) fn real() -> Arc<dyn Disk> {
@@ -41,10 +49,16 @@ fn contents(directory: &Path) -> PlainTrees {
             }
             continue;
         }
-        let mut cursor = read.cursor(&name).expect("readable").expect("it was listed");
+        let mut cursor = read
+            .cursor(&name)
+            .expect("readable")
+            .expect("it was listed");
         let tree = all.entry(name.clone()).or_default();
         while cursor.next().expect("readable") {
-            tree.insert(cursor.key().to_vec(), cursor.value().to_vec().expect("readable"));
+            tree.insert(
+                cursor.key().to_vec(),
+                cursor.value().to_vec().expect("readable"),
+            );
         }
     }
     all
@@ -66,7 +80,11 @@ fn populate(directory: &Path) -> PlainTrees {
             txn.create_multi_tree("many")?;
             for value in 0..200_u8 {
                 txn.add("many", b"list", &[round])?;
-                txn.add("many", b"tree", &[&[round, value][..], &[b'v'; 60]].concat())?;
+                txn.add(
+                    "many",
+                    b"tree",
+                    &[&[round, value][..], &[b'v'; 60]].concat(),
+                )?;
             }
             txn.put("long", &[round], &vec![round; 20_000]).map(drop)
         });
@@ -83,7 +101,11 @@ fn populate(directory: &Path) -> PlainTrees {
 /// The pages of the data file whose content matches a predicate.
 pub(super) fn pages(directory: &Path, is: impl Fn(&PageContent) -> bool) -> Vec<PageNumber> {
     let page = |number| inspect_page(&real(), directory, PageNumber(number)).expect("readable");
-    (0..).map_while(page).filter(|report| is(&report.content)).map(|report| report.number).collect()
+    (0..)
+        .map_while(page)
+        .filter(|report| is(&report.content))
+        .map(|report| report.number)
+        .collect()
 }
 
 fn leaf_of(content: &PageContent, tree: u8) -> bool {
@@ -115,24 +137,51 @@ fn fixture() -> (SalvageFixture, PlainTrees) {
     let database = Database::open_with(real(), &from, options()).expect("opens");
     database.engine().checkpoint().unwrap();
     drop(database);
-    (SalvageFixture { _temp: temp, from, to }, all)
+    (
+        SalvageFixture {
+            _temp: temp,
+            from,
+            to,
+        },
+        all,
+    )
 }
 
 fn bytes_of(directory: &Path) -> Vec<Vec<u8>> {
-    ["node.meta", "vote", "g1/data", "g1/journal/00000000000000000001.seg"]
-        .map(|name| fs::read(directory.join(name)).unwrap())
-        .to_vec()
+    [
+        "node.meta",
+        "vote",
+        "g1/data",
+        "g1/journal/00000000000000000001.seg",
+    ]
+    .map(|name| fs::read(directory.join(name)).unwrap())
+    .to_vec()
 }
 
 /// Runs salvage, and checks that the source is unchanged and the result is valid.
 fn run(fixture: &SalvageFixture) -> (SalvageReport, PlainTrees) {
     let before = bytes_of(&fixture.from);
-    let report = salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).expect("something can be read");
-    assert!(bytes_of(&fixture.from) == before, "the damaged directory is only read");
-    assert!(check_directory(&real(), &fixture.to, &mut |_| {}).unwrap().is_clean());
+    let report =
+        salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).expect("something can be read");
+    assert!(
+        bytes_of(&fixture.from) == before,
+        "the damaged directory is only read"
+    );
+    assert!(
+        check_directory(&real(), &fixture.to, &mut |_| {})
+            .unwrap()
+            .is_clean()
+    );
     let found = contents(&fixture.to);
-    let counted: BTreeMap<_, _> = found.iter().map(|(name, tree)| (name, tree.len() as u64)).collect();
-    let reported: BTreeMap<_, _> = report.trees.iter().map(|(name, tree)| (name, tree.values)).collect();
+    let counted: BTreeMap<_, _> = found
+        .iter()
+        .map(|(name, tree)| (name, tree.len() as u64))
+        .collect();
+    let reported: BTreeMap<_, _> = report
+        .trees
+        .iter()
+        .map(|(name, tree)| (name, tree.values))
+        .collect();
     assert_eq!(counted, reported, "the report matches the new database");
     (report, found)
 }
@@ -140,12 +189,19 @@ fn run(fixture: &SalvageFixture) -> (SalvageReport, PlainTrees) {
 #[test]
 fn a_sound_directory_is_copied_whole() {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let fixture = SalvageFixture { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
+    let fixture = SalvageFixture {
+        from: temp.path().join("from"),
+        to: temp.path().join("to"),
+        _temp: temp,
+    };
     let all = populate(&fixture.from);
     fs::create_dir(&fixture.to).expect("an empty directory may be there");
     let (report, found) = run(&fixture);
     assert!(report.is_complete(), "{:?}", report.lost);
-    assert!(found == all, "the transaction that is only in the journal is copied too");
+    assert!(
+        found == all,
+        "the transaction that is only in the journal is copied too"
+    );
 }
 
 #[test]
@@ -156,9 +212,15 @@ fn a_lost_leaf_costs_its_keys_and_no_others() {
     let (report, found) = run(&fixture);
     assert_eq!(report.lost.len(), 1, "{:?}", report.lost);
     let lost = &report.lost[0];
-    assert_eq!((lost.tree.as_deref(), lost.page), (Some("one"), Some(leaf)), "{lost:?}");
-    let is_lost =
-        |key: &Vec<u8>| lost.from.as_ref().is_none_or(|from| from <= key) && lost.to.as_ref().is_none_or(|to| key < to);
+    assert_eq!(
+        (lost.tree.as_deref(), lost.page),
+        (Some("one"), Some(leaf)),
+        "{lost:?}"
+    );
+    let is_lost = |key: &Vec<u8>| {
+        lost.from.as_ref().is_none_or(|from| from <= key)
+            && lost.to.as_ref().is_none_or(|to| key < to)
+    };
     let mut expected = all;
     let one = expected.get_mut("one").unwrap();
     let before = one.len();
@@ -176,16 +238,38 @@ fn below_a_lost_branch_everything_is_found() {
         break_page(&fixture.from, root[0]);
     }
     let (report, found) = run(&fixture);
-    assert_eq!(report.lost.iter().filter(|lost| lost.tree.is_some()).count(), 2, "{:?}", report.lost);
+    assert_eq!(
+        report
+            .lost
+            .iter()
+            .filter(|lost| lost.tree.is_some())
+            .count(),
+        2,
+        "{:?}",
+        report.lost
+    );
     // Both lost roots covered all keys, so each leaf could belong to either tree.
     let (mut named, mut unnamed) = (PlainTrees::new(), PlainTrees::new());
     for (name, tree) in found {
-        if name.starts_with("lost-page-") { &mut unnamed } else { &mut named }.insert(name, tree);
+        if name.starts_with("lost-page-") {
+            &mut unnamed
+        } else {
+            &mut named
+        }
+        .insert(name, tree);
     }
     assert_eq!(named["long"], all["long"]);
     let entries: BTreeMap<_, _> = unnamed.into_values().flatten().collect();
-    let expected: BTreeMap<_, _> = ["one", "two"].iter().flat_map(|name| all[*name].clone()).collect();
-    assert!(entries == expected, "{} of {} entries", entries.len(), expected.len());
+    let expected: BTreeMap<_, _> = ["one", "two"]
+        .iter()
+        .flat_map(|name| all[*name].clone())
+        .collect();
+    assert!(
+        entries == expected,
+        "{} of {} entries",
+        entries.len(),
+        expected.len()
+    );
 }
 
 #[test]
@@ -203,12 +287,22 @@ fn a_lost_page_of_a_value_costs_that_value() {
     let (fixture, all) = fixture();
     let run_of = |content: &PageContent| matches!(content, PageContent::Leaf(entries) if entries[0].run.is_some());
     let leaf = pages(&fixture.from, run_of)[0];
-    let report = inspect_page(&real(), &fixture.from, leaf).expect("readable").unwrap();
-    let PageContent::Leaf(entries) = report.content else { panic!("a leaf") };
-    break_page(&fixture.from, PageNumber(entries[1].run.expect("long").0 + 1));
+    let report = inspect_page(&real(), &fixture.from, leaf)
+        .expect("readable")
+        .unwrap();
+    let PageContent::Leaf(entries) = report.content else {
+        panic!("a leaf")
+    };
+    break_page(
+        &fixture.from,
+        PageNumber(entries[1].run.expect("long").0 + 1),
+    );
     let (report, found) = run(&fixture);
     assert_eq!(report.lost.len(), 1, "{:?}", report.lost);
-    assert_eq!((report.lost[0].tree.as_deref(), &report.lost[0].from), (Some("long"), &Some(vec![2])));
+    assert_eq!(
+        (report.lost[0].tree.as_deref(), &report.lost[0].from),
+        (Some("long"), &Some(vec![2]))
+    );
     let mut expected = all;
     expected.get_mut("long").unwrap().remove(&vec![2]);
     assert!(found == expected);
@@ -219,26 +313,48 @@ fn without_a_superblock_the_trees_lose_their_names() {
     let (fixture, mut all) = fixture();
     break_page(&fixture.from, PageNumber(0));
     let (report, found) = run(&fixture);
-    assert!(report.lost.iter().any(|lost| lost.page == Some(PageNumber(0))), "{:?}", report.lost);
+    assert!(
+        report
+            .lost
+            .iter()
+            .any(|lost| lost.page == Some(PageNumber(0))),
+        "{:?}",
+        report.lost
+    );
     let entries: BTreeMap<_, _> = found.into_values().flatten().collect();
     all.remove("many");
-    assert!(all.into_values().flatten().all(|(key, value)| entries.get(&key) == Some(&value)));
+    assert!(
+        all.into_values()
+            .flatten()
+            .all(|(key, value)| entries.get(&key) == Some(&value))
+    );
 }
 
 #[test]
 fn a_lost_frame_costs_its_changes_and_all_later_ones() {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let fixture = SalvageFixture { from: temp.path().join("from"), to: temp.path().join("to"), _temp: temp };
+    let fixture = SalvageFixture {
+        from: temp.path().join("from"),
+        to: temp.path().join("to"),
+        _temp: temp,
+    };
     let mut all = populate(&fixture.from);
     let journal = fixture.from.join("g1/journal/00000000000000000001.seg");
     let frames = crate::journal::inspect(real(), &fixture.from.join("g1/journal")).unwrap();
-    let last = frames.map(|frame| frame.expect("undamaged")).last().unwrap();
+    let last = frames
+        .map(|frame| frame.expect("undamaged"))
+        .last()
+        .unwrap();
     let mut bytes = fs::read(&journal).unwrap();
     let at = last.position.0 as usize % bytes.len() + 1000;
     bytes[at] ^= 1;
     fs::write(&journal, bytes).expect("writable");
     let (report, found) = run(&fixture);
-    assert_eq!((report.lost.len(), report.is_mixture, report.txn_id.0), (1, false, 2), "{report:?}");
+    assert_eq!(
+        (report.lost.len(), report.is_mixture, report.txn_id.0),
+        (1, false, 2),
+        "{report:?}"
+    );
     let by_third = |name: &str, key: &[u8]| match name {
         "many" => key[5] == 3,
         _ => key.last() == Some(&3),
@@ -246,14 +362,21 @@ fn a_lost_frame_costs_its_changes_and_all_later_ones() {
     for (name, tree) in &mut all {
         tree.retain(|key, _| !by_third(name, key));
     }
-    assert!(found == all, "the state as of the last frame that can be read");
+    assert!(
+        found == all,
+        "the state as of the last frame that can be read"
+    );
 }
 
 #[test]
 fn an_unusable_destination_and_an_open_source_are_rejected() {
     let (fixture, _) = fixture();
-    let refuse = |to: &Path| salvage(&real(), &fixture.from, to, &mut |_| {}).expect_err("rejected");
-    assert!(matches!(refuse(&fixture.from.join("g1/new")), SalvageError::Within(_)));
+    let refuse =
+        |to: &Path| salvage(&real(), &fixture.from, to, &mut |_| {}).expect_err("rejected");
+    assert!(matches!(
+        refuse(&fixture.from.join("g1/new")),
+        SalvageError::Within(_)
+    ));
     fs::create_dir(&fixture.to).unwrap();
     fs::write(fixture.to.join("file"), b"x").unwrap();
     assert!(matches!(refuse(&fixture.to), SalvageError::NotEmpty(_)));
@@ -262,7 +385,10 @@ fn an_unusable_destination_and_an_open_source_are_rejected() {
     assert!(matches!(refuse(&fixture.to), SalvageError::Unfinished(_)));
     fs::remove_dir(fixture.to.with_added_extension("salvage")).unwrap();
     let open = Database::open_with(real(), &fixture.from, options()).expect("opens");
-    assert!(matches!(refuse(&fixture.to), SalvageError::Open(OpenError::Locked(_))));
+    assert!(matches!(
+        refuse(&fixture.to),
+        SalvageError::Open(OpenError::Locked(_))
+    ));
     drop(open);
     assert!(!fixture.to.exists());
 }
@@ -283,7 +409,10 @@ fn the_folder_of_a_dead_salvage_is_removed_and_that_of_a_live_one_is_not() {
     let marker = fs::File::create(unfinished.join("salvaging")).unwrap();
     marker.lock().unwrap();
     let refused = salvage(&real(), &fixture.from, &fixture.to, &mut |_| {});
-    assert!(matches!(refused, Err(SalvageError::Unfinished(_))), "{refused:?}");
+    assert!(
+        matches!(refused, Err(SalvageError::Unfinished(_))),
+        "{refused:?}"
+    );
     assert!(unfinished.exists());
     marker.unlock().unwrap();
     salvage(&real(), &fixture.from, &fixture.to, &mut |_| {}).unwrap();
@@ -301,10 +430,17 @@ fn a_failed_salvage_leaves_no_files() {
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let result = salvage(&disk, &fixture.from, &fixture.to, &mut |_| {});
         assert_eq!(result.is_ok(), fixture.to.exists(), "{space} bytes");
-        assert!(!fixture.to.with_added_extension("salvage").exists(), "{space} bytes");
+        assert!(
+            !fixture.to.with_added_extension("salvage").exists(),
+            "{space} bytes"
+        );
         failed += u32::from(result.is_err());
         if result.is_ok() {
-            assert!(check_directory(&real(), &fixture.to, &mut |_| {}).unwrap().is_clean());
+            assert!(
+                check_directory(&real(), &fixture.to, &mut |_| {})
+                    .unwrap()
+                    .is_clean()
+            );
             fs::remove_dir_all(&fixture.to).unwrap();
         }
     }
@@ -319,8 +455,21 @@ fn a_lost_page_of_values_costs_those_and_keeps_their_key() {
     break_page(&fixture.from, leaf);
     let (report, found) = run(&fixture);
     assert_eq!(report.lost.len(), 1, "{:?}", report.lost);
-    assert_eq!((report.lost[0].tree.as_deref(), &report.lost[0].key), (Some("many"), &Some(b"tree".to_vec())));
+    assert_eq!(
+        (report.lost[0].tree.as_deref(), &report.lost[0].key),
+        (Some("many"), &Some(b"tree".to_vec()))
+    );
     let (left, before) = (found["many"].len(), all["many"].len());
-    assert!(left < before && left > before / 2 && found["many"].keys().all(|key| all["many"].contains_key(key)));
-    assert!(found.iter().all(|(name, tree)| name == "many" || *tree == all[name]));
+    assert!(
+        left < before
+            && left > before / 2
+            && found["many"]
+                .keys()
+                .all(|key| all["many"].contains_key(key))
+    );
+    assert!(
+        found
+            .iter()
+            .all(|(name, tree)| name == "many" || *tree == all[name])
+    );
 }

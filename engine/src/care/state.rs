@@ -24,7 +24,10 @@ use crate::tree::page::{PAGE_BYTES, Page};
 pub(super) const MAP_BYTES: u64 = 1 << 40;
 
 /// Locks a directory for reading. Fails if it holds no database.
-pub(super) fn lock_existing(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
+pub(super) fn lock_existing(
+    disk: &dyn Disk,
+    directory: &Path,
+) -> Result<Arc<dyn Send + Sync>, OpenError> {
     if !Engine::exists(disk, directory)? {
         return Err(OpenError::Missing(directory.to_path_buf()));
     }
@@ -37,7 +40,10 @@ pub(super) fn find_generation(
     directory: &Path,
     meta: Option<&NodeMeta>,
 ) -> Result<Option<Generation>, StorageError> {
-    meta.map_or_else(|| Paths::highest_generation(disk, directory), |meta| Ok(Some(meta.generation)))
+    meta.map_or_else(
+        || Paths::highest_generation(disk, directory),
+        |meta| Ok(Some(meta.generation)),
+    )
 }
 
 /// The state of a directory at an entry of its log.
@@ -67,16 +73,25 @@ impl OfflineState {
     ///
     /// # Errors
     /// [`OpenError::Locked`] if a node has the directory open. Other errors describe damage.
-    pub fn open(disk: &Arc<dyn Disk>, directory: &Path, upto: Option<LogIndex>) -> Result<Self, OpenError> {
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        upto: Option<LogIndex>,
+    ) -> Result<Self, OpenError> {
         let lock = take_read_lock(&**disk, directory)?;
         let meta = read_meta(&**disk, directory)?;
         let home = Paths::generation(directory, meta.generation);
         let target = meta.target.log_id;
         let until = target.map(|log_id| log_id.index).max(upto);
         let (state, stop) = Self::build(disk, &home, meta.checkpoint, until, lock)?;
-        let damaged = |damage| OpenError::Damaged { directory: directory.to_path_buf(), damage };
+        let damaged = |damage| OpenError::Damaged {
+            directory: directory.to_path_buf(),
+            damage,
+        };
         match stop {
-            None if state.applied.log_id < target => Err(damaged(DirectoryDamage::JournalEndsEarly)),
+            None if state.applied.log_id < target => {
+                Err(damaged(DirectoryDamage::JournalEndsEarly))
+            }
             None => match &state.superblock {
                 Ok(_) => Ok(state),
                 Err(what) => Err(StorageError::corrupted(&state.file, 0, what).into()),
@@ -84,7 +99,10 @@ impl OfflineState {
             Some(ReplayStop::Journal(error)) => Err(error.into()),
             Some(ReplayStop::OtherHistory) => Err(damaged(DirectoryDamage::OtherHistory)),
             Some(ReplayStop::Record(index, what)) => {
-                Err(StorageError::corrupted(&state.file, 0, format!("frame {index}: {what}")).into())
+                Err(
+                    StorageError::corrupted(&state.file, 0, format!("frame {index}: {what}"))
+                        .into(),
+                )
             }
         }
     }
@@ -100,7 +118,14 @@ impl OfflineState {
         let file = Paths::data(home);
         let data = DataFile::open(&**disk, &file, OpenMode::Read, MAP_BYTES)?;
         let superblock = Err("it was not read yet".into());
-        let mut state = Self { data, images: BTreeMap::new(), superblock, applied: from, file, _lock: lock };
+        let mut state = Self {
+            data,
+            images: BTreeMap::new(),
+            superblock,
+            applied: from,
+            file,
+            _lock: lock,
+        };
         let stop = state.replay(disk, home, until)?;
         state.superblock = match state.page(PageNumber(0)) {
             Ok(page) => Superblock::decode(&page).map_err(str::to_owned),
@@ -140,15 +165,28 @@ impl OfflineState {
                 return Ok(Some(ReplayStop::OtherHistory));
             }
             let Some(timeline) = timeline else {
-                return Ok(Some(ReplayStop::Record(index, "page 0 is damaged, so the timeline is unknown".into())));
+                return Ok(Some(ReplayStop::Record(
+                    index,
+                    "page 0 is damaged, so the timeline is unknown".into(),
+                )));
             };
             match advance(&mut self.applied, timeline, &frame) {
                 Ok(Some(record)) => {
-                    record.diffs.iter().for_each(|diff| self.replace_unreadable(diff.page));
-                    match put_in_place(&self.data, &mut self.images, &record, frame.payload().bytes()) {
+                    record
+                        .diffs
+                        .iter()
+                        .for_each(|diff| self.replace_unreadable(diff.page));
+                    match put_in_place(
+                        &self.data,
+                        &mut self.images,
+                        &record,
+                        frame.payload().bytes(),
+                    ) {
                         Ok(()) => {}
                         Err(PutError::Storage(error)) => return Err(error),
-                        Err(PutError::Record(error)) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),
+                        Err(PutError::Record(error)) => {
+                            return Ok(Some(ReplayStop::Record(index, error.to_string())));
+                        }
                     }
                 }
                 Ok(None) => {}
@@ -162,7 +200,10 @@ impl OfflineState {
     /// checksum.
     fn replace_unreadable(&mut self, number: PageNumber) {
         if !self.images.contains_key(&number)
-            && self.data.read_unverified(number).is_err_and(|error| error.is_unreadable())
+            && self
+                .data
+                .read_unverified(number)
+                .is_err_and(|error| error.is_unreadable())
         {
             let mut page = Page::zeroed();
             page.bytes_mut().fill(0xFF);
@@ -172,8 +213,12 @@ impl OfflineState {
 
     /// The page count from the superblock or, if that is damaged, from the file's length.
     pub(super) fn page_count(&self) -> Result<u32, StorageError> {
-        let in_file = |bytes: u64| u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).unwrap_or(u32::MAX);
-        self.superblock.as_ref().map(|superblock| superblock.page_count).or_else(|_| self.data.bytes().map(in_file))
+        let in_file =
+            |bytes: u64| u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).unwrap_or(u32::MAX);
+        self.superblock
+            .as_ref()
+            .map(|superblock| superblock.page_count)
+            .or_else(|_| self.data.bytes().map(in_file))
     }
 
     /// The log position of this state.
@@ -183,7 +228,9 @@ impl OfflineState {
     }
 
     fn known_superblock(&self) -> Result<&Superblock, ReadError> {
-        self.superblock.as_ref().map_err(|what| StorageError::corrupted(&self.file, 0, what).into())
+        self.superblock
+            .as_ref()
+            .map_err(|what| StorageError::corrupted(&self.file, 0, what).into())
     }
 
     /// Reads and verifies every page, and computes their digest.
@@ -205,7 +252,9 @@ impl PageSource for OfflineState {
     /// A page that the disk cannot read counts as damaged. The other pages stay readable.
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.images.get(&number) {
-            Some(Image::Page(page)) => Ok(verify_replayed(&self.data, number, page).map(|()| PageRef::Mapped(page))?),
+            Some(Image::Page(page)) => {
+                Ok(verify_replayed(&self.data, number, page).map(|()| PageRef::Mapped(page))?)
+            }
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
             None => Ok(self.data.read(number)?),
         }

@@ -102,7 +102,11 @@ impl CheckReport {
 
     fn problem_of(&mut self, kind: ProblemKind, page: PageNumber, what: impl Into<String>) {
         if self.problems.len() < MAX_LISTED_PROBLEMS {
-            self.problems.push(Problem { kind, page, what: what.into() });
+            self.problems.push(Problem {
+                kind,
+                page,
+                what: what.into(),
+            });
         } else {
             self.unlisted_problems += 1;
         }
@@ -129,7 +133,9 @@ impl PageNumberSet {
 /// Describes the damage that made a page read fail. Passes any other error on.
 pub(super) fn page_damage(error: ReadError) -> Result<String, ReadError> {
     match error {
-        ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. }) => Ok(what),
+        ReadError::Storage(
+            StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. },
+        ) => Ok(what),
         error => Err(error),
     }
 }
@@ -150,18 +156,23 @@ struct FileCheck<'s, S: ?Sized> {
 impl<S: PageSource + ?Sized> TreeVisitor for FileCheck<'_, S> {
     fn reach(&mut self, first: PageNumber, count: u32) -> bool {
         if u64::from(first.0) + u64::from(count) > u64::from(self.page_count) {
-            self.report.problem(first, format!("{count} pages that are not all in the file belong to a tree"));
+            self.report.problem(
+                first,
+                format!("{count} pages that are not all in the file belong to a tree"),
+            );
             return false;
         }
         let mut sound = true;
         for page in (first.0..first.0 + count).map(PageNumber) {
             if self.reached.contains(page) {
-                self.report.problem(page, "reached from more than one place");
+                self.report
+                    .problem(page, "reached from more than one place");
                 sound = false;
             }
             self.reached.insert(page);
             if self.is_allocated(page) == Some(false) {
-                self.report.problem(page, "belongs to a tree, but is not allocated");
+                self.report
+                    .problem(page, "belongs to a tree, but is not allocated");
             }
         }
         sound
@@ -169,7 +180,13 @@ impl<S: PageSource + ?Sized> TreeVisitor for FileCheck<'_, S> {
 
     fn entry(&mut self, page: PageNumber, key: &[u8], version: TxnId, value: Option<&[u8]>) {
         if version > self.newest {
-            self.report.problem(page, format!("an entry of txn {version}, newer than the state's {}", self.newest));
+            self.report.problem(
+                page,
+                format!(
+                    "an entry of txn {version}, newer than the state's {}",
+                    self.newest
+                ),
+            );
         }
         let Some(named) = &mut self.named else {
             self.report.entries += 1;
@@ -178,13 +195,21 @@ impl<S: PageSource + ?Sized> TreeVisitor for FileCheck<'_, S> {
         let name = String::from_utf8_lossy(key).into_owned();
         match value.and_then(TreeState::decode) {
             Some(state) => named.push((name, state)),
-            None => self.report.problem(page, format!("the state of tree {name:?} cannot be read")),
+            None => self
+                .report
+                .problem(page, format!("the state of tree {name:?} cannot be read")),
         }
     }
 
     fn value(&mut self, page: PageNumber, version: TxnId) {
         if version > self.newest {
-            self.report.problem(page, format!("a value of txn {version}, newer than the state's {}", self.newest));
+            self.report.problem(
+                page,
+                format!(
+                    "a value of txn {version}, newer than the state's {}",
+                    self.newest
+                ),
+            );
         }
     }
 
@@ -199,7 +224,9 @@ pub fn check_pages<S: PageSource + ?Sized>(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<CheckReport, ReadError> {
     let mut report = CheckReport::default();
-    let Some(first) = read(source, PageNumber(0), &mut report)? else { return Ok(report) };
+    let Some(first) = read(source, PageNumber(0), &mut report)? else {
+        return Ok(report);
+    };
     let superblock = match Superblock::decode(&first) {
         Ok(superblock) => superblock,
         Err(what) => {
@@ -242,9 +269,21 @@ fn read<'s, S: PageSource + ?Sized>(
 
 impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
     fn new(source: &'s S, page_count: u32) -> Self {
-        let (allocated, reached) = (PageNumberSet::new(page_count), PageNumberSet::new(page_count));
+        let (allocated, reached) = (
+            PageNumberSet::new(page_count),
+            PageNumberSet::new(page_count),
+        );
         let (report, named) = (CheckReport::default(), Some(Vec::new()));
-        Self { source, report, page_count, newest: TxnId(0), allocated, reached, has_bitmap: Vec::new(), named }
+        Self {
+            source,
+            report,
+            page_count,
+            newest: TxnId(0),
+            allocated,
+            reached,
+            has_bitmap: Vec::new(),
+            named,
+        }
     }
 
     /// `None` if the page's bitmap is unreadable.
@@ -263,8 +302,13 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
             if let Some(what) = check_bitmap(&bitmap, number, self.page_count) {
                 self.report.problem(number, what);
             }
-            let group_end = group_start.saturating_add(PAGES_PER_GROUP).min(self.page_count);
-            for page in (group_start..group_end).map(PageNumber).filter(|page| is_set(&bitmap, *page)) {
+            let group_end = group_start
+                .saturating_add(PAGES_PER_GROUP)
+                .min(self.page_count);
+            for page in (group_start..group_end)
+                .map(PageNumber)
+                .filter(|page| is_set(&bitmap, *page))
+            {
                 self.allocated.insert(page);
                 self.report.allocated_pages += 1;
             }
@@ -273,7 +317,11 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
         Ok(())
     }
 
-    fn trees(&mut self, superblock: Superblock, progress: &mut dyn FnMut(Progress)) -> Result<(), ReadError> {
+    fn trees(
+        &mut self,
+        superblock: Superblock,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<(), ReadError> {
         (self.report.superblock, self.newest) = (Some(superblock), superblock.txn_id);
         check_tree(self.source, &superblock.trees, self)?;
         for (name, state) in self.named.take().unwrap_or_default() {
@@ -292,7 +340,10 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
     fn each_page(mut self, progress: &mut dyn FnMut(Progress)) -> Result<CheckReport, ReadError> {
         for number in (0..self.page_count).map(PageNumber) {
             if number.0.is_multiple_of(PROGRESS_PAGES) {
-                progress(Progress::Pages { done: number.0, total: self.page_count });
+                progress(Progress::Pages {
+                    done: number.0,
+                    total: self.page_count,
+                });
             }
             let (allocated, reached) = (self.is_allocated(number), self.reached.contains(number));
             let report = &mut self.report;
@@ -317,11 +368,18 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
                     report.problem(number, "the checksum does not fit the content");
                 }
                 if report.superblock.is_some() && !reached && !is_bitmap_page(number) {
-                    report.problem_of(ProblemKind::Unreached, number, "allocated, but reached from nowhere");
+                    report.problem_of(
+                        ProblemKind::Unreached,
+                        number,
+                        "allocated, but reached from nowhere",
+                    );
                 }
             }
         }
-        progress(Progress::Pages { done: self.page_count, total: self.page_count });
+        progress(Progress::Pages {
+            done: self.page_count,
+            total: self.page_count,
+        });
         Ok(self.report)
     }
 }

@@ -9,15 +9,34 @@ use crate::tree::page::{Page, PageKind, checksum};
 
 /// A sealed store with two trees, and their states.
 fn sound() -> (TestStore, TreeState, TreeState) {
-    let (mut store, mut first, mut second) = (TestStore::new(), TreeState::default(), TreeState::default());
+    let (mut store, mut first, mut second) =
+        (TestStore::new(), TreeState::default(), TreeState::default());
     for key in 0..500_u32 {
-        insert(&mut store, &mut first, &key.to_be_bytes(), &[1; 200], TxnId(5)).unwrap();
-        insert(&mut store, &mut second, &key.to_be_bytes(), &[2; 3000], TxnId(6)).unwrap();
+        insert(
+            &mut store,
+            &mut first,
+            &key.to_be_bytes(),
+            &[1; 200],
+            TxnId(5),
+        )
+        .unwrap();
+        insert(
+            &mut store,
+            &mut second,
+            &key.to_be_bytes(),
+            &[2; 3000],
+            TxnId(6),
+        )
+        .unwrap();
     }
     for key in 0..100_u32 {
         crate::tree::btree::remove(&mut store, &mut second, &key.to_be_bytes()).unwrap();
     }
-    (store.sealed(&[("first", first), ("second", second)]), first, second)
+    (
+        store.sealed(&[("first", first), ("second", second)]),
+        first,
+        second,
+    )
 }
 
 /// Changes a page and recomputes its checksum.
@@ -38,8 +57,15 @@ fn change_superblock(store: &mut TestStore, apply: impl FnOnce(&mut Superblock))
 #[track_caller]
 fn assert_found(store: &TestStore, page: PageNumber, what: &str) {
     let report = store.report();
-    let found = report.problems.iter().any(|problem| problem.page == page && problem.what.contains(what));
-    assert!(found, "page {page}, {what:?}, is not among {:#?}", report.problems);
+    let found = report
+        .problems
+        .iter()
+        .any(|problem| problem.page == page && problem.what.contains(what));
+    assert!(
+        found,
+        "page {page}, {what:?}, is not among {:#?}",
+        report.problems
+    );
 }
 
 #[test]
@@ -48,8 +74,14 @@ fn a_sound_state_is_clean_and_counted() {
     let mut steps = 0;
     let report = crate::care::verify::check_pages(&store, &mut |_| steps += 1).unwrap();
     assert!(report.is_clean() && steps > 2);
-    assert_eq!((report.trees, report.entries), (2, first.entries + second.entries));
-    assert_eq!(u64::from(report.allocated_pages), 2 + first.pages + second.pages + 1);
+    assert_eq!(
+        (report.trees, report.entries),
+        (2, first.entries + second.entries)
+    );
+    assert_eq!(
+        u64::from(report.allocated_pages),
+        2 + first.pages + second.pages + 1
+    );
     assert!(report.free_pages > 0);
     assert_eq!(report.allocated_pages + report.free_pages, store.page_count);
     let mut digest = Digest::default();
@@ -84,7 +116,9 @@ fn an_unreachable_page_and_a_page_with_two_parents() {
         let node = crate::tree::btree::node::Node::branch(&page).unwrap();
         (node.child(1).unwrap(), node.child(2).unwrap())
     };
-    change(&mut store, root, |page| crate::tree::btree::node::set_child(page, 2, children.0).unwrap());
+    change(&mut store, root, |page| {
+        crate::tree::btree::node::set_child(page, 2, children.0).unwrap()
+    });
     assert_found(&store, children.0, "more than one place");
     assert_found(&store, children.1, "reached from nowhere");
 }
@@ -93,7 +127,9 @@ fn an_unreachable_page_and_a_page_with_two_parents() {
 fn bitmaps_and_trees_disagree() {
     let (mut store, first, _) = sound();
     let root = first.root.unwrap();
-    change(&mut store, PageNumber(1), |page| page.bytes_mut()[16 + root.0 as usize / 8] ^= 1 << (root.0 % 8));
+    change(&mut store, PageNumber(1), |page| {
+        page.bytes_mut()[16 + root.0 as usize / 8] ^= 1 << (root.0 % 8)
+    });
     assert_found(&store, root, "is not allocated");
     assert_found(&store, root, "free, but not zero");
 }
@@ -101,7 +137,10 @@ fn bitmaps_and_trees_disagree() {
 #[test]
 fn a_free_page_that_is_not_zero() {
     let (mut store, ..) = sound();
-    let free = (2..store.page_count).map(PageNumber).find(|number| store.page(*number).unwrap().is_zero()).unwrap();
+    let free = (2..store.page_count)
+        .map(PageNumber)
+        .find(|number| store.page(*number).unwrap().is_zero())
+        .unwrap();
     store.page_mut(free).unwrap().bytes_mut()[4000] = 1;
     assert_found(&store, free, "free, but not zero");
 }
@@ -121,12 +160,21 @@ fn wrong_counts_and_versions() {
     wrong.pages = store.pages.clone();
     (wrong.allocator, wrong.page_count) = (store.allocator.clone(), store.page_count);
     let wrong = wrong.sealed(&[("first", first), ("second", second)]);
-    assert_found(&wrong, first.root.unwrap(), "tree \"first\": the tree has 500 entries");
+    assert_found(
+        &wrong,
+        first.root.unwrap(),
+        "tree \"first\": the tree has 500 entries",
+    );
 
     let (mut store, ..) = sound();
     change_superblock(&mut store, |superblock| superblock.txn_id = TxnId(5));
     let report = store.report();
-    assert!(report.problems.iter().any(|problem| problem.what.contains("newer than the state's 5")));
+    assert!(
+        report
+            .problems
+            .iter()
+            .any(|problem| problem.what.contains("newer than the state's 5"))
+    );
 }
 
 #[test]
@@ -134,14 +182,22 @@ fn keys_out_of_order_and_out_of_bounds() {
     let (mut store, first, _) = sound();
     let leaf = {
         let page = store.page(first.root.unwrap()).unwrap();
-        crate::tree::btree::node::Node::branch(&page).unwrap().child(1).unwrap()
+        crate::tree::btree::node::Node::branch(&page)
+            .unwrap()
+            .child(1)
+            .unwrap()
     };
     let offset = {
         let page = store.page(leaf).unwrap();
-        crate::tree::btree::node::Node::leaf(&page).unwrap().offset(0).unwrap()
+        crate::tree::btree::node::Node::leaf(&page)
+            .unwrap()
+            .offset(0)
+            .unwrap()
     };
     let sound_store = store.clone();
-    change(&mut store, leaf, |page| page.bytes_mut()[16..28].rotate_left(6));
+    change(&mut store, leaf, |page| {
+        page.bytes_mut()[16..28].rotate_left(6)
+    });
     assert_found(&store, leaf, "keys out of order");
     let mut store = sound_store.clone();
     change(&mut store, leaf, |page| {

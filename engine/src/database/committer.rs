@@ -197,7 +197,12 @@ struct Joined<T, E> {
 
 impl Committer {
     pub(super) fn new(engine: Engine) -> Self {
-        Self { engine, open: Mutex::default(), entered_by: AtomicUsize::new(0), state: Mutex::default() }
+        Self {
+            engine,
+            open: Mutex::default(),
+            entered_by: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }
     }
 
     /// Runs `work` as a transaction in a group, and waits for its outcome.
@@ -206,19 +211,26 @@ impl Committer {
         durability: Durability,
         mut work: impl FnMut(&mut Batch) -> WorkResult<T, E>,
     ) -> Result<(Option<TxnId>, Result<T, E>), WriteError> {
-        let entered = self.enter(|open| open.batch.record_bytes_bound() <= open.batch.record_limit() / 2)?;
+        let entered =
+            self.enter(|open| open.batch.record_bytes_bound() <= open.batch.record_limit() / 2)?;
         let joined = match run(entered, durability, &mut work) {
             Some(joined) => joined,
-            None => {
-                run(self.enter(|open| open.batch.is_empty())?, durability, &mut work).expect("the batch is not shared")
-            }
+            None => run(
+                self.enter(|open| open.batch.is_empty())?,
+                durability,
+                &mut work,
+            )
+            .expect("the batch is not shared"),
         };
         self.settle(&joined.group)?;
         Ok((joined.txn_id, joined.result?))
     }
 
     /// Begins a transaction in the open group if `fits` accepts that group. Otherwise waits for a new group.
-    pub(super) fn enter(&self, fits: impl Fn(&OpenCommitGroup) -> bool) -> Result<Entered<'_>, WriteError> {
+    pub(super) fn enter(
+        &self,
+        fits: impl Fn(&OpenCommitGroup) -> bool,
+    ) -> Result<Entered<'_>, WriteError> {
         if self.entered_by.load(Ordering::Relaxed) == this_thread() {
             return Err(WriteError::Nested);
         }
@@ -235,15 +247,27 @@ impl Committer {
                 }
                 none => {
                     self.check()?;
-                    let group = Arc::new(CommitGroup { outcome: Mutex::default(), settled: Condvar::new() });
+                    let group = Arc::new(CommitGroup {
+                        outcome: Mutex::default(),
+                        settled: Condvar::new(),
+                    });
                     let mut batch = self.engine.begin_batch()?;
                     let txn_id = batch.begin_txn();
-                    *none = Some(OpenCommitGroup { batch, group, durability: Durability::Deferred, members: 0 });
+                    *none = Some(OpenCommitGroup {
+                        batch,
+                        group,
+                        durability: Durability::Deferred,
+                        members: 0,
+                    });
                     txn_id
                 }
             };
             self.entered_by.store(this_thread(), Ordering::Relaxed);
-            return Ok(Entered { committer: self, open, ended: false });
+            return Ok(Entered {
+                committer: self,
+                open,
+                ended: false,
+            });
         }
     }
 
@@ -267,7 +291,11 @@ impl Committer {
             if !state.leading {
                 break;
             }
-            if !state.led.as_ref().is_some_and(|led| Arc::ptr_eq(led, group)) {
+            if !state
+                .led
+                .as_ref()
+                .is_some_and(|led| Arc::ptr_eq(led, group))
+            {
                 state.next = Some(group.clone());
             }
             group.settled.wait(&mut state);
@@ -275,7 +303,11 @@ impl Committer {
         state.leading = true;
         state.led = Some(group.clone());
         drop(state);
-        let mut lead = LeaderGuard { committer: self, group, outcome: Err(WriteError::Unknown(panicked())) };
+        let mut lead = LeaderGuard {
+            committer: self,
+            group,
+            outcome: Err(WriteError::Unknown(panicked())),
+        };
         lead.outcome = self.lead(group);
         lead.outcome.clone()
     }
@@ -285,7 +317,12 @@ impl Committer {
     fn lead(&self, group: &Arc<CommitGroup>) -> Outcome {
         let taken = self.open.lock().take();
         self.check()?;
-        let OpenCommitGroup { batch, group: taken, durability, .. } = taken.expect("only the leader takes the group");
+        let OpenCommitGroup {
+            batch,
+            group: taken,
+            durability,
+            ..
+        } = taken.expect("only the leader takes the group");
         assert!(Arc::ptr_eq(&taken, group), "a group was skipped");
         commit(&self.engine, batch, durability)
     }
@@ -297,7 +334,10 @@ impl Committer {
         let txn_id = self.engine.applied().txn_id;
         if let Err(error) = self.engine.sync_journal() {
             // The next leader sees this and fails the open group.
-            self.state.lock().stopped.get_or_insert_with(|| error.clone());
+            self.state
+                .lock()
+                .stopped
+                .get_or_insert_with(|| error.clone());
             return Err(WriteError::Unknown(error));
         }
         Ok(txn_id)
@@ -310,7 +350,9 @@ impl Committer {
 
 fn refusal(state: &LeaderState) -> Result<(), WriteError> {
     match &state.stopped {
-        Some(error) => Err(WriteError::NotCommitted(StorageError::Poisoned(error.to_string()))),
+        Some(error) => Err(WriteError::NotCommitted(StorageError::Poisoned(
+            error.to_string(),
+        ))),
         None => Ok(()),
     }
 }
@@ -327,7 +369,9 @@ impl LeaderGuard<'_> {
     fn stops(&self) -> Option<StorageError> {
         match &self.outcome {
             Ok(()) | Err(WriteError::Batch(_) | WriteError::Nested) => None,
-            Err(WriteError::Unknown(error) | WriteError::NotCommitted(error)) => Some(error.clone()),
+            Err(WriteError::Unknown(error) | WriteError::NotCommitted(error)) => {
+                Some(error.clone())
+            }
             Err(WriteError::Apply(error)) => Some(StorageError::Poisoned(error.to_string())),
         }
     }
@@ -391,9 +435,21 @@ fn run<T, E>(
         open.abort();
         return None;
     }
-    let result = if matches!(result, Ok(Ok(_))) { open.admit().and(result) } else { result };
-    let (txn_id, group) = if matches!(result, Ok(Ok(_))) { open.keep(durability) } else { (None, open.undo()) };
-    Some(Joined { result, txn_id, group })
+    let result = if matches!(result, Ok(Ok(_))) {
+        open.admit().and(result)
+    } else {
+        result
+    };
+    let (txn_id, group) = if matches!(result, Ok(Ok(_))) {
+        open.keep(durability)
+    } else {
+        (None, open.undo())
+    };
+    Some(Joined {
+        result,
+        txn_id,
+        group,
+    })
 }
 
 /// The term of a standalone database. A database restored from a cluster's backup keeps that cluster's term.
@@ -405,25 +461,39 @@ const DEFERRED_BYTES: usize = 32 << 20;
 
 /// Seals, appends and applies a batch. Calls must not overlap, so that frames are applied in staging order.
 fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), WriteError> {
-    let Some(staged) = batch.seal(now_micros())? else { return Ok(()) };
+    let Some(staged) = batch.seal(now_micros())? else {
+        return Ok(());
+    };
     let applied = engine.applied();
     let last = engine.log_state().last;
     let (term, index) = last.map_or((TERM, 0), |last| (last.term.0.max(TERM), last.index.0 + 1));
     let commit = applied.log_id.map(|log_id| log_id.index);
-    let frame = Frame::encode(FrameKind::Record, LogId::new(term, index), commit, engine.last_chain(), staged.payload);
+    let frame = Frame::encode(
+        FrameKind::Record,
+        LogId::new(term, index),
+        commit,
+        engine.last_chain(),
+        staged.payload,
+    );
     if durability == Durability::EachCommit || engine.queued_bytes() > DEFERRED_BYTES {
         let (done, wait) = completion();
-        engine.append_inline(vec![frame.clone()], done).map_err(WriteError::NotCommitted)?;
+        engine
+            .append_inline(vec![frame.clone()], done)
+            .map_err(WriteError::NotCommitted)?;
         wait().map_err(WriteError::Unknown)?;
     } else {
         // A failed write stops the journal, and the next commit or sync reports it.
-        engine.append(vec![frame.clone()], Box::new(drop)).map_err(WriteError::NotCommitted)?;
+        engine
+            .append(vec![frame.clone()], Box::new(drop))
+            .map_err(WriteError::NotCommitted)?;
     }
     engine.apply(&frame)?;
     Ok(())
 }
 
 pub(super) fn now_micros() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }

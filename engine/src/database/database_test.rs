@@ -21,16 +21,22 @@ fn open(disk: &SimDisk) -> Database {
 }
 
 fn put(database: &Database, key: u64) {
-    database.write(|txn| txn.put("t", &key.to_be_bytes(), &[7; 100])).expect("committed");
+    database
+        .write(|txn| txn.put("t", &key.to_be_bytes(), &[7; 100]))
+        .expect("committed");
 }
 
 fn keys(database: &Database) -> Vec<u64> {
     let snapshot = database.read();
-    let Some(mut cursor) = snapshot.cursor("t").expect("readable") else { return Vec::new() };
+    let Some(mut cursor) = snapshot.cursor("t").expect("readable") else {
+        return Vec::new();
+    };
     let mut found = Vec::new();
     let mut there = cursor.first().expect("readable");
     while there {
-        found.push(u64::from_be_bytes(cursor.key().try_into().expect("8 bytes")));
+        found.push(u64::from_be_bytes(
+            cursor.key().try_into().expect("8 bytes"),
+        ));
         there = cursor.next().expect("readable");
     }
     found
@@ -40,18 +46,30 @@ fn keys(database: &Database) -> Vec<u64> {
 fn a_deferred_commit_returns_at_once_and_sync_makes_it_durable() {
     let disk = SimDisk::new(1);
     let database = open(&disk);
-    database.write(|txn| txn.create_tree("t")).expect("committed");
+    database
+        .write(|txn| txn.create_tree("t"))
+        .expect("committed");
     let (release, released) = mpsc::channel::<()>();
     let job = move || released.recv().map_or(Ok(()), Ok);
     let journal = database.engine().core.store().journal.clone();
-    journal.run_in_order(Box::new(job), Box::new(drop)).expect("open");
+    journal
+        .run_in_order(Box::new(job), Box::new(drop))
+        .expect("open");
     let durable = database.engine().log_state().durable;
     let deferred = database.with_durability(Durability::Deferred);
     for key in 0..10 {
         put(&deferred, key);
     }
-    assert_eq!(keys(&database), (0..10).collect::<Vec<_>>(), "read while the journal is stalled");
-    assert_eq!(database.engine().log_state().durable, durable, "nothing has become durable");
+    assert_eq!(
+        keys(&database),
+        (0..10).collect::<Vec<_>>(),
+        "read while the journal is stalled"
+    );
+    assert_eq!(
+        database.engine().log_state().durable,
+        durable,
+        "nothing has become durable"
+    );
     let lost = open(&disk.crash(CrashChoice::LoseAll));
     assert_eq!(keys(&lost), [] as [u64; 0]);
     drop(lost);
@@ -60,17 +78,29 @@ fn a_deferred_commit_returns_at_once_and_sync_makes_it_durable() {
     assert_eq!(synced, database.engine().applied().txn_id);
     let state = database.engine().log_state();
     assert_eq!(state.durable, state.last);
-    assert_eq!(keys(&open(&disk.crash(CrashChoice::LoseAll))), (0..10).collect::<Vec<_>>());
+    assert_eq!(
+        keys(&open(&disk.crash(CrashChoice::LoseAll))),
+        (0..10).collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn a_power_cut_loses_only_a_suffix_of_unsynced_commits() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
-        let journal = JournalOptions { segment_bytes: 128 << 10, ..JournalOptions::default() };
-        let options = EngineOptions { journal, checkpoint_journal_bytes: 20_000, ..EngineOptions::default() };
+        let journal = JournalOptions {
+            segment_bytes: 128 << 10,
+            ..JournalOptions::default()
+        };
+        let options = EngineOptions {
+            journal,
+            checkpoint_journal_bytes: 20_000,
+            ..EngineOptions::default()
+        };
         let database = open_with(&disk, options);
-        database.write(|txn| txn.create_tree("t")).expect("committed");
+        database
+            .write(|txn| txn.create_tree("t"))
+            .expect("committed");
         let deferred = database.with_durability(Durability::Deferred);
         let mut safe = 0;
         for key in 0..100 {
@@ -88,8 +118,16 @@ fn a_power_cut_loses_only_a_suffix_of_unsynced_commits() {
             }
             if key % 10 == seed % 10 {
                 let found = keys(&open(&disk.crash(CrashChoice::Seeded(seed * 100 + key))));
-                assert_eq!(found, (0..found.len() as u64).collect::<Vec<_>>(), "seed {seed}: a hole");
-                assert!(found.len() as u64 >= safe, "seed {seed}: {safe} were durable, {} are there", found.len());
+                assert_eq!(
+                    found,
+                    (0..found.len() as u64).collect::<Vec<_>>(),
+                    "seed {seed}: a hole"
+                );
+                assert!(
+                    found.len() as u64 >= safe,
+                    "seed {seed}: {safe} were durable, {} are there",
+                    found.len()
+                );
             }
         }
     }
@@ -112,7 +150,14 @@ fn a_transaction_that_is_held_open_commits_or_leaves_nothing() {
             drop(txn);
         }
     }
-    assert_eq!(database.begin_write().expect("begins").commit().expect("nothing to commit"), None);
+    assert_eq!(
+        database
+            .begin_write()
+            .expect("begins")
+            .commit()
+            .expect("nothing to commit"),
+        None
+    );
     assert_eq!(keys(&database), [1]);
     put(&database, 3);
     assert_eq!(keys(&database), [1, 3]);
@@ -123,9 +168,20 @@ fn a_transaction_that_is_held_open_commits_or_leaves_nothing() {
 #[test]
 fn no_closure_stops_the_database() {
     type Work = fn(&mut Batch) -> Result<(), BatchError>;
-    let journal = JournalOptions { segment_bytes: 1 << 20, ..JournalOptions::default() };
-    let database = open_with(&SimDisk::new(1), EngineOptions { journal, ..EngineOptions::default() });
-    database.write(|txn| txn.create_tree("t")).expect("committed");
+    let journal = JournalOptions {
+        segment_bytes: 1 << 20,
+        ..JournalOptions::default()
+    };
+    let database = open_with(
+        &SimDisk::new(1),
+        EngineOptions {
+            journal,
+            ..EngineOptions::default()
+        },
+    );
+    database
+        .write(|txn| txn.create_tree("t"))
+        .expect("committed");
     let put_lost = |txn: &mut Batch| txn.put("t", &99_u64.to_be_bytes(), b"lost").map(drop);
     let misuses: [(&str, Work); 5] = [
         ("commit_txn", |txn| {
@@ -157,8 +213,13 @@ fn no_closure_stops_the_database() {
         assert_eq!(keys(database), (0..key).collect::<Vec<_>>());
     };
     for (method, misuse) in misuses {
-        let error = database.write(|txn| put_lost(txn).and_then(|()| misuse(txn))).expect_err("the misuse is reported");
-        assert!(matches!(error, WriteError::Batch(BatchError::EndedWithin(found)) if found == method), "{error}");
+        let error = database
+            .write(|txn| put_lost(txn).and_then(|()| misuse(txn)))
+            .expect_err("the misuse is reported");
+        assert!(
+            matches!(error, WriteError::Batch(BatchError::EndedWithin(found)) if found == method),
+            "{error}"
+        );
         works_on(&database);
         let mut txn = database.begin_write().expect("begins");
         put_lost(&mut txn).expect("works");
@@ -178,13 +239,21 @@ fn no_closure_stops_the_database() {
         })
     });
     let panic = catch_unwind(panics).expect_err("the panic propagates");
-    assert_eq!(panic.downcast_ref::<&str>(), Some(&"a closure of a test panics"));
+    assert_eq!(
+        panic.downcast_ref::<&str>(),
+        Some(&"a closure of a test panics")
+    );
     works_on(&database);
 
     let nested = database.write(|txn| {
         put_lost(txn)?;
         let inner = [database.write(put_lost).err(), database.begin_write().err()];
-        assert!(inner.iter().all(|error| matches!(error, Some(WriteError::Nested))), "{inner:?}");
+        assert!(
+            inner
+                .iter()
+                .all(|error| matches!(error, Some(WriteError::Nested))),
+            "{inner:?}"
+        );
         txn.delete("t", &99_u64.to_be_bytes()).map(drop)
     });
     nested.expect("the outer transaction is unaffected");
@@ -198,10 +267,21 @@ fn no_closure_stops_the_database() {
 #[test]
 fn a_standalone_database_purges_its_journal_after_a_checkpoint() {
     let disk = SimDisk::new(1);
-    let journal = JournalOptions { segment_bytes: 64 << 10, mode: JournalMode::Inline, ..JournalOptions::default() };
-    let options = EngineOptions { journal, background: false, retention_bytes: 100_000, ..EngineOptions::default() };
+    let journal = JournalOptions {
+        segment_bytes: 64 << 10,
+        mode: JournalMode::Inline,
+        ..JournalOptions::default()
+    };
+    let options = EngineOptions {
+        journal,
+        background: false,
+        retention_bytes: 100_000,
+        ..EngineOptions::default()
+    };
     let database = open_with(&disk, options);
-    database.write(|txn| txn.create_tree("t")).expect("committed");
+    database
+        .write(|txn| txn.create_tree("t"))
+        .expect("committed");
     for key in 0..2000 {
         put(&database, key);
         if key % 100 == 99 {
@@ -210,7 +290,10 @@ fn a_standalone_database_purges_its_journal_after_a_checkpoint() {
     }
     let status = database.engine().status();
     assert!(status.journal_bytes_written > 1 << 20, "{status:?}");
-    assert!(status.journal_bytes < 100_000 + 3 * (64 << 10), "{status:?}");
+    assert!(
+        status.journal_bytes < 100_000 + 3 * (64 << 10),
+        "{status:?}"
+    );
     drop(database);
     assert_eq!(keys(&open_with(&disk, options)).len(), 2000);
 }

@@ -20,7 +20,10 @@ const DIRECTORY: &str = "/db";
 
 fn options() -> EngineOptions {
     EngineOptions {
-        journal: JournalOptions { segment_bytes: 64 << 20, ..JournalOptions::default() },
+        journal: JournalOptions {
+            segment_bytes: 64 << 20,
+            ..JournalOptions::default()
+        },
         ..EngineOptions::default()
     }
 }
@@ -36,7 +39,9 @@ fn new(disk: &SimDisk) -> Database {
 }
 
 fn put(database: &Database, key: &[u8]) -> Result<Option<TxnId>, WriteError> {
-    database.write(|txn| txn.put("t", key, key)).map(|committed| committed.txn_id)
+    database
+        .write(|txn| txn.put("t", key, key))
+        .map(|committed| committed.txn_id)
 }
 
 fn has(database: &Database, key: &[u8]) -> bool {
@@ -62,7 +67,13 @@ impl StalledJournal {
             begun.send(()).expect("it is waited for");
             released.recv().unwrap_or(Ok(()))
         };
-        database.engine().core.store().journal.run_in_order(Box::new(job), Box::new(drop)).expect("open");
+        database
+            .engine()
+            .core
+            .store()
+            .journal
+            .run_in_order(Box::new(job), Box::new(drop))
+            .expect("open");
         begins.recv().expect("the journal thread is stalled");
         Self(Some(release))
     }
@@ -70,12 +81,22 @@ impl StalledJournal {
     /// Ends the stall with an I/O error.
     fn fail(mut self) {
         let error = StorageError::Poisoned("planted".into());
-        self.0.take().expect("it ends once").send(Err(error)).expect("it waits");
+        self.0
+            .take()
+            .expect("it ends once")
+            .send(Err(error))
+            .expect("it waits");
     }
 }
 
 fn last_index(database: &Database) -> u64 {
-    database.engine().log_state().last.expect("something was written").index.0
+    database
+        .engine()
+        .log_state()
+        .last
+        .expect("something was written")
+        .index
+        .0
 }
 
 /// Begins a commit of `key` on another thread, which leads and waits for the journal.
@@ -86,7 +107,9 @@ fn lead<'scope>(
 ) -> std::thread::ScopedJoinHandle<'scope, Result<Option<TxnId>, WriteError>> {
     let before = last_index(database);
     let leader = scope.spawn(move || put(database, key));
-    until("the leader's frame is queued", || last_index(database) > before);
+    until("the leader's frame is queued", || {
+        last_index(database) > before
+    });
     leader
 }
 
@@ -116,9 +139,16 @@ fn threads_share_a_frame_and_a_failure_undoes_only_one_transaction() {
             })
             .collect();
         until("all have run", || ran.load(Ordering::SeqCst) == 8);
-        assert!(!commits[0].is_finished() && !has(&database, b"leader"), "no commit returns before the sync");
+        assert!(
+            !commits[0].is_finished() && !has(&database, b"leader"),
+            "no commit returns before the sync"
+        );
         drop(held);
-        let first = leader.join().expect("no panic").expect("committed").expect("changed");
+        let first = leader
+            .join()
+            .expect("no panic")
+            .expect("committed")
+            .expect("changed");
         let mut txn_ids = Vec::new();
         for (n, commit) in commits.into_iter().enumerate() {
             match (n, commit.join()) {
@@ -131,15 +161,26 @@ fn threads_share_a_frame_and_a_failure_undoes_only_one_transaction() {
             }
         }
         txn_ids.sort_unstable();
-        assert_eq!(txn_ids, (first.0 + 1..first.0 + 7).collect::<Vec<_>>(), "consecutive, and six");
+        assert_eq!(
+            txn_ids,
+            (first.0 + 1..first.0 + 7).collect::<Vec<_>>(),
+            "consecutive, and six"
+        );
     });
-    assert_eq!(last_index(&database), before + 2, "two frames: the leader's, and one for all that waited");
+    assert_eq!(
+        last_index(&database),
+        before + 2,
+        "two frames: the leader's, and one for all that waited"
+    );
     let there: Vec<u8> = (0..8).filter(|n| has(&database, &[*n])).collect();
     assert_eq!(there, [0, 1, 2, 5, 6, 7]);
     check(database.engine());
     drop(database);
     let after = open(&disk.crash(CrashChoice::LoseAll));
-    assert_eq!((0..8).filter(|n| has(&after, &[*n])).collect::<Vec<u8>>(), there);
+    assert_eq!(
+        (0..8).filter(|n| has(&after, &[*n])).collect::<Vec<u8>>(),
+        there
+    );
 }
 
 #[test]
@@ -160,10 +201,19 @@ fn a_failed_write_is_unknown_and_the_next_group_is_not_committed() {
         });
         until("the other has run", || ran.load(Ordering::SeqCst) == 1);
         held.fail();
-        assert!(matches!(leader.join().expect("no panic"), Err(WriteError::Unknown(_))));
-        assert!(matches!(waiting.join().expect("no panic"), Err(WriteError::NotCommitted(_))));
+        assert!(matches!(
+            leader.join().expect("no panic"),
+            Err(WriteError::Unknown(_))
+        ));
+        assert!(matches!(
+            waiting.join().expect("no panic"),
+            Err(WriteError::NotCommitted(_))
+        ));
     });
-    assert!(matches!(put(&database, b"later"), Err(WriteError::NotCommitted(_))));
+    assert!(matches!(
+        put(&database, b"later"),
+        Err(WriteError::NotCommitted(_))
+    ));
     assert!(matches!(database.sync(), Err(WriteError::NotCommitted(_))));
     assert!(database.begin_write().is_err());
     assert!(has(&database, b"before") && !has(&database, b"leader") && !has(&database, b"waiting"));
@@ -184,16 +234,27 @@ fn begin_write_waits_for_earlier_commits() {
             let shared = &database;
             let other = scope.spawn(move || {
                 let txn = shared.begin_write()?;
-                assert_eq!(shared.engine().log_state().durable, shared.engine().log_state().last);
+                assert_eq!(
+                    shared.engine().log_state().durable,
+                    shared.engine().log_state().last
+                );
                 assert!(has(shared, b"leader"), "visible data is committed");
                 assert!(txn.get("t", b"leader").expect("readable").is_some());
                 Ok::<_, WriteError>(())
             });
-            until("the other one is beginning", || database.committer.open.is_locked());
+            until("the other one is beginning", || {
+                database.committer.open.is_locked()
+            });
             if fails {
                 held.fail();
-                assert!(matches!(leader.join().expect("no panic"), Err(WriteError::Unknown(_))));
-                assert!(matches!(other.join().expect("no panic"), Err(WriteError::NotCommitted(_))));
+                assert!(matches!(
+                    leader.join().expect("no panic"),
+                    Err(WriteError::Unknown(_))
+                ));
+                assert!(matches!(
+                    other.join().expect("no panic"),
+                    Err(WriteError::NotCommitted(_))
+                ));
             } else {
                 drop(held);
                 leader.join().expect("no panic").expect("committed");
@@ -218,9 +279,15 @@ fn a_failed_sync_does_not_deadlock_and_fails_the_open_group() {
         let waiting = scope.spawn(|| put(&database, b"waiting"));
         held.fail();
         // This thread has an open transaction, so `sync` must not wait for a thread that waits for it.
-        assert!(matches!(database.sync(), Err(WriteError::Unknown(_) | WriteError::NotCommitted(_))));
+        assert!(matches!(
+            database.sync(),
+            Err(WriteError::Unknown(_) | WriteError::NotCommitted(_))
+        ));
         assert!(matches!(txn.commit(), Err(WriteError::NotCommitted(_))));
-        assert!(matches!(waiting.join().expect("no panic"), Err(WriteError::NotCommitted(_))));
+        assert!(matches!(
+            waiting.join().expect("no panic"),
+            Err(WriteError::NotCommitted(_))
+        ));
     });
     assert_eq!(database.engine().staged().batches, 0);
     drop((deferred, database));
@@ -256,11 +323,19 @@ fn ending_a_transaction_in_its_closure_does_not_affect_the_group() {
         leader.join().expect("no panic").expect("committed");
         waiting.join().expect("no panic").expect("committed");
         let result = misuse.join().expect("no panic");
-        assert!(matches!(result, Err(WriteError::Batch(BatchError::EndedWithin("commit_txn")))));
+        assert!(matches!(
+            result,
+            Err(WriteError::Batch(BatchError::EndedWithin("commit_txn")))
+        ));
     });
     put(&database, b"later").expect("nothing has stopped");
     let after = open(&disk.crash(CrashChoice::LoseAll));
-    assert!(has(&after, b"leader") && has(&after, b"waiting") && has(&after, b"later") && !has(&after, b"misuse"));
+    assert!(
+        has(&after, b"leader")
+            && has(&after, b"waiting")
+            && has(&after, b"later")
+            && !has(&after, b"misuse")
+    );
 }
 
 #[test]
@@ -297,7 +372,9 @@ fn a_transaction_that_does_not_fit_a_shared_frame_runs_again_alone() {
                 txn.put("t", b"small", &small)
             })
         });
-        until("the small one has run", || ran_small.load(Ordering::SeqCst) == 1);
+        until("the small one has run", || {
+            ran_small.load(Ordering::SeqCst) == 1
+        });
         let second = scope.spawn(|| {
             database.write(|txn| {
                 ran_large.fetch_add(1, Ordering::SeqCst);
@@ -305,7 +382,9 @@ fn a_transaction_that_does_not_fit_a_shared_frame_runs_again_alone() {
                 txn.put("t", b"large 2", &large)
             })
         });
-        until("the large one has tried", || ran_large.load(Ordering::SeqCst) == 1);
+        until("the large one has tried", || {
+            ran_large.load(Ordering::SeqCst) == 1
+        });
         drop(held);
         leader.join().expect("no panic").expect("committed");
         first.join().expect("no panic").expect("committed");
@@ -331,16 +410,24 @@ fn a_size_error_is_retried_even_if_the_closure_replaces_it() {
                 txn.put("t", "small", "")
             })
         });
-        until("the small transaction has run", || runs.load(Ordering::SeqCst) == 1);
-        scope.spawn(|| {
-            database.transact(|txn| -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
-                if runs.fetch_add(1, Ordering::SeqCst) == 1 {
-                    (0..20).try_for_each(|key| txn.put("t", [key], &value).map(drop)).map_err(|_| "an opaque error")?;
-                }
-                Ok(txn.put("t", "retried", "")?)
-            })
+        until("the small transaction has run", || {
+            runs.load(Ordering::SeqCst) == 1
         });
-        until("the large transaction has started", || runs.load(Ordering::SeqCst) == 2);
+        scope.spawn(|| {
+            database.transact(
+                |txn| -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
+                    if runs.fetch_add(1, Ordering::SeqCst) == 1 {
+                        (0..20)
+                            .try_for_each(|key| txn.put("t", [key], &value).map(drop))
+                            .map_err(|_| "an opaque error")?;
+                    }
+                    Ok(txn.put("t", "retried", "")?)
+                },
+            )
+        });
+        until("the large transaction has started", || {
+            runs.load(Ordering::SeqCst) == 2
+        });
         drop(stalled);
     });
     assert!(has(&database, b"small") && has(&database, b"retried") && !has(&database, &[0]));
@@ -354,28 +441,49 @@ fn many_threads_count_together() {
     let database = new(&disk);
     std::thread::scope(|scope| {
         for n in 0..THREADS {
-            let database =
-                database.with_durability(if n % 2 == 0 { Durability::EachCommit } else { Durability::Deferred });
+            let database = database.with_durability(if n % 2 == 0 {
+                Durability::EachCommit
+            } else {
+                Durability::Deferred
+            });
             scope.spawn(move || {
                 for _ in 0..EACH {
                     let work = |txn: &mut crate::Batch| {
                         let old = txn.get("t", b"count")?.map_or(Ok(0), |entry| {
-                            entry.value.to_vec().map(|bytes| u64::from_le_bytes(bytes.try_into().expect("8 bytes")))
+                            entry
+                                .value
+                                .to_vec()
+                                .map(|bytes| u64::from_le_bytes(bytes.try_into().expect("8 bytes")))
                         })?;
                         txn.put("t", b"count", &(old + 1).to_le_bytes())?;
                         Ok(old)
                     };
                     let committed = database.write(work).expect("committed");
                     let snapshot = database.read();
-                    let read = snapshot.get("t", b"count").expect("readable").expect("exists");
-                    let read = u64::from_le_bytes(read.value.to_vec().expect("readable").try_into().expect("8 bytes"));
+                    let read = snapshot
+                        .get("t", b"count")
+                        .expect("readable")
+                        .expect("exists");
+                    let read = u64::from_le_bytes(
+                        read.value
+                            .to_vec()
+                            .expect("readable")
+                            .try_into()
+                            .expect("8 bytes"),
+                    );
                     assert!(read > committed.value, "a commit is visible");
                 }
             });
         }
     });
     let snapshot = database.read();
-    let count = snapshot.get("t", b"count").expect("readable").expect("exists").value.to_vec().expect("readable");
+    let count = snapshot
+        .get("t", b"count")
+        .expect("readable")
+        .expect("exists")
+        .value
+        .to_vec()
+        .expect("readable");
     assert_eq!(count, (THREADS * EACH).to_le_bytes());
     check(database.engine());
 }

@@ -87,7 +87,9 @@ pub enum WriteError {
     #[error(transparent)]
     Batch(#[from] BatchError),
     /// The journal is closed, or stopped after a failure. The transaction was rolled back.
-    #[error("the transaction was not committed, and none will be until the database is opened again: {0}")]
+    #[error(
+        "the transaction was not committed, and none will be until the database is opened again: {0}"
+    )]
     NotCommitted(StorageError),
     /// A write or sync of the journal failed. Reopen the database to learn whether the transaction survived.
     #[error("the transaction's outcome is unknown until the database is opened again: {0}")]
@@ -111,11 +113,19 @@ impl From<ReadError> for WriteError {
 impl Database {
     /// Opens or creates the database in `directory`, with default options.
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
-        Self::open_with(Arc::new(RealDisk::new()), directory, EngineOptions::default())
+        Self::open_with(
+            Arc::new(RealDisk::new()),
+            directory,
+            EngineOptions::default(),
+        )
     }
 
     /// Like [`Self::open`], with a custom disk and options.
-    pub fn open_with(disk: Arc<dyn Disk>, directory: &Path, options: EngineOptions) -> Result<Self, OpenError> {
+    pub fn open_with(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: EngineOptions,
+    ) -> Result<Self, OpenError> {
         let engine = if Engine::exists(&*disk, directory)? {
             Engine::open(disk, directory, options)?.0
         } else {
@@ -130,20 +140,31 @@ impl Database {
         };
         engine.set_standalone();
         let committer = Arc::new(Committer::new(engine.clone()));
-        let database = Self { engine, committer, durability: Durability::EachCommit };
+        let database = Self {
+            engine,
+            committer,
+            durability: Durability::EachCommit,
+        };
         database.apply_journal_tail()?;
         Ok(database)
     }
 
     /// Applies the frames after the last known commit index. Without consensus, every durable frame is committed.
     fn apply_journal_tail(&self) -> Result<(), OpenError> {
-        let end = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
+        let end = self
+            .engine
+            .log_state()
+            .last
+            .map_or(0, |last| last.index.0 + 1);
         loop {
             let next = self.engine.applied().log_end().next_index().0;
             if next >= end {
                 return Ok(());
             }
-            for frame in self.engine.read_frames(LogIndex(next), LogIndex(end), 4 << 20)? {
+            for frame in self
+                .engine
+                .read_frames(LogIndex(next), LogIndex(end), 4 << 20)?
+            {
                 self.engine.apply(&frame)?;
             }
         }
@@ -153,7 +174,10 @@ impl Database {
     /// a durable commit also makes all earlier commits durable.
     #[must_use]
     pub fn with_durability(&self, durability: Durability) -> Self {
-        Self { durability, ..self.clone() }
+        Self {
+            durability,
+            ..self.clone()
+        }
     }
 
     /// Runs `work` as a transaction; the closure may run twice, so it should have no other side effects.
@@ -171,8 +195,13 @@ impl Database {
         &self,
         mut work: impl FnMut(&mut Txn<'_>) -> Result<T, E>,
     ) -> Result<Committed<T>, E> {
-        let (txn_id, result) = self.committer.write(self.durability, |batch| Txn::run(batch, &mut work))?;
-        Ok(Committed { txn_id, value: result? })
+        let (txn_id, result) = self
+            .committer
+            .write(self.durability, |batch| Txn::run(batch, &mut work))?;
+        Ok(Committed {
+            txn_id,
+            value: result?,
+        })
     }
 
     /// Like [`Self::transact`], so `work` may run twice, but with direct access to the [`Batch`].
@@ -183,8 +212,9 @@ impl Database {
         &self,
         mut work: impl FnMut(&mut Batch) -> Result<T, BatchError>,
     ) -> Result<Committed<T>, WriteError> {
-        let (txn_id, Ok(value)) =
-            self.committer.write(self.durability, |batch| work(batch).map(Ok::<T, Infallible>))?;
+        let (txn_id, Ok(value)) = self.committer.write(self.durability, |batch| {
+            work(batch).map(Ok::<T, Infallible>)
+        })?;
         Ok(Committed { txn_id, value })
     }
 

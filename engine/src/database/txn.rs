@@ -6,7 +6,9 @@ use calamus_disk::ids::TxnId;
 
 use super::committer::{Committer, Entered};
 use super::{Durability, WriteError};
-use crate::txn::{Batch, BatchError, BatchPages, DropProgress, Reserved, Savepoint, Tree, byte_bounds};
+use crate::txn::{
+    Batch, BatchError, BatchPages, DropProgress, Reserved, Savepoint, Tree, byte_bounds,
+};
 
 /// The transaction that [`Database::transact`](super::Database::transact) passes to its closure.
 ///
@@ -22,13 +24,22 @@ pub struct Txn<'a> {
 }
 
 impl Txn<'_> {
-    pub(super) fn run<R>(batch: &mut Batch, work: impl FnOnce(&mut Txn<'_>) -> R) -> Result<R, BatchError> {
-        let mut txn = Txn { batch, failure: None };
+    pub(super) fn run<R>(
+        batch: &mut Batch,
+        work: impl FnOnce(&mut Txn<'_>) -> R,
+    ) -> Result<R, BatchError> {
+        let mut txn = Txn {
+            batch,
+            failure: None,
+        };
         let result = work(&mut txn);
         txn.failure.map_or(Ok(result), Err)
     }
 
-    fn write<'t, T>(&'t mut self, write: impl FnOnce(&'t mut Batch) -> Result<T, BatchError>) -> Result<T, WriteError> {
+    fn write<'t, T>(
+        &'t mut self,
+        write: impl FnOnce(&'t mut Batch) -> Result<T, BatchError>,
+    ) -> Result<T, WriteError> {
         self.check()?;
         write(self.batch).map_err(|error| {
             if error.is_of_size() || matches!(error, BatchError::Read(_)) {
@@ -94,18 +105,31 @@ impl Txn<'_> {
     }
 
     /// Deletes a key with all its values. Returns the version of the deleted entry.
-    pub fn delete(&mut self, tree: &str, key: impl AsRef<[u8]>) -> Result<Option<TxnId>, WriteError> {
+    pub fn delete(
+        &mut self,
+        tree: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<TxnId>, WriteError> {
         self.write(|batch| batch.delete(tree, key.as_ref()))
     }
 
     /// Deletes the keys in a range and returns their number.
-    pub fn delete_range<K: AsRef<[u8]>>(&mut self, tree: &str, range: impl RangeBounds<K>) -> Result<u64, WriteError> {
+    pub fn delete_range<K: AsRef<[u8]>>(
+        &mut self,
+        tree: &str,
+        range: impl RangeBounds<K>,
+    ) -> Result<u64, WriteError> {
         let (start, end) = byte_bounds(&range);
         self.write(|batch| batch.delete_range(tree, start, end))
     }
 
     /// Adds a value to a key of a multi-value tree. Returns `false` if the key already has this value.
-    pub fn add(&mut self, tree: &str, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<bool, WriteError> {
+    pub fn add(
+        &mut self,
+        tree: &str,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<bool, WriteError> {
         self.write(|batch| batch.add(tree, key.as_ref(), value.as_ref()))
     }
 
@@ -161,10 +185,17 @@ pub struct WriteTxn<'a> {
 }
 
 impl<'a> WriteTxn<'a> {
-    pub(super) fn begin(committer: &'a Committer, durability: Durability) -> Result<Self, WriteError> {
+    pub(super) fn begin(
+        committer: &'a Committer,
+        durability: Durability,
+    ) -> Result<Self, WriteError> {
         let mut open = committer.enter(|open| open.batch.is_empty())?;
         open.batch.lend();
-        let txn = Self { committer, open: Some(open), durability };
+        let txn = Self {
+            committer,
+            open: Some(open),
+            durability,
+        };
         committer.wait_for_led()?;
         Ok(txn)
     }
@@ -174,7 +205,11 @@ impl<'a> WriteTxn<'a> {
         let open = self.open.as_mut().expect("the transaction is open");
         open.batch.take_back()?;
         open.admit()?;
-        let (txn_id, group) = self.open.take().expect("the transaction is open").keep(self.durability);
+        let (txn_id, group) = self
+            .open
+            .take()
+            .expect("the transaction is open")
+            .keep(self.durability);
         self.committer.settle(&group)?;
         Ok(txn_id)
     }

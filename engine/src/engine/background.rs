@@ -61,7 +61,8 @@ impl Bell {
     /// Waits until the bell rings or the timeout expires. Returns `false` if the thread must stop.
     fn wait(&self, timeout: Duration) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| !state.rung && !state.stopped, timeout);
+        self.changed
+            .wait_while_for(&mut state, |state| !state.rung && !state.stopped, timeout);
         state.rung = false;
         !state.stopped
     }
@@ -81,13 +82,18 @@ impl Bell {
 
     /// Sleeps for `pause`, or until the checkpoint is awaited.
     pub(super) fn pause_checkpoint(&self, pause: Duration) {
-        self.changed.wait_while_for(&mut self.state.lock(), |state| !state.stopped && state.awaiting == 0, pause);
+        self.changed.wait_while_for(
+            &mut self.state.lock(),
+            |state| !state.stopped && state.awaiting == 0,
+            pause,
+        );
     }
 
     /// Sleeps for `pause`, even if the bell rings. Returns `false` if the thread must stop.
     fn pause(&self, pause: Duration) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |state| !state.stopped, pause);
+        self.changed
+            .wait_while_for(&mut state, |state| !state.stopped, pause);
         !state.stopped
     }
 }
@@ -104,11 +110,18 @@ impl BackgroundThreads {
     pub(super) fn start(core: &Arc<Core>) -> Result<Self, StorageError> {
         let spawn = |name: &str, run: fn(&Core)| {
             let shared = core.clone();
-            let thread = std::thread::Builder::new().name(name.into()).spawn(move || run(&shared));
-            thread.map_err(|error| StorageError::io(&core.directory, 0, "start a thread for", &error))
+            let thread = std::thread::Builder::new()
+                .name(name.into())
+                .spawn(move || run(&shared));
+            thread
+                .map_err(|error| StorageError::io(&core.directory, 0, "start a thread for", &error))
         };
         // Created first, so that a failed spawn closes the journal.
-        let mut threads = Self { core: core.clone(), checkpoint: None, scrub: None };
+        let mut threads = Self {
+            core: core.clone(),
+            checkpoint: None,
+            scrub: None,
+        };
         if core.options.background {
             threads.checkpoint = Some(spawn("checkpoint", run)?);
             if core.options.scrub_bytes_per_second > 0 {
@@ -143,18 +156,30 @@ fn join(name: &str, thread: Option<JoinHandle<()>>) {
 fn run(core: &Core) {
     if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint_when_due(core))) {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-        let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
-        core.fail(&StorageError::Poisoned(format!("the checkpoint thread panicked: {text}")));
+        let text = text
+            .or_else(|| panic.downcast_ref::<String>().cloned())
+            .unwrap_or_default();
+        core.fail(&StorageError::Poisoned(format!(
+            "the checkpoint thread panicked: {text}"
+        )));
     }
 }
 
 fn checkpoint_when_due(core: &Core) {
     tend_space(core);
     let mut short = false;
-    while core.bell.wait(if core.needs_polling() { POLL_INTERVAL } else { Duration::MAX }) {
+    while core.bell.wait(if core.needs_polling() {
+        POLL_INTERVAL
+    } else {
+        Duration::MAX
+    }) {
         tend_space(core);
         while core.checkpoint_due(&core.store()) {
-            let speed = if core.wants_room(&core.store()) { Speed::Full } else { Speed::Spread };
+            let speed = if core.wants_room(&core.store()) {
+                Speed::Full
+            } else {
+                Speed::Spread
+            };
             match core.checkpoint_at(speed) {
                 Ok(_) => {
                     if std::mem::take(&mut short) {
@@ -200,19 +225,30 @@ impl Core {
             return Ok(());
         }
         // Leave enough free for the accepted writes.
-        let unneeded = space.free_bytes.unwrap_or(0).saturating_sub(space.needed_bytes);
-        self.reserve.fill(unneeded.saturating_sub(sizes.space.low_bytes));
+        let unneeded = space
+            .free_bytes
+            .unwrap_or(0)
+            .saturating_sub(space.needed_bytes);
+        self.reserve
+            .fill(unneeded.saturating_sub(sizes.space.low_bytes));
         Ok(())
     }
 
     /// Whether a checkpoint is due. One that readers would block entirely is never due.
     pub(super) fn checkpoint_due(&self, store: &Store) -> bool {
-        store.readers.checkpoint_snapshot().is_some_and(|reachable| self.due_up_to(store, reachable.applied.log_id))
+        store
+            .readers
+            .checkpoint_snapshot()
+            .is_some_and(|reachable| self.due_up_to(store, reachable.applied.log_id))
     }
 
     fn due_up_to(&self, store: &Store, target: Option<LogId>) -> bool {
         let checkpointed = self.meta.checkpoint().log_end();
-        let distance = if self.is_crowded(store, 0) { LEAST_CHECKPOINT_BYTES } else { self.sizes().checkpoint_bytes };
+        let distance = if self.is_crowded(store, 0) {
+            LEAST_CHECKPOINT_BYTES
+        } else {
+            self.sizes().checkpoint_bytes
+        };
         target > checkpointed.previous
             && (store.versions.bytes() >= self.options.version_bytes_limit / 2
                 || self.is_short_of_space(store)

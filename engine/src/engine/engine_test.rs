@@ -5,7 +5,9 @@ use std::sync::Arc;
 use calamus_disk::ids::{DatabaseId, LogId, TxnId};
 use calamus_disk::{Disk, RealDisk};
 
-use super::rig_test::{append, check, commit, contents, create, data_bytes, frame_of, identity, options};
+use super::rig_test::{
+    append, check, commit, contents, create, data_bytes, frame_of, identity, options,
+};
 use super::{Engine, EngineOptions};
 use crate::care::verify::check_pages;
 use crate::journal::{Frame, FrameKind};
@@ -32,12 +34,26 @@ fn commits_survive_reopening() {
         // No later frame marks the last frame as committed, so the caller must apply it.
         if engine.applied().txn_id == TxnId(0) {
             let frame = engine
-                .read_frames(calamus_disk::ids::LogIndex(0), calamus_disk::ids::LogIndex(1), 1)
+                .read_frames(
+                    calamus_disk::ids::LogIndex(0),
+                    calamus_disk::ids::LogIndex(1),
+                    1,
+                )
                 .expect("kept")
                 .remove(0);
-            assert!(matches!(engine.apply(&frame), Ok(Applied::Record { how: Published::Decoded, .. })));
+            assert!(matches!(
+                engine.apply(&frame),
+                Ok(Applied::Record {
+                    how: Published::Decoded,
+                    ..
+                })
+            ));
         }
-        assert_eq!(contents(&engine, "t"), BTreeMap::from([(b"k".to_vec(), b"v".to_vec())]), "{report:?}");
+        assert_eq!(
+            contents(&engine, "t"),
+            BTreeMap::from([(b"k".to_vec(), b"v".to_vec())]),
+            "{report:?}"
+        );
         check(&engine);
         if checkpoint {
             engine.checkpoint().unwrap();
@@ -60,7 +76,9 @@ fn a_rolled_back_transaction_leaves_the_rest_of_its_batch() {
     batch.begin_txn();
     batch.put("t", b"a", &[7; 100_000]).expect("fits");
     batch.put("t", b"b", &[8; 3_000]).expect("fits");
-    batch.delete_range("t", Bound::Unbounded, Bound::Unbounded).unwrap();
+    batch
+        .delete_range("t", Bound::Unbounded, Bound::Unbounded)
+        .unwrap();
     batch.create_tree("u").unwrap();
     batch.rollback_txn();
     batch.begin_txn();
@@ -70,9 +88,19 @@ fn a_rolled_back_transaction_leaves_the_rest_of_its_batch() {
     let frame = frame_of(&engine, &staged);
     append(&engine, vec![frame.clone()]);
     engine.apply(&frame).expect("applies");
-    let expected = BTreeMap::from([(b"a".to_vec(), b"1".to_vec()), (b"c".to_vec(), b"3".to_vec())]);
+    let expected = BTreeMap::from([
+        (b"a".to_vec(), b"1".to_vec()),
+        (b"c".to_vec(), b"3".to_vec()),
+    ]);
     assert_eq!(contents(&engine, "t"), expected);
-    assert!(!engine.read().trees().expect("readable").iter().any(|(name, _)| name == "u"));
+    assert!(
+        !engine
+            .read()
+            .trees()
+            .expect("readable")
+            .iter()
+            .any(|(name, _)| name == "u")
+    );
     check(&engine);
 }
 
@@ -88,13 +116,18 @@ fn dropping_staged_batches_goes_back_to_the_applied_state() {
     for round in 0..3_u8 {
         let mut batch = engine.begin_batch().unwrap();
         batch.begin_txn();
-        batch.put("t", &[b'x', round], &[round; 9_000]).expect("fits");
+        batch
+            .put("t", &[b'x', round], &[round; 9_000])
+            .expect("fits");
         batch.commit_txn();
         batch.seal(1).expect("fits").expect("changed something");
     }
     assert_eq!(engine.staged().batches, 3);
     engine.drop_staged();
-    assert_eq!((engine.staged().batches, engine.staged().newest_txn), (0, TxnId(1)));
+    assert_eq!(
+        (engine.staged().batches, engine.staged().newest_txn),
+        (0, TxnId(1))
+    );
     commit(&engine, |batch| {
         batch.put("t", b"next", b"2").expect("fits");
     });
@@ -120,16 +153,29 @@ fn overwriting_a_large_value_with_a_similar_one_records_all_of_it() {
         .expect("a new version");
         let bytes = frame.payload().bytes();
         let record = crate::store::record::Record::decode(bytes).expect("a record");
-        let put = record.operations.iter().find(|operation| operation.key == b"k").expect("the put");
-        let ValueAt::Run(start, length) = put.value else { panic!("{:?}", put.value) };
-        let pages =
-            bytes[start as usize..].chunks(PAGE_BYTES).take(value.len().div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
-        let mut found: Vec<u8> = pages.flat_map(|page| &page[PAGE_HEADER_BYTES..]).copied().collect();
+        let put = record
+            .operations
+            .iter()
+            .find(|operation| operation.key == b"k")
+            .expect("the put");
+        let ValueAt::Run(start, length) = put.value else {
+            panic!("{:?}", put.value)
+        };
+        let pages = bytes[start as usize..]
+            .chunks(PAGE_BYTES)
+            .take(value.len().div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
+        let mut found: Vec<u8> = pages
+            .flat_map(|page| &page[PAGE_HEADER_BYTES..])
+            .copied()
+            .collect();
         found.truncate(length as usize);
         assert!(found == value, "the record contains the whole value");
         append(&follower, vec![frame.clone()]);
         follower.apply(&frame).expect("applies");
-        assert_eq!(contents(&follower, "t"), BTreeMap::from([(b"k".to_vec(), value.clone())]));
+        assert_eq!(
+            contents(&follower, "t"),
+            BTreeMap::from([(b"k".to_vec(), value.clone())])
+        );
     }
     check(&follower);
 }
@@ -138,8 +184,18 @@ fn overwriting_a_large_value_with_a_similar_one_records_all_of_it() {
 fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let small = EngineOptions { version_bytes_limit: 128 << 10, ..options() };
-    let engine = Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), small).unwrap();
+    let small = EngineOptions {
+        version_bytes_limit: 128 << 10,
+        ..options()
+    };
+    let engine = Engine::create(
+        disk.clone(),
+        home.path(),
+        &identity(1),
+        DatabaseId(9),
+        small,
+    )
+    .unwrap();
     let put = |round: u8| {
         commit(&engine, |batch| {
             batch.create_tree("t").unwrap();
@@ -152,18 +208,34 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     for round in 2..=11 {
         put(round);
     }
-    assert!(matches!(reader.get("t", &[1]), Err(ReadError::Expired)), "versions take far more than their bound");
-    assert_eq!(engine.checkpoint().unwrap().at, at, "the reader may still hold slices");
+    assert!(
+        matches!(reader.get("t", &[1]), Err(ReadError::Expired)),
+        "versions take far more than their bound"
+    );
+    assert_eq!(
+        engine.checkpoint().unwrap().at,
+        at,
+        "the reader may still hold slices"
+    );
     drop(engine);
     drop(reader);
     let (engine, _) = Engine::open(disk, home.path(), small).expect("opens");
-    let rest = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
+    let rest = engine
+        .applied()
+        .log_id
+        .map_or(0, |log_id| log_id.index.0 + 1);
     for index in (rest..11).map(calamus_disk::ids::LogIndex) {
-        engine.apply(&engine.read_frames(index, index.next(), 1).expect("kept")[0]).expect("applies");
+        engine
+            .apply(&engine.read_frames(index, index.next(), 1).expect("kept")[0])
+            .expect("applies");
     }
     assert_eq!(contents(&engine, "t").len(), 11);
     engine.checkpoint().unwrap();
-    assert_eq!(engine.checkpointed(), engine.applied(), "no reader blocks the checkpoint");
+    assert_eq!(
+        engine.checkpointed(),
+        engine.applied(),
+        "no reader blocks the checkpoint"
+    );
     check(&engine);
 }
 
@@ -177,7 +249,13 @@ fn a_record_that_does_not_build_on_the_state_is_void() {
     })
     .expect("changed something");
     // The same record again, under the next index: it builds on txn 0, and the state is txn 1.
-    let again = Frame::encode(FrameKind::Record, LogId::new(2, 1), None, engine.last_chain(), frame.payload().clone());
+    let again = Frame::encode(
+        FrameKind::Record,
+        LogId::new(2, 1),
+        None,
+        engine.last_chain(),
+        frame.payload().clone(),
+    );
     append(&engine, vec![again.clone()]);
     let before = engine.applied();
     assert_eq!(engine.apply(&again).unwrap(), Applied::Void);
@@ -204,7 +282,10 @@ fn a_flipped_byte_in_a_page_version_stops_the_follower_at_the_next_change() {
             follower.apply(&frame).expect("applies");
             flip_a_leaf(&follower);
         } else {
-            let error = follower.apply(&frame).expect_err("the page differs").to_string();
+            let error = follower
+                .apply(&frame)
+                .expect_err("the page differs")
+                .to_string();
             assert!(error.contains("differs from the leader's"), "{error}");
         }
     }
@@ -215,16 +296,26 @@ fn a_flipped_byte_in_a_page_version_stops_the_follower_at_the_next_change() {
 fn flip_a_leaf(engine: &Engine) {
     let store = engine.core.store();
     let read = engine.read();
-    let root = read.tree("t").expect("readable").unwrap().root.expect("not empty");
+    let root = read
+        .tree("t")
+        .expect("readable")
+        .unwrap()
+        .root
+        .expect("not empty");
     let txn = read.txn_id();
     drop(read);
-    let Some(crate::store::versions::Image::Page(page)) = store.versions.newest_at(root, txn) else {
+    let Some(crate::store::versions::Image::Page(page)) = store.versions.newest_at(root, txn)
+    else {
         panic!("a version")
     };
     let mut page = (*page).clone();
     page.bytes_mut()[4_000] ^= 1;
     store.versions.drop_version(root, txn);
-    store.versions.push(root, txn, crate::store::versions::Image::Page(Arc::new(page)));
+    store.versions.push(
+        root,
+        txn,
+        crate::store::versions::Image::Page(Arc::new(page)),
+    );
 }
 
 #[test]
@@ -254,7 +345,10 @@ fn a_batch_staged_on_another_batch_of_the_same_txn_id_is_void() {
     }
     assert!(matches!(applied[0], Applied::Record { .. }));
     assert_eq!(applied[1..], [Applied::Void, Applied::Void]);
-    assert_eq!(contents(&engine, "t"), BTreeMap::from([(b"k".to_vec(), b"first".to_vec())]));
+    assert_eq!(
+        contents(&engine, "t"),
+        BTreeMap::from([(b"k".to_vec(), b"first".to_vec())])
+    );
     check(&engine);
 }
 
@@ -269,7 +363,12 @@ fn the_record_header_matches_its_golden_bytes() {
         batch.put("t", b"k", b"v").expect("fits");
     })
     .expect("changed something");
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
     let expected = [
         "43524543",
         "0200",
@@ -297,7 +396,11 @@ fn an_emptied_group_frees_its_bitmap() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let large = EngineOptions {
-        journal: JournalOptions { segment_bytes: 32 << 20, mode: JournalMode::Inline, ..JournalOptions::default() },
+        journal: JournalOptions {
+            segment_bytes: 32 << 20,
+            mode: JournalMode::Inline,
+            ..JournalOptions::default()
+        },
         ..options()
     };
     let engine = Engine::create(disk, home.path(), &identity(1), DatabaseId(9), large).unwrap();
@@ -309,7 +412,9 @@ fn an_emptied_group_frees_its_bitmap() {
             batch.put("t", &[number], &value).expect("fits");
         });
         number += 1;
-        engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+        engine
+            .purge(engine.applied().log_id.expect("not empty"))
+            .unwrap();
         engine.checkpoint().unwrap();
     }
     commit(&engine, |batch| {
@@ -319,8 +424,15 @@ fn an_emptied_group_frees_its_bitmap() {
     let read = engine.read();
     let report = check_pages(&read, &mut |_| {}).expect("readable");
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(report.digest, engine.applied().digest, "the digest excludes the freed bitmap");
+    assert_eq!(
+        report.digest,
+        engine.applied().digest,
+        "the digest excludes the freed bitmap"
+    );
     drop(read);
     engine.checkpoint().unwrap();
-    assert_eq!(data_bytes(home.path()).len() as u64, engine.status().page_count * 8192);
+    assert_eq!(
+        data_bytes(home.path()).len() as u64,
+        engine.status().page_count * 8192
+    );
 }

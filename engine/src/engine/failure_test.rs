@@ -31,7 +31,11 @@ fn expected(keys: std::ops::Range<u8>) -> BTreeMap<Vec<u8>, Vec<u8>> {
 
 /// Options under which every second commit makes a checkpoint due.
 fn eager() -> EngineOptions {
-    EngineOptions { background: true, checkpoint_journal_bytes: 1, ..options() }
+    EngineOptions {
+        background: true,
+        checkpoint_journal_bytes: 1,
+        ..options()
+    }
 }
 
 #[test]
@@ -52,7 +56,10 @@ fn a_checkpoint_without_space_can_be_retried_and_loses_nothing() {
         put(&engine, 2);
         let error = engine.checkpoint().expect_err("no space");
         assert!(error.is_no_space(), "{error}");
-        assert_eq!((engine.status().failed, engine.checkpointed()), (None, before));
+        assert_eq!(
+            (engine.status().failed, engine.checkpointed()),
+            (None, before)
+        );
         put(&engine, 3);
         check(&engine);
         assert_eq!(contents(&engine, "t"), expected(0..4));
@@ -68,7 +75,11 @@ fn a_checkpoint_without_space_can_be_retried_and_loses_nothing() {
     assert_eq!(engine.checkpointed(), engine.applied());
     assert_eq!(contents(&engine, "t"), expected(0..4));
     drop(engine);
-    check(&Engine::open(disk, Path::new("/db"), options()).expect("opens").0);
+    check(
+        &Engine::open(disk, Path::new("/db"), options())
+            .expect("opens")
+            .0,
+    );
 }
 
 #[test]
@@ -87,7 +98,9 @@ fn background_checkpoints_resume_when_space_returns() {
     assert!(engine.checkpoint().expect_err("no space").is_no_space());
     assert_eq!(engine.status().failed, None);
     disk.set_space_limit(None);
-    results.recv_timeout(TIMEOUT).expect("a checkpoint finishes");
+    results
+        .recv_timeout(TIMEOUT)
+        .expect("a checkpoint finishes");
     put(&engine, 3);
     put(&engine, 4);
     results.recv_timeout(TIMEOUT).expect("the next one, too");
@@ -122,7 +135,10 @@ fn a_blocked_checkpoint_starts_when_the_reader_closes_without_further_writes() {
         drop(reader);
         let started = Instant::now();
         while engine.checkpointed().log_id < engine.applied().log_id {
-            assert!(started.elapsed() < TIMEOUT, "in round {round} no checkpoint begins");
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "in round {round} no checkpoint begins"
+            );
             std::thread::yield_now();
         }
     }
@@ -153,7 +169,16 @@ fn a_stalled_sync_of_node_meta_blocks_no_status_query() {
     let _syncing = engine.core.meta.lock();
     let (asked, (answer, answers)) = (engine.clone(), mpsc::channel());
     std::thread::spawn(move || {
-        answer.send((asked.identity(), asked.checkpointed(), asked.status(), asked.purge_limit())).is_ok()
+        answer
+            .send((
+                asked.identity(),
+                asked.checkpointed(),
+                asked.status(),
+                asked.purge_limit(),
+            ))
+            .is_ok()
     });
-    answers.recv_timeout(TIMEOUT).expect("none of them waits for the sync");
+    answers
+        .recv_timeout(TIMEOUT)
+        .expect("none of them waits for the sync");
 }

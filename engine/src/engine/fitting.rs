@@ -51,7 +51,9 @@ impl Engine {
         let (usage, sizes) = (self.core.usage(&store), self.core.sizes());
         let with_journal = bytes.saturating_add(self.core.seed_journal_bytes(&store));
         let space = self.core.space(&store);
-        let needed = with_journal.saturating_add(space.needed_bytes).saturating_add(sizes.space.high_bytes);
+        let needed = with_journal
+            .saturating_add(space.needed_bytes)
+            .saturating_add(sizes.space.high_bytes);
         let without_own_files = usage.free.saturating_add(usage.journal + usage.data);
         // At a worse level, another program has filled the disk, and may release it again.
         let is_own_doing = space.level <= SpaceLevel::NoGrowth;
@@ -82,7 +84,10 @@ impl Core {
 
     /// Measures the disk, and fits the sizes to it.
     pub(super) fn fit_sizes(&self, store: &Store) {
-        let sizes = self.options.sizes().fit(self.options.fitted_sizes(), self.usage(store));
+        let sizes = self
+            .options
+            .sizes()
+            .fit(self.options.fitted_sizes(), self.usage(store));
         *self.sizes.lock() = sizes;
         self.reserve.set_wanted(sizes.space.reserve_bytes);
         store.journal.limit_room(sizes.segment_bytes);
@@ -91,8 +96,17 @@ impl Core {
     /// At a start, gives back most of a reserve that is far too large for its disk.
     pub(super) fn trim_reserve(&self, store: &Store) {
         let usage = self.usage(store);
-        let without_reserve = Usage { free: usage.free.saturating_add(usage.reserve), reserve: 0, ..usage };
-        let fitting = self.options.sizes().fit(self.options.fitted_sizes(), without_reserve).space.reserve_bytes;
+        let without_reserve = Usage {
+            free: usage.free.saturating_add(usage.reserve),
+            reserve: 0,
+            ..usage
+        };
+        let fitting = self
+            .options
+            .sizes()
+            .fit(self.options.fitted_sizes(), without_reserve)
+            .space
+            .reserve_bytes;
         if usage.reserve > 2 * fitting {
             self.reserve.shrink(usage.reserve - fitting);
         }
@@ -104,7 +118,11 @@ impl Core {
     }
 
     fn is_within_margin(&self, space: &Space) -> bool {
-        let Sizes { space: marks, margin_bytes, .. } = self.sizes();
+        let Sizes {
+            space: marks,
+            margin_bytes,
+            ..
+        } = self.sizes();
         let high_mark = marks.reserve_bytes.saturating_add(marks.high_bytes);
         margin_bytes > 0 && space.room_bytes() < high_mark.saturating_add(margin_bytes)
     }
@@ -128,7 +146,10 @@ impl Core {
         let checkpoints = self.counters.checkpoints.load(Ordering::Relaxed);
         let mut wait = self.space_wait.lock();
         let same_checkpoint = wait.filter(|wait| wait.checkpoints == checkpoints);
-        let current = same_checkpoint.unwrap_or_else(|| SpaceWait { since: Instant::now(), checkpoints });
+        let current = same_checkpoint.unwrap_or_else(|| SpaceWait {
+            since: Instant::now(),
+            checkpoints,
+        });
         *wait = Some(current);
         current.since.elapsed() < LONGEST_WAIT
     }
@@ -136,8 +157,13 @@ impl Core {
     /// Whether a checkpoint or a purge would free space.
     fn can_make_room(&self, store: &Store) -> bool {
         let next = self.meta.checkpoint().log_end().next_index();
-        let reachable = store.readers.checkpoint_snapshot().and_then(|snapshot| snapshot.applied.log_id);
+        let reachable = store
+            .readers
+            .checkpoint_snapshot()
+            .and_then(|snapshot| snapshot.applied.log_id);
         journal_distance(store, next, reachable) >= Some(LEAST_CHECKPOINT_BYTES)
-            || store.journal.can_shrink(self.with_purge_bound(store, |bound| bound))
+            || store
+                .journal
+                .can_shrink(self.with_purge_bound(store, |bound| bound))
     }
 }

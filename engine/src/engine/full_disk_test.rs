@@ -21,8 +21,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn small() -> EngineOptions {
     EngineOptions {
-        journal: JournalOptions { segment_bytes: SEGMENT_BYTES, ..options().journal },
-        space: SpaceOptions { reserve_bytes: 4 << 20, low_bytes: 1 << 20, high_bytes: 2 << 20 },
+        journal: JournalOptions {
+            segment_bytes: SEGMENT_BYTES,
+            ..options().journal
+        },
+        space: SpaceOptions {
+            reserve_bytes: 4 << 20,
+            low_bytes: 1 << 20,
+            high_bytes: 2 << 20,
+        },
         retention_bytes: 0,
         ..options()
     }
@@ -59,8 +66,13 @@ struct TrackedDatabase {
 impl TrackedDatabase {
     fn begin(disk: &SimDisk, options: EngineOptions) -> Self {
         let database = open(disk, options);
-        database.write(|txn| txn.create_tree("t").map(drop)).expect("there is space");
-        Self { database, held: BTreeMap::new() }
+        database
+            .write(|txn| txn.create_tree("t").map(drop))
+            .expect("there is space");
+        Self {
+            database,
+            held: BTreeMap::new(),
+        }
     }
 
     fn engine(&self) -> &Engine {
@@ -79,7 +91,10 @@ impl TrackedDatabase {
             (Ok(_), Some(value)) => drop(self.held.insert(name.to_vec(), value)),
             (Ok(_), None) => drop(self.held.remove(&name[..])),
             (Err(WriteError::Batch(BatchError::DiskFull(full))), _) => {
-                assert!(full.to_string().contains(HOME) && full.to_string().contains("Free space"), "{full}");
+                assert!(
+                    full.to_string().contains(HOME) && full.to_string().contains("Free space"),
+                    "{full}"
+                );
                 return false;
             }
             (Err(other), _) => panic!("{other}"),
@@ -101,7 +116,11 @@ impl TrackedDatabase {
 
     /// Checks that the contents survive a kill and a power cut.
     fn verify_after_crash(&self, disk: &SimDisk, options: EngineOptions) {
-        for left in [disk.kill(), disk.crash(CrashChoice::LoseAll), disk.crash(CrashChoice::Seeded(7))] {
+        for left in [
+            disk.kill(),
+            disk.crash(CrashChoice::LoseAll),
+            disk.crash(CrashChoice::Seeded(7)),
+        ] {
             let database = open(&left, options);
             assert_eq!(contents(database.engine(), "t"), self.held);
             check(database.engine());
@@ -113,7 +132,11 @@ impl TrackedDatabase {
 fn the_space_level_decides_on_writes_and_deletes_free_space() {
     let disk = SimDisk::new(1);
     let mut tracked = TrackedDatabase::begin(&disk, small());
-    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is filled first");
+    assert_eq!(
+        tracked.engine().space().reserve_bytes,
+        4 << 20,
+        "the reserve is filled first"
+    );
     disk.set_space_limit(Some(used(&disk) + (6 << 20)));
     let mut key = 0;
     while tracked.change_or_tend(key, Some(1)) {
@@ -121,7 +144,10 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     }
     assert!(key > 50, "{key} entries fit 6 MiB without the marks");
     assert_eq!(tracked.engine().space().level, SpaceLevel::NoGrowth);
-    assert!(tracked.change_or_tend(0, Some(2)), "an overwrite is accepted");
+    assert!(
+        tracked.change_or_tend(0, Some(2)),
+        "an overwrite is accepted"
+    );
     tracked.verify();
     tracked.verify_after_crash(&disk, small());
 
@@ -130,13 +156,23 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     assert_eq!(tracked.engine().space().free_bytes, Some(0));
     tend(tracked.engine());
     assert_eq!(tracked.engine().space().level, SpaceLevel::DeletesOnly);
-    assert!(!tracked.change_or_tend(0, Some(3)), "even an overwrite is rejected");
     assert!(
-        tracked.database.write(|txn| txn.get("t", b"x").map(drop)).is_ok(),
+        !tracked.change_or_tend(0, Some(3)),
+        "even an overwrite is rejected"
+    );
+    assert!(
+        tracked
+            .database
+            .write(|txn| txn.get("t", b"x").map(drop))
+            .is_ok(),
         "a read-only transaction needs no space"
     );
     for key in (10..key).rev() {
-        assert!(tracked.change_or_tend(key, None), "{:?}", tracked.engine().space());
+        assert!(
+            tracked.change_or_tend(key, None),
+            "{:?}",
+            tracked.engine().space()
+        );
     }
     tracked.verify();
     tracked.verify_after_crash(&disk, small());
@@ -144,8 +180,17 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     // The deletes alone have freed enough space.
     tend(tracked.engine());
     tend(tracked.engine());
-    assert_eq!(tracked.engine().space().level, SpaceLevel::Normal, "{:?}", tracked.engine().space());
-    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is full");
+    assert_eq!(
+        tracked.engine().space().level,
+        SpaceLevel::Normal,
+        "{:?}",
+        tracked.engine().space()
+    );
+    assert_eq!(
+        tracked.engine().space().reserve_bytes,
+        4 << 20,
+        "the reserve is full"
+    );
     assert!(tracked.change(0, Some(4)));
     tracked.verify();
 }
@@ -163,9 +208,16 @@ fn an_empty_reserve_rejects_all_writes_until_space_returns() {
     tracked.verify();
     tracked.verify_after_crash(&disk, small());
     disk.set_space_limit(None);
-    assert!(tracked.change(1, Some(1)), "each write measures the space again");
+    assert!(
+        tracked.change(1, Some(1)),
+        "each write measures the space again"
+    );
     tend(tracked.engine());
-    assert_eq!(tracked.engine().space().reserve_bytes, 4 << 20, "the reserve is full again");
+    assert_eq!(
+        tracked.engine().space().reserve_bytes,
+        4 << 20,
+        "the reserve is full again"
+    );
     tracked.verify();
 }
 
@@ -190,23 +242,36 @@ fn a_full_disk_at_any_point_leaves_no_partial_write() {
         tracked.verify();
         disk.set_space_limit(None);
         for key in 0..40 {
-            assert!(tracked.change_or_tend(key, Some(9)), "limit {turn}: there is space again");
+            assert!(
+                tracked.change_or_tend(key, Some(9)),
+                "limit {turn}: there is space again"
+            );
         }
         tracked.engine().checkpoint().expect("there is space again");
         tracked.verify();
         let held = std::mem::take(&mut tracked.held);
         drop(tracked);
-        assert_eq!(contents(open(&disk, small()).engine(), "t"), held, "limit {turn}, {accepted} accepted");
+        assert_eq!(
+            contents(open(&disk, small()).engine(), "t"),
+            held,
+            "limit {turn}, {accepted} accepted"
+        );
     }
 }
 
 /// The space disappears between admission and the write, so the reserve must provide it.
 #[test]
 fn a_segment_or_a_checkpoint_that_finds_no_space_takes_it_from_the_reserve() {
-    let space = SpaceOptions { reserve_bytes: 32 * SEGMENT_BYTES, ..SpaceOptions::default() };
+    let space = SpaceOptions {
+        reserve_bytes: 32 * SEGMENT_BYTES,
+        ..SpaceOptions::default()
+    };
     let options = EngineOptions { space, ..small() };
     let mut injected = 0;
-    for (turn, part) in ["spare-1", "spare-2", "spare-3", "data"].into_iter().enumerate() {
+    for (turn, part) in ["spare-1", "spare-2", "spare-3", "data"]
+        .into_iter()
+        .enumerate()
+    {
         for after in 0..3 {
             let disk = SimDisk::new(turn as u64);
             let mut tracked = TrackedDatabase::begin(&disk, options);
@@ -214,7 +279,10 @@ fn a_segment_or_a_checkpoint_that_finds_no_space_takes_it_from_the_reserve() {
             for step in 0..30 {
                 assert!(tracked.change(step, Some(1)));
                 if step % 8 == 7 {
-                    tracked.engine().checkpoint().expect("the reserve has space");
+                    tracked
+                        .engine()
+                        .checkpoint()
+                        .expect("the reserve has space");
                 }
             }
             injected += disk.faults_happened();
@@ -229,8 +297,15 @@ fn a_segment_or_a_checkpoint_that_finds_no_space_takes_it_from_the_reserve() {
 #[test]
 fn a_journal_that_finds_no_space_waits_for_it() {
     let disk = SimDisk::new(3);
-    let journal = JournalOptions { mode: JournalMode::Threaded, ..small().journal };
-    let options = EngineOptions { journal, space: SpaceOptions::default(), ..small() };
+    let journal = JournalOptions {
+        mode: JournalMode::Threaded,
+        ..small().journal
+    };
+    let options = EngineOptions {
+        journal,
+        space: SpaceOptions::default(),
+        ..small()
+    };
     let tracked = TrackedDatabase::begin(&disk, options);
     let engine = tracked.engine();
     disk.set_space_limit(Some(used(&disk) - SEGMENT_BYTES));
@@ -243,12 +318,19 @@ fn a_journal_that_finds_no_space_waits_for_it() {
         let frame = frame_of(engine, &batch.seal(1).expect("fits").expect("changed"));
         let done = done.clone();
         engine
-            .append(vec![frame], Box::new(move |outcome| done.send((key, outcome)).expect("the test waits")))
+            .append(
+                vec![frame],
+                Box::new(move |outcome| done.send((key, outcome)).expect("the test waits")),
+            )
             .expect("accepted");
     }
     let started = Instant::now();
     while !engine.status().starved {
-        assert!(started.elapsed() < TIMEOUT, "it never waits for space: {:?}", engine.space());
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "it never waits for space: {:?}",
+            engine.space()
+        );
         std::thread::yield_now();
     }
     let before = results.try_iter().count();
@@ -262,15 +344,28 @@ fn a_journal_that_finds_no_space_waits_for_it() {
     }
     assert!(!engine.status().starved);
     catch_up(engine);
-    commit(engine, |batch| assert_eq!(batch.put("t", b"x", b"y").expect("fits"), None)).expect("a change");
+    commit(engine, |batch| {
+        assert_eq!(batch.put("t", b"x", b"y").expect("fits"), None)
+    })
+    .expect("a change");
     check(engine);
 }
 
 #[test]
 fn a_closed_engine_waits_for_no_space() {
     let disk = SimDisk::new(4);
-    let journal = JournalOptions { mode: JournalMode::Threaded, ..small().journal };
-    let tracked = TrackedDatabase::begin(&disk, EngineOptions { journal, space: SpaceOptions::default(), ..small() });
+    let journal = JournalOptions {
+        mode: JournalMode::Threaded,
+        ..small().journal
+    };
+    let tracked = TrackedDatabase::begin(
+        &disk,
+        EngineOptions {
+            journal,
+            space: SpaceOptions::default(),
+            ..small()
+        },
+    );
     let engine = tracked.engine().clone();
     disk.set_space_limit(Some(1));
     let (done, results) = mpsc::channel();
@@ -284,7 +379,10 @@ fn a_closed_engine_waits_for_no_space() {
         };
         let done = done.clone();
         engine
-            .append(vec![frame], Box::new(move |outcome| done.send(outcome).expect("the test waits")))
+            .append(
+                vec![frame],
+                Box::new(move |outcome| done.send(outcome).expect("the test waits")),
+            )
             .expect("accepted");
     }
     engine.close();

@@ -26,8 +26,17 @@ pub struct Vote {
 impl Vote {
     /// Layout, little endian: term u64, has-node flag u8, node u64, committed flag u8.
     pub(crate) fn encode(self) -> Vec<u8> {
-        let (term, node) = (self.term.0.to_le_bytes(), self.node.unwrap_or_default().0.to_le_bytes());
-        [&term[..], &[self.node.is_some().into()], &node, &[self.committed.into()]].concat()
+        let (term, node) = (
+            self.term.0.to_le_bytes(),
+            self.node.unwrap_or_default().0.to_le_bytes(),
+        );
+        [
+            &term[..],
+            &[self.node.is_some().into()],
+            &node,
+            &[self.committed.into()],
+        ]
+        .concat()
     }
 
     /// An empty payload means that the node has not voted yet.
@@ -35,12 +44,18 @@ impl Vote {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let bytes: &[u8; 18] = bytes.try_into().map_err(|_| "the vote has the wrong length")?;
+        let bytes: &[u8; 18] = bytes
+            .try_into()
+            .map_err(|_| "the vote has the wrong length")?;
         if bytes[8] > 1 || bytes[17] > 1 {
             return Err("a flag is neither 0 nor 1");
         }
         let node = (bytes[8] == 1).then(|| RaftId(u64_at(bytes, 9)));
-        Ok(Some(Self { term: Term(u64_at(bytes, 0)), node, committed: bytes[17] == 1 }))
+        Ok(Some(Self {
+            term: Term(u64_at(bytes, 0)),
+            node,
+            committed: bytes[17] == 1,
+        }))
     }
 }
 
@@ -91,16 +106,31 @@ impl Engine {
             index(last) >= index(applied),
             "truncating after {last:?} would remove applied frames up to {applied:?}"
         );
-        self.queue(Drainer::Thread, |journal| journal.queue_truncation(last, done))
+        self.queue(Drainer::Thread, |journal| {
+            journal.queue_truncation(last, done)
+        })
     }
 
     /// The bounds of the log.
     #[must_use]
     pub fn log_state(&self) -> LogState {
         let journal = &self.core.store().journal;
-        let newer = |a: Option<LogId>, b: Option<LogId>| if a.map(|a| a.index) >= b.map(|b| b.index) { a } else { b };
-        let last_purged = newer(journal.first_kept().previous, *self.core.purge_allowed.lock());
-        LogState { last_purged, last: newer(journal.last(), last_purged), durable: journal.durable() }
+        let newer = |a: Option<LogId>, b: Option<LogId>| {
+            if a.map(|a| a.index) >= b.map(|b| b.index) {
+                a
+            } else {
+                b
+            }
+        };
+        let last_purged = newer(
+            journal.first_kept().previous,
+            *self.core.purge_allowed.lock(),
+        );
+        LogState {
+            last_purged,
+            last: newer(journal.last(), last_purged),
+            durable: journal.durable(),
+        }
     }
 
     /// The bytes of journal from the frame at `index` to the last frame. Returns 0 if either is not on disk.
@@ -121,7 +151,9 @@ impl Engine {
     pub(crate) fn stable_end(&self) -> LogIndex {
         self.core.store.with(|store| {
             let applied = store.head.lock().view.applied.log_id;
-            let stays = applied.map(|applied| applied.index).min(store.journal.durable().map(|durable| durable.index));
+            let stays = applied
+                .map(|applied| applied.index)
+                .min(store.journal.durable().map(|durable| durable.index));
             stays.map_or(LogIndex(0), LogIndex::next)
         })
     }
@@ -134,7 +166,9 @@ impl Engine {
         until_exclusive: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        self.core.store().read_frames(from, until_exclusive, max_bytes)
+        self.core
+            .store()
+            .read_frames(from, until_exclusive, max_bytes)
     }
 }
 
@@ -149,9 +183,16 @@ mod tests {
 
     #[test]
     fn a_vote_is_18_bytes() {
-        let vote = Vote { term: Term(3), node: Some(RaftId(0x0102)), committed: true };
+        let vote = Vote {
+            term: Term(3),
+            node: Some(RaftId(0x0102)),
+            committed: true,
+        };
         let bytes = vote.encode();
-        assert_eq!(bytes, [3, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 1]);
+        assert_eq!(
+            bytes,
+            [3, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 1]
+        );
         assert_eq!(Vote::decode(&bytes), Ok(Some(vote)));
         assert_eq!(Vote::decode(&[]), Ok(None));
         assert!(Vote::decode(&bytes[1..]).is_err());

@@ -19,8 +19,12 @@ impl Engine {
             return Err(error.into());
         }
         store.relieve();
-        let held =
-            self.core.brake.lock().as_ref().is_some_and(|brake| brake.holds(store.versions.bytes(), Instant::now()));
+        let held = self
+            .core
+            .brake
+            .lock()
+            .as_ref()
+            .is_some_and(|brake| brake.holds(store.versions.bytes(), Instant::now()));
         Ok(!held && store.has_memory() && !self.core.is_making_room(store))
     }
 
@@ -46,7 +50,9 @@ impl Engine {
                         place: reader.place.to_string(),
                         age_seconds: reader.age.as_secs(),
                     },
-                    None => BatchError::NoMemory { bytes: store.versions.bytes() },
+                    None => BatchError::NoMemory {
+                        bytes: store.versions.bytes(),
+                    },
                 });
             }
             self.core.bell.ring();

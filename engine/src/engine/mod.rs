@@ -68,7 +68,9 @@ pub use checkpoint::CheckpointReport;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::{OpenError, RecoveryReport};
-pub(crate) use open::{Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock};
+pub(crate) use open::{
+    Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock,
+};
 pub use options::EngineOptions;
 pub use purge::{Pin, PinError, PinInfo};
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
@@ -103,7 +105,11 @@ impl MetaFile {
     /// Waits for a running update, and blocks other updates until the guard is dropped.
     pub(crate) fn lock(&self) -> MetaGuard<'_> {
         let slots = self.slots.lock();
-        MetaGuard { slots, value: self.durable.lock().clone(), durable: &self.durable }
+        MetaGuard {
+            slots,
+            value: self.durable.lock().clone(),
+            durable: &self.durable,
+        }
     }
 
     /// The finished checkpoint. Never waits for the disk.
@@ -243,7 +249,11 @@ impl Engine {
     /// Frees space from the reserve until the disk has `bytes` free. Use it for small files outside the engine that a
     /// node needs in order to start.
     pub fn keep_free(&self, bytes: u64) {
-        let free = self.core.disk.free_bytes(&self.core.directory).unwrap_or(u64::MAX);
+        let free = self
+            .core
+            .disk
+            .free_bytes(&self.core.directory)
+            .unwrap_or(u64::MAX);
         if free < bytes {
             self.core.reserve.give(bytes - free);
         }
@@ -267,13 +277,24 @@ impl Engine {
         let checkpoint = core.meta.checkpoint();
         let (page_count, free_pages, applied) = {
             let head = store.head.lock();
-            let free = head.allocator.as_ref().map(|allocator| u64::from(allocator.free_pages()));
-            (u64::from(head.view.superblock.page_count), free, head.view.applied.clone())
+            let free = head
+                .allocator
+                .as_ref()
+                .map(|allocator| u64::from(allocator.free_pages()));
+            (
+                u64::from(head.view.superblock.page_count),
+                free,
+                head.view.applied.clone(),
+            )
         };
         let journal = store.journal.stats();
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let waits_for = store.journal.waits_for();
-        let failed = core.failed.lock().clone().or_else(|| store.journal.poisoned());
+        let failed = core
+            .failed
+            .lock()
+            .clone()
+            .or_else(|| store.journal.poisoned());
         EngineStatus {
             generation: store.generation,
             page_count,
@@ -288,8 +309,12 @@ impl Engine {
             queued_jobs: journal.queued_jobs,
             pending_sync_age: store.journal.oldest_pending(),
             checkpoint_lag_txns: applied.txn_id.0.saturating_sub(checkpoint.txn_id.0),
-            checkpoint_lag_bytes: log::journal_distance(&store, checkpoint.log_end().next_index(), applied.log_id)
-                .unwrap_or(0),
+            checkpoint_lag_bytes: log::journal_distance(
+                &store,
+                checkpoint.log_end().next_index(),
+                applied.log_id,
+            )
+            .unwrap_or(0),
             checkpoints: count(&core.counters.checkpoints),
             tree_mutations: count(&core.counters.tree_mutations),
             void_records: count(&core.counters.void_records),

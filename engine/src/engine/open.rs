@@ -117,8 +117,15 @@ impl Paths {
     }
 
     /// The highest generation that has an entry in `directory`, complete or not.
-    pub(crate) fn highest_generation(disk: &dyn Disk, directory: &Path) -> Result<Option<Generation>, StorageError> {
-        Ok(disk.list_dir(directory)?.iter().filter_map(|name| parse_generation(name)).max())
+    pub(crate) fn highest_generation(
+        disk: &dyn Disk,
+        directory: &Path,
+    ) -> Result<Option<Generation>, StorageError> {
+        Ok(disk
+            .list_dir(directory)?
+            .iter()
+            .filter_map(|name| parse_generation(name))
+            .max())
     }
 
     pub(crate) fn data(generation: &Path) -> PathBuf {
@@ -155,7 +162,11 @@ fn first_pages(database_id: DatabaseId) -> (Vec<Box<Page>>, AppliedState) {
     let mut pages = First(vec![Page::zeroed(), Page::zeroed()]);
     let mut page_count = 0;
     Allocator::create(&mut pages, &mut page_count).expect("the pages are in memory");
-    assert_eq!(page_count as usize, pages.0.len(), "a new database is the superblock and a bitmap");
+    assert_eq!(
+        page_count as usize,
+        pages.0.len(),
+        "a new database is the superblock and a bitmap"
+    );
     let superblock = Superblock {
         txn_id: TxnId(0),
         page_count,
@@ -170,7 +181,14 @@ fn first_pages(database_id: DatabaseId) -> (Vec<Box<Page>>, AppliedState) {
         checksum::seal(number, page);
         digest = digest.replace(number, 0, page.checksum());
     }
-    (pages.0, AppliedState { digest, chain: CHAIN_START, ..AppliedState::default() })
+    (
+        pages.0,
+        AppliedState {
+            digest,
+            chain: CHAIN_START,
+            ..AppliedState::default()
+        },
+    )
 }
 
 impl Engine {
@@ -209,7 +227,13 @@ impl Engine {
         disk.create_dir_all(&home)?;
         let (pages, state) = first_pages(database_id);
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
-        Journal::create(disk.clone(), &Paths::journal(&home), LogEnd::EMPTY, options.journal)?.close();
+        Journal::create(
+            disk.clone(),
+            &Paths::journal(&home),
+            LogEnd::EMPTY,
+            options.journal,
+        )?
+        .close();
         disk.sync_dir(&home)?;
         SlotFile::create(&*disk, &vote, VOTE_SLOT_BYTES, &[])?;
         let meta = NodeMeta {
@@ -247,18 +271,44 @@ impl Engine {
         lock: Arc<dyn Send + Sync>,
         started: Instant,
     ) -> Result<(Self, RecoveryReport), OpenError> {
-        let (meta, value) = open_slots(&*disk, &Paths::meta(directory), SLOT_BYTES, NodeMeta::decode)?;
-        let (vote_file, vote) = open_slots(&*disk, &Paths::vote(directory), VOTE_SLOT_BYTES, Vote::decode)?;
-        let mended_slots: Vec<SlotDamage> =
-            [&meta, &vote_file].into_iter().filter_map(|file| file.mended().cloned()).collect();
+        let (meta, value) = open_slots(
+            &*disk,
+            &Paths::meta(directory),
+            SLOT_BYTES,
+            NodeMeta::decode,
+        )?;
+        let (vote_file, vote) = open_slots(
+            &*disk,
+            &Paths::vote(directory),
+            VOTE_SLOT_BYTES,
+            Vote::decode,
+        )?;
+        let mended_slots: Vec<SlotDamage> = [&meta, &vote_file]
+            .into_iter()
+            .filter_map(|file| file.mended().cloned())
+            .collect();
         let counters = Arc::new(Counters::default());
-        let opened = open_store(&disk, directory, &value, &options, counters.clone(), lock.clone())?;
+        let opened = open_store(
+            &disk,
+            directory,
+            &value,
+            &options,
+            counters.clone(),
+            lock.clone(),
+        )?;
         if matches!(opened.decision, Decision::Clean { .. }) {
-            opened.store.data.expect_pages(opened.store.readers.newest().superblock.page_count)?;
+            opened
+                .store
+                .data
+                .expect_pages(opened.store.readers.newest().superblock.page_count)?;
         }
         // Not earlier: if this generation cannot be opened, another one may hold the only copy of the data.
         remove_other_generations(&*disk, directory, value.generation)?;
-        let reserve = Arc::new(Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?);
+        let reserve = Arc::new(Reserve::open(
+            disk.clone(),
+            directory,
+            options.space.reserve_bytes,
+        )?);
         opened.store.journal.enable_retries(reserve.clone());
         let checkpointed = LogLength::after(value.checkpoint.log_id);
         let core = Arc::new(Core {
@@ -266,7 +316,10 @@ impl Engine {
             directory: directory.to_path_buf(),
             options,
             database_id: opened.database_id,
-            meta: MetaFile { slots: Mutex::new(meta), durable: Mutex::new(value) },
+            meta: MetaFile {
+                slots: Mutex::new(meta),
+                durable: Mutex::new(value),
+            },
             vote_file: Arc::new(Mutex::new(vote_file)),
             vote: Mutex::new(vote),
             store: CurrentStore::new(opened.store),
@@ -305,26 +358,47 @@ impl Engine {
             mended_slots,
             took: started.elapsed(),
         };
-        let RecoveryReport { replayed_frames, cut_bytes, took, .. } = report;
+        let RecoveryReport {
+            replayed_frames,
+            cut_bytes,
+            took,
+            ..
+        } = report;
         tracing::info!(directory = %core.directory.display(), replayed_frames, cut_bytes, ?took, "opened");
         tracing::debug!(?report, "recovery");
         if !core.options.background {
             core.tend_space(&core.store())?;
         }
         let threads = Arc::new(BackgroundThreads::start(&core)?);
-        Ok((Self { core, _threads: threads }, report))
+        Ok((
+            Self {
+                core,
+                _threads: threads,
+            },
+            report,
+        ))
     }
 }
 
 /// Locks a directory exclusively.
-pub(crate) fn take_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
-    let lock = disk.lock(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
+pub(crate) fn take_lock(
+    disk: &dyn Disk,
+    directory: &Path,
+) -> Result<Arc<dyn Send + Sync>, OpenError> {
+    let lock = disk
+        .lock(&Paths::lock(directory))?
+        .ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
     Ok(Arc::from(lock))
 }
 
 /// Locks a directory for reading, so that no node can open it. The directory may be read-only.
-pub(crate) fn take_read_lock(disk: &dyn Disk, directory: &Path) -> Result<Arc<dyn Send + Sync>, OpenError> {
-    let lock = disk.lock_to_read(&Paths::lock(directory))?.ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
+pub(crate) fn take_read_lock(
+    disk: &dyn Disk,
+    directory: &Path,
+) -> Result<Arc<dyn Send + Sync>, OpenError> {
+    let lock = disk
+        .lock_to_read(&Paths::lock(directory))?
+        .ok_or_else(|| OpenError::Locked(directory.to_path_buf()))?;
     Ok(Arc::from(lock))
 }
 
@@ -337,7 +411,10 @@ fn unreadable(file: &Path, error: StorageError) -> OpenError {
 }
 
 fn bad_payload(file: &Path, what: &str) -> OpenError {
-    OpenError::Meta { file: file.to_path_buf(), what: what.to_owned() }
+    OpenError::Meta {
+        file: file.to_path_buf(),
+        what: what.to_owned(),
+    }
 }
 
 fn open_slots<T>(
@@ -346,16 +423,24 @@ fn open_slots<T>(
     slot_bytes: u64,
     decode: fn(&[u8]) -> Result<T, &'static str>,
 ) -> Result<(SlotFile, T), OpenError> {
-    let (slots, payload) = SlotFile::open(disk, file, slot_bytes).map_err(|error| unreadable(file, error))?;
-    Ok((slots, decode(&payload).map_err(|what| bad_payload(file, what))?))
+    let (slots, payload) =
+        SlotFile::open(disk, file, slot_bytes).map_err(|error| unreadable(file, error))?;
+    Ok((
+        slots,
+        decode(&payload).map_err(|what| bad_payload(file, what))?,
+    ))
 }
 
 /// Reads `node.meta` of a closed directory without changing it. Also fails if `vote` is unreadable.
 pub(crate) fn read_meta(disk: &dyn Disk, directory: &Path) -> Result<NodeMeta, OpenError> {
-    let read =
-        |file: &Path, slot_bytes| SlotFile::look(disk, file, slot_bytes).map_err(|error| unreadable(file, error));
+    let read = |file: &Path, slot_bytes| {
+        SlotFile::look(disk, file, slot_bytes).map_err(|error| unreadable(file, error))
+    };
     let (meta_file, vote_file) = (Paths::meta(directory), Paths::vote(directory));
-    let (meta, vote) = (read(&meta_file, SLOT_BYTES)?, read(&vote_file, VOTE_SLOT_BYTES)?);
+    let (meta, vote) = (
+        read(&meta_file, SLOT_BYTES)?,
+        read(&vote_file, VOTE_SLOT_BYTES)?,
+    );
     Vote::decode(&vote.payload).map_err(|what| bad_payload(&vote_file, what))?;
     NodeMeta::decode(&meta.payload).map_err(|what| bad_payload(&meta_file, what))
 }
@@ -393,43 +478,105 @@ pub(crate) fn open_store(
     lock: Arc<dyn Send + Sync>,
 ) -> Result<OpenedStore, OpenError> {
     let home = Paths::generation(directory, meta.generation);
-    let journal_options =
-        JournalOptions { segment_bytes: meta.segment_bytes, fail_points: options.fail_points, ..options.journal };
+    let journal_options = JournalOptions {
+        segment_bytes: meta.segment_bytes,
+        fail_points: options.fail_points,
+        ..options.journal
+    };
     let (journal, scan) = Journal::open(disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
-        return Err(OpenError::JournalDamaged { directory: directory.to_path_buf(), what: format!("{damage:?}") });
+        return Err(OpenError::JournalDamaged {
+            directory: directory.to_path_buf(),
+            what: format!("{damage:?}"),
+        });
     }
-    let frame_at = |wanted: LogId| journal.log_id(wanted.index).zip(journal.chain(wanted.index));
-    let decision = decide(&Observed::new(meta, scan.first, journal.last(), scan.highest_commit, frame_at));
+    let frame_at = |wanted: LogId| {
+        journal
+            .log_id(wanted.index)
+            .zip(journal.chain(wanted.index))
+    };
+    let decision = decide(&Observed::new(
+        meta,
+        scan.first,
+        journal.last(),
+        scan.highest_commit,
+        frame_at,
+    ));
     let commit = match decision {
         Decision::Clean { commit } | Decision::FinishCheckpoint { commit, .. } => commit,
-        Decision::Damaged(damage) => return Err(OpenError::Damaged { directory: directory.into(), damage }),
+        Decision::Damaged(damage) => {
+            return Err(OpenError::Damaged {
+                directory: directory.into(),
+                damage,
+            });
+        }
     };
-    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Write, options.map_bytes)?
-        .rechecking(options.recheck_pages);
-    let limits = StoreLimits { version_bytes: options.version_bytes_limit, split_policy: options.split_policy() };
+    let data = DataFile::open(
+        &**disk,
+        &Paths::data(&home),
+        OpenMode::Write,
+        options.map_bytes,
+    )?
+    .rechecking(options.recheck_pages);
+    let limits = StoreLimits {
+        version_bytes: options.version_bytes_limit,
+        split_policy: options.split_policy(),
+    };
     let blind = matches!(decision, Decision::FinishCheckpoint { .. })
         && !options.fail_points.is_set("recovery.stops_before_target");
     let (view, images) = if blind {
-        replay_blindly(&data, &journal, &meta.checkpoint, &meta.target, &options.fail_points)?
+        replay_blindly(
+            &data,
+            &journal,
+            &meta.checkpoint,
+            &meta.target,
+            &options.fail_points,
+        )?
     } else {
         let page = data.read(PageNumber(0))?;
-        let superblock = Superblock::decode(&page).map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
+        let superblock = Superblock::decode(&page)
+            .map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
         if superblock.txn_id != meta.checkpoint.txn_id {
-            let what =
-                format!("page 0 is of txn {}, and the checkpoint of {}", superblock.txn_id, meta.checkpoint.txn_id);
+            let what = format!(
+                "page 0 is of txn {}, and the checkpoint of {}",
+                superblock.txn_id, meta.checkpoint.txn_id
+            );
             return Err(StorageError::corrupted(data.path(), 0, what).into());
         }
-        (View { applied: meta.checkpoint.clone(), superblock }, BTreeMap::new())
+        (
+            View {
+                applied: meta.checkpoint.clone(),
+                superblock,
+            },
+            BTreeMap::new(),
+        )
     };
     let database_id = view.superblock.database_id;
     let txn_id = view.applied.txn_id;
-    let home = Home { generation: meta.generation, directory: home, lock };
-    let store = Store::new(home, data, journal, view, counters, limits, meta.checkpoint.txn_id);
+    let home = Home {
+        generation: meta.generation,
+        directory: home,
+        lock,
+    };
+    let store = Store::new(
+        home,
+        data,
+        journal,
+        view,
+        counters,
+        limits,
+        meta.checkpoint.txn_id,
+    );
     for (number, image) in images {
         store.versions.push(number, txn_id, image);
     }
-    Ok(OpenedStore { store, database_id, commit, decision, cut_bytes: scan.cut_bytes })
+    Ok(OpenedStore {
+        store,
+        database_id,
+        commit,
+        decision,
+        cut_bytes: scan.cut_bytes,
+    })
 }
 
 /// Applies the frames from the checkpoint target to `commit`. Runs a checkpoint whenever page versions fill their memory.

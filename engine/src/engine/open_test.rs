@@ -23,9 +23,23 @@ fn a_directory_is_locked_as_long_as_a_reader_or_a_batch_is_open() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     for mode in [JournalMode::Inline, JournalMode::Threaded] {
         let directory = home.path().join(format!("{mode:?}"));
-        let journal = JournalOptions { mode, ..options().journal };
-        let options = EngineOptions { journal, background: mode == JournalMode::Threaded, ..options() };
-        let engine = Engine::create(disk.clone(), &directory, &identity(1), DatabaseId(9), options).unwrap();
+        let journal = JournalOptions {
+            mode,
+            ..options().journal
+        };
+        let options = EngineOptions {
+            journal,
+            background: mode == JournalMode::Threaded,
+            ..options()
+        };
+        let engine = Engine::create(
+            disk.clone(),
+            &directory,
+            &identity(1),
+            DatabaseId(9),
+            options,
+        )
+        .unwrap();
         let put = |engine: &Engine, key: &[u8]| {
             commit(engine, |batch| {
                 batch.create_tree("t").unwrap();
@@ -37,18 +51,28 @@ fn a_directory_is_locked_as_long_as_a_reader_or_a_batch_is_open() {
         put(&engine, b"b");
         drop(engine);
         let open = || Engine::open(disk.clone(), &directory, options).map(|(engine, _)| engine);
-        assert!(matches!(open(), Err(OpenError::Locked(_))), "a reader is open");
         assert!(
-            reader.get("t", b"a").expect("readable").is_some() && reader.get("t", b"b").expect("readable").is_none()
+            matches!(open(), Err(OpenError::Locked(_))),
+            "a reader is open"
+        );
+        assert!(
+            reader.get("t", b"a").expect("readable").is_some()
+                && reader.get("t", b"b").expect("readable").is_none()
         );
         drop(reader);
         let engine = open().expect("the directory is unlocked");
         catch_up(&engine);
-        assert_eq!(contents(&engine, "t").into_keys().collect::<Vec<_>>(), [b"a".to_vec(), b"b".to_vec()]);
+        assert_eq!(
+            contents(&engine, "t").into_keys().collect::<Vec<_>>(),
+            [b"a".to_vec(), b"b".to_vec()]
+        );
         check(&engine);
         let batch = engine.begin_batch().unwrap();
         drop(engine);
-        assert!(matches!(open(), Err(OpenError::Locked(_))), "a batch is open");
+        assert!(
+            matches!(open(), Err(OpenError::Locked(_))),
+            "a batch is open"
+        );
         drop(batch);
         check(&open().expect("the directory is unlocked"));
     }
@@ -67,7 +91,8 @@ impl DiskInFront for LockCounter {
     }
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let lock = self.real.lock(path)?;
-        self.taken.fetch_add(u32::from(lock.is_some()), Ordering::Relaxed);
+        self.taken
+            .fetch_add(u32::from(lock.is_some()), Ordering::Relaxed);
         Ok(lock)
     }
 }
@@ -77,10 +102,25 @@ fn create_takes_the_lock_once_and_before_any_check() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let counter = Arc::new(LockCounter::default());
     let disk: Arc<dyn Disk> = counter.clone();
-    let try_create = || Engine::create(disk.clone(), home.path(), &identity(1), DatabaseId(9), options());
+    let try_create = || {
+        Engine::create(
+            disk.clone(),
+            home.path(),
+            &identity(1),
+            DatabaseId(9),
+            options(),
+        )
+    };
     let engine = try_create().expect("a new directory");
-    assert_eq!(counter.taken.load(Ordering::Relaxed), 1, "the lock is held from creating to opening");
-    assert!(matches!(try_create(), Err(OpenError::Locked(_))), "the lock holder may still be creating the database");
+    assert_eq!(
+        counter.taken.load(Ordering::Relaxed),
+        1,
+        "the lock is held from creating to opening"
+    );
+    assert!(
+        matches!(try_create(), Err(OpenError::Locked(_))),
+        "the lock holder may still be creating the database"
+    );
     drop(engine);
     assert!(matches!(try_create(), Err(OpenError::Exists(_))));
 }
@@ -106,10 +146,27 @@ fn a_checkpoint_that_does_not_match_the_log_is_rejected() {
         assert_eq!(meta.checkpoint.log_id.is_some(), checkpointed);
         change(&mut meta.checkpoint);
         meta.target = meta.checkpoint.clone();
-        SlotFile::open(&*disk, &path, SLOT_BYTES).expect("undamaged").0.write(&meta.encode()).unwrap();
+        SlotFile::open(&*disk, &path, SLOT_BYTES)
+            .expect("undamaged")
+            .0
+            .write(&meta.encode())
+            .unwrap();
         let opened = Engine::open(disk, directory, options()).map(drop);
-        assert!(matches!(opened, Err(OpenError::Damaged { damage: DirectoryDamage::OtherHistory, .. })), "{opened:?}");
+        assert!(
+            matches!(
+                opened,
+                Err(OpenError::Damaged {
+                    damage: DirectoryDamage::OtherHistory,
+                    ..
+                })
+            ),
+            "{opened:?}"
+        );
     };
-    rejected(true, |checkpoint| checkpoint.log_id = checkpoint.log_id.map(|log_id| LogId::new(9, log_id.index.0)));
+    rejected(true, |checkpoint| {
+        checkpoint.log_id = checkpoint
+            .log_id
+            .map(|log_id| LogId::new(9, log_id.index.0))
+    });
     rejected(false, |checkpoint| checkpoint.chain ^= 1);
 }

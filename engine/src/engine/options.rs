@@ -99,17 +99,28 @@ impl Default for EngineOptions {
 impl EngineOptions {
     /// The sizes before they are fitted to the disk.
     pub(crate) fn sizes(&self) -> Sizes {
-        Sizes::configured(self.space, self.checkpoint_journal_bytes, self.retention_bytes)
+        Sizes::configured(
+            self.space,
+            self.checkpoint_journal_bytes,
+            self.retention_bytes,
+        )
     }
 
     /// The sizes to fit. A program that sets a size, and knows nothing of fitting, gets what it has set.
     pub(crate) fn fitted_sizes(&self) -> Fitted {
-        let checkpoint = self.fitted.checkpoint && self.checkpoint_journal_bytes == DEFAULT_JOURNAL_BYTES;
+        let checkpoint =
+            self.fitted.checkpoint && self.checkpoint_journal_bytes == DEFAULT_JOURNAL_BYTES;
         let retention = self.fitted.retention && self.retention_bytes == DEFAULT_JOURNAL_BYTES;
-        Fitted { checkpoint, retention, ..self.fitted }
+        Fitted {
+            checkpoint,
+            retention,
+            ..self.fitted
+        }
     }
 
     pub(crate) fn split_policy(&self) -> SplitPolicy {
-        SplitPolicy { percent: self.split_percent }
+        SplitPolicy {
+            percent: self.split_percent,
+        }
     }
 }

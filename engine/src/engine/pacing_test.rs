@@ -34,25 +34,38 @@ fn put(database: &Database, from: u64, count: u64) {
 #[test]
 fn commits_continue_during_checkpoints() {
     let directory = tempfile::tempdir().unwrap();
-    let options = EngineOptions { checkpoint_journal_bytes: 2 << 20, ..EngineOptions::default() };
+    let options = EngineOptions {
+        checkpoint_journal_bytes: 2 << 20,
+        ..EngineOptions::default()
+    };
     let (_, database) = open(directory.path(), options);
     let (mut commits, mut during) = (0_u64, 0_u64);
     let began = Instant::now();
     while database.engine().status().checkpoints < 3 {
-        assert!(began.elapsed() < Duration::from_secs(120), "{commits} commits, {during} of them during a checkpoint");
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "{commits} commits, {during} of them during a checkpoint"
+        );
         put(&database, commits * 4 % 4_000, 4);
         commits += 1;
         during += u64::from(database.engine().is_checkpointing());
     }
     // A paced checkpoint takes three quarters of the interval. At full speed it would overlap only a few commits.
-    assert!(during > commits / 10, "{during} of {commits} commits during a checkpoint");
+    assert!(
+        during > commits / 10,
+        "{during} of {commits} commits during a checkpoint"
+    );
 }
 
 #[test]
 fn an_explicit_checkpoint_speeds_up_a_paced_one() {
     let directory = tempfile::tempdir().unwrap();
     // The journal never reaches this size, so an undisturbed checkpoint would take a minute.
-    let options = EngineOptions { checkpoint_journal_bytes: 1 << 40, background: false, ..EngineOptions::default() };
+    let options = EngineOptions {
+        checkpoint_journal_bytes: 1 << 40,
+        background: false,
+        ..EngineOptions::default()
+    };
     let (_, database) = open(directory.path(), options);
     for part in 0..20 {
         put(&database, part * 500, 500);
@@ -84,7 +97,10 @@ fn an_explicit_checkpoint_speeds_up_a_paced_one() {
 #[test]
 fn a_checkpoint_syncs_in_pieces() {
     let directory = tempfile::tempdir().unwrap();
-    let options = EngineOptions { background: false, ..EngineOptions::default() };
+    let options = EngineOptions {
+        background: false,
+        ..EngineOptions::default()
+    };
     let (disk, database) = open(directory.path(), options);
     for (speed, pages_per_sync) in [(Speed::Full, 512), (Speed::Spread, 128)] {
         for part in 0..20 {
@@ -94,6 +110,10 @@ fn a_checkpoint_syncs_in_pieces() {
         let pages = database.engine().core.checkpoint_at(speed).unwrap().pages as u64;
         let data = (disk.snapshot() - before).data;
         assert!(pages > 1_024, "{pages} pages");
-        assert_eq!(data.syncs, pages / pages_per_sync + 1, "{speed:?}, {pages} pages");
+        assert_eq!(
+            data.syncs,
+            pages / pages_per_sync + 1,
+            "{speed:?}, {pages} pages"
+        );
     }
 }

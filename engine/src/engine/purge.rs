@@ -69,7 +69,9 @@ pub enum PinError {
         max_bytes: u64,
     },
     /// The node was seeded, and its new journal starts after the pinned frame.
-    #[error("the pin {name:?} was lost: the node was seeded, and its journal begins with frame {oldest}, not {from}")]
+    #[error(
+        "the pin {name:?} was lost: the node was seeded, and its journal begins with frame {oldest}, not {from}"
+    )]
     Replaced {
         /// The pin's name.
         name: String,
@@ -112,7 +114,10 @@ impl Pins {
     fn add(&self, all: &mut PinsById, pinned: Pinned) -> Pin {
         let id = all.keys().next_back().map_or(0, |last| last + 1);
         all.insert(id, pinned);
-        Pin { pins: self.clone(), id }
+        Pin {
+            pins: self.clone(),
+            id,
+        }
     }
 
     fn add_at(
@@ -128,31 +133,65 @@ impl Pins {
         if from < oldest {
             return Err(PinError::Purged { name, from, oldest });
         }
-        Ok(self.add(&mut all, Pinned { name, generation: store.generation, migrates, from, max_bytes, lost: None }))
+        Ok(self.add(
+            &mut all,
+            Pinned {
+                name,
+                generation: store.generation,
+                migrates,
+                from,
+                max_bytes,
+                lost: None,
+            },
+        ))
     }
 
     /// Marks the pins over their limit as lost, then calls `purge` with the first pinned frame. Blocks new pins meanwhile.
-    fn while_held<T>(&self, store: &Store, checkpointed: LogId, purge: impl FnOnce(Option<LogIndex>) -> T) -> T {
+    fn while_held<T>(
+        &self,
+        store: &Store,
+        checkpointed: LogId,
+        purge: impl FnOnce(Option<LogIndex>) -> T,
+    ) -> T {
         let mut all = self.0.lock();
         for pinned in all.values_mut().filter(|pinned| pinned.holds_in(store)) {
             let held_bytes = pinned.held_bytes(store, Some(checkpointed));
             if held_bytes > pinned.max_bytes {
                 let (name, from, max_bytes) = (pinned.name.clone(), pinned.from, pinned.max_bytes);
-                let error = PinError::Overrun { name, from, held_bytes, max_bytes };
+                let error = PinError::Overrun {
+                    name,
+                    from,
+                    held_bytes,
+                    max_bytes,
+                };
                 tracing::warn!(%error, "a pin exceeded its limit and no longer keeps the journal");
                 pinned.lost = Some(error);
             }
         }
-        purge(all.values().filter(|pinned| pinned.holds_in(store)).map(|pinned| pinned.from).min())
+        purge(
+            all.values()
+                .filter(|pinned| pinned.holds_in(store))
+                .map(|pinned| pinned.from)
+                .min(),
+        )
     }
 
     /// Moves the pins to a new generation. The caller prevents concurrent changes to both journals.
     pub(crate) fn migrate(&self, from: Generation, to: &Store) {
         let oldest = to.journal.first_kept().next_index();
-        for pinned in self.0.lock().values_mut().filter(|pinned| pinned.migrates && pinned.generation == from) {
+        for pinned in self
+            .0
+            .lock()
+            .values_mut()
+            .filter(|pinned| pinned.migrates && pinned.generation == from)
+        {
             pinned.generation = to.generation;
             if pinned.from < oldest && pinned.lost.is_none() {
-                pinned.lost = Some(PinError::Replaced { name: pinned.name.clone(), from: pinned.from, oldest });
+                pinned.lost = Some(PinError::Replaced {
+                    name: pinned.name.clone(),
+                    from: pinned.from,
+                    oldest,
+                });
             }
         }
     }
@@ -168,17 +207,35 @@ pub struct Pin {
 impl Pin {
     /// Pins the frames after the finished checkpoint, and returns that checkpoint too. `store` must be the current
     /// store. The caller holds it and prevents a concurrent generation switch.
-    pub(crate) fn after_checkpoint(core: &Core, store: &Store, name: &str, max_bytes: u64) -> (Self, AppliedState) {
+    pub(crate) fn after_checkpoint(
+        core: &Core,
+        store: &Store,
+        name: &str,
+        max_bytes: u64,
+    ) -> (Self, AppliedState) {
         let mut all = core.pins.0.lock();
         let checkpoint = core.meta.lock().value.checkpoint;
         let from = checkpoint.log_end().next_index();
         let (name, generation) = (name.to_owned(), store.generation);
-        let pinned = Pinned { name, generation, migrates: false, from, max_bytes, lost: None };
+        let pinned = Pinned {
+            name,
+            generation,
+            migrates: false,
+            from,
+            max_bytes,
+            lost: None,
+        };
         (core.pins.add(&mut all, pinned), checkpoint)
     }
 
     /// Like [`Self::after_checkpoint`], but pins the frames starting at `from`.
-    pub(crate) fn at(core: &Core, store: &Store, name: &str, from: LogIndex, max_bytes: u64) -> Result<Self, PinError> {
+    pub(crate) fn at(
+        core: &Core,
+        store: &Store,
+        name: &str,
+        from: LogIndex,
+        max_bytes: u64,
+    ) -> Result<Self, PinError> {
         core.pins.add_at(store, name, from, max_bytes, false)
     }
 
@@ -187,7 +244,10 @@ impl Pin {
     /// # Errors
     /// If the pin was lost.
     pub fn check(&self) -> Result<(), PinError> {
-        self.pins.0.lock()[&self.id].lost.clone().map_or(Ok(()), Err)
+        self.pins.0.lock()[&self.id]
+            .lost
+            .clone()
+            .map_or(Ok(()), Err)
     }
 
     /// The first pinned frame.
@@ -202,7 +262,9 @@ impl Pin {
     /// If the pin was lost.
     pub fn advance(&self, from: LogIndex) -> Result<(), PinError> {
         let mut all = self.pins.0.lock();
-        let pinned = all.get_mut(&self.id).expect("registered until the pin is dropped");
+        let pinned = all
+            .get_mut(&self.id)
+            .expect("registered until the pin is dropped");
         pinned.from = pinned.from.max(from);
         pinned.lost.clone().map_or(Ok(()), Err)
     }
@@ -239,7 +301,8 @@ impl Engine {
     #[must_use]
     pub fn purge_limit(&self) -> Option<LogId> {
         let store = self.core.store();
-        self.core.with_purge_bound(&store, |bound| store.journal.log_id(bound))?
+        self.core
+            .with_purge_bound(&store, |bound| store.journal.log_id(bound))?
     }
 
     /// Prevents purging of the frames starting at `from`, which may be a future frame, until the pin is dropped. If the
@@ -263,7 +326,9 @@ impl Engine {
     /// # Errors
     /// [`PinError::Purged`] if the journal starts after `from`.
     pub fn pin(&self, name: &str, from: LogIndex, max_bytes: u64) -> Result<Pin, PinError> {
-        self.core.store.with(|store| self.core.pins.add_at(store, name, from, max_bytes, true))
+        self.core
+            .store
+            .with(|store| self.core.pins.add_at(store, name, from, max_bytes, true))
     }
 
     /// The active pins, oldest first.
@@ -286,13 +351,25 @@ impl Engine {
 impl Core {
     /// Recycles the journal segments that are no longer needed.
     pub(crate) fn purge_journal(&self, store: &Store) -> Result<(), StorageError> {
-        let unlimited = self.standalone.load(Ordering::Relaxed).then_some(LogIndex(u64::MAX));
-        let Some(allowed) = unlimited.or(self.purge_allowed.lock().map(|last| last.index)) else { return Ok(()) };
-        self.with_purge_bound(store, |bound| store.journal.purge(bound.min(allowed)).map(drop)).unwrap_or(Ok(()))
+        let unlimited = self
+            .standalone
+            .load(Ordering::Relaxed)
+            .then_some(LogIndex(u64::MAX));
+        let Some(allowed) = unlimited.or(self.purge_allowed.lock().map(|last| last.index)) else {
+            return Ok(());
+        };
+        self.with_purge_bound(store, |bound| {
+            store.journal.purge(bound.min(allowed)).map(drop)
+        })
+        .unwrap_or(Ok(()))
     }
 
     /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention needs, if there is one.
-    pub(super) fn with_purge_bound<T>(&self, store: &Store, purge: impl FnOnce(LogIndex) -> T) -> Option<T> {
+    pub(super) fn with_purge_bound<T>(
+        &self,
+        store: &Store,
+        purge: impl FnOnce(LogIndex) -> T,
+    ) -> Option<T> {
         let checkpointed = self.meta.checkpoint_id()?;
         // Retention only makes catching up cheaper. Give it up rather than reject writes indefinitely.
         let retention = match self.space(store).level {
@@ -303,7 +380,9 @@ impl Core {
         let kept = retained_from(store, checkpointed.index, retention)?;
         self.pins.while_held(store, checkpointed, |pinned| {
             let kept = pinned.map_or(kept, |pinned| kept.min(pinned));
-            kept.0.checked_sub(1).map(|before| purge(LogIndex(before).min(checkpointed.index)))
+            kept.0
+                .checked_sub(1)
+                .map(|before| purge(LogIndex(before).min(checkpointed.index)))
         })
     }
 }
@@ -314,7 +393,11 @@ fn retained_from(store: &Store, checkpointed: LogIndex, bytes: u64) -> Option<Lo
     let (mut low, mut high) = (store.journal.first_kept().next_index().0, checkpointed.0);
     while low < high {
         let middle = low + (high - low) / 2;
-        if store.journal.distance(LogIndex(middle), checkpointed)? > bytes { low = middle + 1 } else { high = middle }
+        if store.journal.distance(LogIndex(middle), checkpointed)? > bytes {
+            low = middle + 1
+        } else {
+            high = middle
+        }
     }
     Some(LogIndex(low))
 }

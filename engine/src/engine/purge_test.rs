@@ -13,10 +13,24 @@ use crate::journal::JournalOptions;
 
 /// An engine without journal retention.
 fn engine(name: &str) -> Engine {
-    let journal = JournalOptions { segment_bytes: 64 << 10, ..options().journal };
-    let options = EngineOptions { retention_bytes: 0, journal, ..options() };
+    let journal = JournalOptions {
+        segment_bytes: 64 << 10,
+        ..options().journal
+    };
+    let options = EngineOptions {
+        retention_bytes: 0,
+        journal,
+        ..options()
+    };
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    Engine::create(disk, &Path::new("/").join(name), &identity(1), DatabaseId(9), options).expect("a new directory")
+    Engine::create(
+        disk,
+        &Path::new("/").join(name),
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .expect("a new directory")
 }
 
 /// Writes `bytes` of journal, or up to a few KiB more. The frames are smaller than that, because writes fill whole
@@ -33,7 +47,9 @@ fn write(engine: &Engine, bytes: u64) {
 
 /// Purges as much as possible. Returns the first remaining frame.
 fn purge(engine: &Engine) -> LogIndex {
-    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine
+        .purge(engine.applied().log_id.expect("not empty"))
+        .unwrap();
     engine.checkpoint().unwrap();
     engine.core.store().journal.first_kept().next_index()
 }
@@ -41,13 +57,27 @@ fn purge(engine: &Engine) -> LogIndex {
 #[test]
 fn a_pin_keeps_the_journal_until_it_advances_or_is_dropped() {
     let engine = engine("node");
-    let pin = engine.pin("feed", LogIndex(0), u64::MAX).expect("nothing is purged yet");
+    let pin = engine
+        .pin("feed", LogIndex(0), u64::MAX)
+        .expect("nothing is purged yet");
     write(&engine, 512 << 10);
     assert_eq!(purge(&engine), LogIndex(0));
     let listed = engine.pins().remove(0);
-    assert_eq!((listed.name.as_str(), listed.from, listed.max_bytes), ("feed", LogIndex(0), u64::MAX));
-    assert!((256 << 10..640 << 10).contains(&listed.held_bytes), "{listed:?}");
-    assert_eq!(engine.read_frames(LogIndex(0), LogIndex(1), 1).expect("kept").len(), 1);
+    assert_eq!(
+        (listed.name.as_str(), listed.from, listed.max_bytes),
+        ("feed", LogIndex(0), u64::MAX)
+    );
+    assert!(
+        (256 << 10..640 << 10).contains(&listed.held_bytes),
+        "{listed:?}"
+    );
+    assert_eq!(
+        engine
+            .read_frames(LogIndex(0), LogIndex(1), 1)
+            .expect("kept")
+            .len(),
+        1
+    );
 
     let middle = LogIndex(engine.applied().log_id.expect("not empty").index.0 / 2);
     pin.advance(middle).expect("not lost");
@@ -55,7 +85,8 @@ fn a_pin_keeps_the_journal_until_it_advances_or_is_dropped() {
     write(&engine, 4 << 10);
     let first = purge(&engine);
     assert!(first > LogIndex(0) && first <= middle, "{first}");
-    pin.advance(LogIndex(0)).expect("moving backwards is ignored");
+    pin.advance(LogIndex(0))
+        .expect("moving backwards is ignored");
     assert_eq!(pin.from(), middle);
     pin.check().expect("not lost");
 
@@ -68,18 +99,43 @@ fn a_pin_keeps_the_journal_until_it_advances_or_is_dropped() {
 #[test]
 fn a_pin_over_its_limit_is_lost_and_reports_it() {
     let engine = engine("node");
-    let (few, many) = (engine.pin("few", LogIndex(0), 100 << 10), engine.pin("many", LogIndex(0), 10 << 20));
+    let (few, many) = (
+        engine.pin("few", LogIndex(0), 100 << 10),
+        engine.pin("many", LogIndex(0), 10 << 20),
+    );
     let (few, many) = (few.expect("pinned"), many.expect("pinned"));
     write(&engine, 48 << 10);
     purge(&engine);
     few.check().expect("within the limit");
     write(&engine, 256 << 10);
-    assert_eq!(purge(&engine), LogIndex(0), "the other pin keeps the journal");
+    assert_eq!(
+        purge(&engine),
+        LogIndex(0),
+        "the other pin keeps the journal"
+    );
     let error = few.check().expect_err("over the limit");
-    let PinError::Overrun { name, from, held_bytes, max_bytes } = &error else { panic!("{error}") };
-    assert_eq!((name.as_str(), *from, *max_bytes), ("few", LogIndex(0), 100 << 10));
-    assert!(*held_bytes > 100 << 10 && error.to_string().contains("\"few\""), "{error}");
-    assert_eq!(few.advance(LogIndex(9)), Err(error), "a lost pin stays lost");
+    let PinError::Overrun {
+        name,
+        from,
+        held_bytes,
+        max_bytes,
+    } = &error
+    else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        (name.as_str(), *from, *max_bytes),
+        ("few", LogIndex(0), 100 << 10)
+    );
+    assert!(
+        *held_bytes > 100 << 10 && error.to_string().contains("\"few\""),
+        "{error}"
+    );
+    assert_eq!(
+        few.advance(LogIndex(9)),
+        Err(error),
+        "a lost pin stays lost"
+    );
     let names: Vec<String> = engine.pins().into_iter().map(|pin| pin.name).collect();
     assert_eq!(names, ["many"]);
     drop(many);
@@ -93,9 +149,18 @@ fn future_frames_can_be_pinned_but_purged_frames_cannot() {
     write(&engine, 256 << 10);
     let oldest = purge(&engine);
     let gone = engine.pin("late", LogIndex(0), u64::MAX).err();
-    assert_eq!(gone, Some(PinError::Purged { name: "late".into(), from: LogIndex(0), oldest }));
+    assert_eq!(
+        gone,
+        Some(PinError::Purged {
+            name: "late".into(),
+            from: LogIndex(0),
+            oldest
+        })
+    );
     let next = engine.log_state().last.expect("not empty").index.next();
-    let early = engine.pin("early", next, u64::MAX).expect("it is still to come");
+    let early = engine
+        .pin("early", next, u64::MAX)
+        .expect("it is still to come");
     assert_eq!(engine.pins()[0].held_bytes, 0);
     write(&engine, 256 << 10);
     assert!(purge(&engine) <= next && early.check().is_ok());
@@ -117,9 +182,16 @@ fn a_concurrent_purge_never_removes_a_pinned_frame() {
         let mut given = 0;
         while !ended.load(Ordering::Relaxed) || given == 0 {
             let oldest = engine.core.store().journal.first_kept().next_index();
-            let Ok(pin) = engine.pin("racing", oldest, u64::MAX) else { continue };
-            let frames = engine.read_frames(oldest, oldest.next(), 1).expect("it is pinned");
-            assert_eq!(frames.first().map(|frame| frame.log_id().index), Some(oldest));
+            let Ok(pin) = engine.pin("racing", oldest, u64::MAX) else {
+                continue;
+            };
+            let frames = engine
+                .read_frames(oldest, oldest.next(), 1)
+                .expect("it is pinned");
+            assert_eq!(
+                frames.first().map(|frame| frame.log_id().index),
+                Some(oldest)
+            );
             drop(pin);
             given += 1;
         }
@@ -132,16 +204,25 @@ fn a_pin_survives_seeding_unless_its_frames_are_missing() {
     write(&source, 256 << 10);
     purge(&source);
     let end = source.applied().log_id.expect("not empty").index.next();
-    let (low, high) = (target.pin("low", LogIndex(0), u64::MAX), target.pin("high", end, u64::MAX));
+    let (low, high) = (
+        target.pin("low", LogIndex(0), u64::MAX),
+        target.pin("high", end, u64::MAX),
+    );
     let (low, high) = (low.expect("pinned"), high.expect("pinned"));
-    let (mut stream, mut receiver) = (source.seed_source(u64::MAX).expect("a source"), target.seed_receiver().unwrap());
+    let (mut stream, mut receiver) = (
+        source.seed_source(u64::MAX).expect("a source"),
+        target.seed_receiver().unwrap(),
+    );
     assert_eq!(source.pins()[0].name, "seeding");
     while let Some(chunk) = stream.next(1 << 20).expect("readable") {
         receiver.feed(chunk).expect("a good stream");
     }
     receiver.finish().expect("switched");
     let error = low.check().expect_err("the seed lacks its frames");
-    assert!(matches!(&error, PinError::Replaced { from: LogIndex(0), oldest, .. } if *oldest <= end), "{error}");
+    assert!(
+        matches!(&error, PinError::Replaced { from: LogIndex(0), oldest, .. } if *oldest <= end),
+        "{error}"
+    );
     high.check().expect("its frames are still to come");
     write(&target, 256 << 10);
     assert!(purge(&target) <= end);

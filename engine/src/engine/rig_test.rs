@@ -16,7 +16,11 @@ use crate::txn::{Batch, Staged};
 
 pub(crate) fn options() -> EngineOptions {
     EngineOptions {
-        journal: JournalOptions { segment_bytes: 1 << 20, mode: JournalMode::Inline, ..JournalOptions::default() },
+        journal: JournalOptions {
+            segment_bytes: 1 << 20,
+            mode: JournalMode::Inline,
+            ..JournalOptions::default()
+        },
         background: false,
         retention_bytes: 1 << 20,
         ..EngineOptions::default()
@@ -34,13 +38,25 @@ pub(crate) fn identity(raft_id: u64) -> NodeIdentity {
 }
 
 pub(crate) fn create(disk: &Arc<dyn Disk>, directory: &Path, raft_id: u64) -> Engine {
-    Engine::create(disk.clone(), directory, &identity(raft_id), DatabaseId(9), options()).expect("a new directory")
+    Engine::create(
+        disk.clone(),
+        directory,
+        &identity(raft_id),
+        DatabaseId(9),
+        options(),
+    )
+    .expect("a new directory")
 }
 
 /// Appends frames and waits until they are durable.
 pub(crate) fn append(engine: &Engine, frames: Vec<Frame>) {
     let (done, synced) = mpsc::channel();
-    engine.append(frames, Box::new(move |result| done.send(result).expect("waited for"))).expect("not poisoned");
+    engine
+        .append(
+            frames,
+            Box::new(move |result| done.send(result).expect("waited for")),
+        )
+        .expect("not poisoned");
     synced.recv().expect("called").expect("synced");
 }
 
@@ -48,7 +64,13 @@ pub(crate) fn append(engine: &Engine, frames: Vec<Frame>) {
 pub(crate) fn frame_of(engine: &Engine, staged: &Staged) -> Frame {
     let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
     let commit = engine.applied().log_id.map(|log_id| log_id.index);
-    Frame::encode(FrameKind::Record, LogId::new(1, index), commit, engine.last_chain(), staged.payload.clone())
+    Frame::encode(
+        FrameKind::Record,
+        LogId::new(1, index),
+        commit,
+        engine.last_chain(),
+        staged.payload.clone(),
+    )
 }
 
 /// Runs `work` as one transaction of one batch and commits it.
@@ -63,16 +85,25 @@ pub(crate) fn check(engine: &Engine) {
     let read = engine.read();
     let report = check_pages(&read, &mut |_| {}).expect("readable");
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(report.digest, engine.applied().digest, "the digest matches the pages");
+    assert_eq!(
+        report.digest,
+        engine.applied().digest,
+        "the digest matches the pages"
+    );
 }
 
 pub(crate) fn contents(engine: &Engine, tree: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let read = engine.read();
     let mut found = BTreeMap::new();
-    let Some(mut cursor) = read.cursor(tree).expect("readable") else { return found };
+    let Some(mut cursor) = read.cursor(tree).expect("readable") else {
+        return found;
+    };
     let mut on_entry = cursor.first().expect("readable");
     while on_entry {
-        found.insert(cursor.key().to_vec(), cursor.value().to_vec().expect("readable"));
+        found.insert(
+            cursor.key().to_vec(),
+            cursor.value().to_vec().expect("readable"),
+        );
         on_entry = cursor.next().expect("readable");
     }
     found
@@ -81,10 +112,15 @@ pub(crate) fn contents(engine: &Engine, tree: &str) -> BTreeMap<Vec<u8>, Vec<u8>
 /// Applies the frames that recovery left to the consensus layer.
 pub(crate) fn catch_up(engine: &Engine) {
     let state = engine.log_state();
-    let from = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
+    let from = engine
+        .applied()
+        .log_id
+        .map_or(0, |log_id| log_id.index.0 + 1);
     let until = state.last.map_or(0, |log_id| log_id.index.0 + 1);
     for index in from..until {
-        let frames = engine.read_frames(LogIndex(index), LogIndex(index + 1), 1).expect("readable");
+        let frames = engine
+            .read_frames(LogIndex(index), LogIndex(index + 1), 1)
+            .expect("readable");
         engine.apply(&frames[0]).expect("applies");
     }
 }

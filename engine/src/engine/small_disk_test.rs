@@ -20,21 +20,33 @@ fn open(capacity: u64, options: EngineOptions) -> (tempfile::TempDir, LosingDisk
 }
 
 fn put(database: &Database, key: u32, round: u8) -> Result<(), WriteError> {
-    database.write(|txn| txn.put("t", &key.to_be_bytes(), &vec![round; VALUE_BYTES])).map(drop)
+    database
+        .write(|txn| txn.put("t", &key.to_be_bytes(), &vec![round; VALUE_BYTES]))
+        .map(drop)
 }
 
 /// The reserve and the marks of a server.
 fn with_marks() -> EngineOptions {
     let mut options = EngineOptions::default();
-    (options.space.reserve_bytes, options.space.low_bytes, options.space.high_bytes) =
-        (256 * MIB, 128 * MIB, 512 * MIB);
-    (options.fitted.reserve, options.fitted.low, options.fitted.high) = (true, true, true);
+    (
+        options.space.reserve_bytes,
+        options.space.low_bytes,
+        options.space.high_bytes,
+    ) = (256 * MIB, 128 * MIB, 512 * MIB);
+    (
+        options.fitted.reserve,
+        options.fitted.low,
+        options.fitted.high,
+    ) = (true, true, true);
     options
 }
 
 #[test]
 fn an_empty_database_takes_little_of_a_large_disk() {
-    for (options, most) in [(EngineOptions::default(), 8 * MIB), (with_marks(), 32 * MIB)] {
+    for (options, most) in [
+        (EngineOptions::default(), 8 * MIB),
+        (with_marks(), 32 * MIB),
+    ] {
         let (folder, disk, database) = open(512 * MIB, options);
         database.engine().tend_space().unwrap();
         let taken = 512 * MIB - disk.free_bytes(folder.path()).unwrap();
@@ -48,7 +60,8 @@ fn half_of_a_small_disk_is_rewritten_again_and_again() {
         let (_folder, _disk, database) = open(64 * MIB, options);
         for round in 1..=3 {
             for key in 0..128 {
-                put(&database, key, round).unwrap_or_else(|error| panic!("round {round}, key {key}: {error}"));
+                put(&database, key, round)
+                    .unwrap_or_else(|error| panic!("round {round}, key {key}: {error}"));
             }
         }
     }
@@ -57,11 +70,18 @@ fn half_of_a_small_disk_is_rewritten_again_and_again() {
 #[test]
 fn a_full_small_disk_takes_deletes_and_then_puts() {
     let (_folder, _disk, database) = open(48 * MIB, with_marks());
-    let (stored, error) = (0..).find_map(|key| Some((key, put(&database, key, 1).err()?))).unwrap();
-    assert!(matches!(error, WriteError::Batch(BatchError::DiskFull(_))), "{error}");
+    let (stored, error) = (0..)
+        .find_map(|key| Some((key, put(&database, key, 1).err()?)))
+        .unwrap();
+    assert!(
+        matches!(error, WriteError::Batch(BatchError::DiskFull(_))),
+        "{error}"
+    );
     assert!(stored >= 96, "only {stored} values fit");
     for key in stored / 2..stored {
-        database.write(|txn| txn.delete("t", &key.to_be_bytes())).unwrap();
+        database
+            .write(|txn| txn.delete("t", &key.to_be_bytes()))
+            .unwrap();
     }
     database.engine().checkpoint().unwrap();
     assert_eq!(database.engine().space().level, SpaceLevel::Normal);
@@ -70,9 +90,15 @@ fn a_full_small_disk_takes_deletes_and_then_puts() {
 
 #[test]
 fn sizes_that_a_program_has_set_are_kept() {
-    let options =
-        EngineOptions { retention_bytes: 100 * MIB, checkpoint_journal_bytes: 90 * MIB, ..Default::default() };
+    let options = EngineOptions {
+        retention_bytes: 100 * MIB,
+        checkpoint_journal_bytes: 90 * MIB,
+        ..Default::default()
+    };
     let (_folder, _disk, database) = open(64 * MIB, options);
     let sizes = database.engine().core.sizes();
-    assert_eq!((sizes.retention_bytes, sizes.checkpoint_bytes), (100 * MIB, 90 * MIB));
+    assert_eq!(
+        (sizes.retention_bytes, sizes.checkpoint_bytes),
+        (100 * MIB, 90 * MIB)
+    );
 }

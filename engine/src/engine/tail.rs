@@ -108,7 +108,13 @@ impl Engine {
     /// ```
     #[must_use]
     pub fn tail(&self, from: LogIndex) -> JournalTail {
-        JournalTail { core: self.core.clone(), next: from, chain: None, ready: VecDeque::new(), closed: Arc::default() }
+        JournalTail {
+            core: self.core.clone(),
+            next: from,
+            chain: None,
+            ready: VecDeque::new(),
+            closed: Arc::default(),
+        }
     }
 }
 
@@ -122,7 +128,10 @@ impl JournalTail {
     /// Returns a handle that closes this tail from another thread.
     #[must_use]
     pub fn closer(&self) -> TailCloser {
-        TailCloser { core: self.core.clone(), closed: self.closed.clone() }
+        TailCloser {
+            core: self.core.clone(),
+            closed: self.closed.clone(),
+        }
     }
 
     /// Waits for the next committed frame. Returns `None` if the tail is closed, or if the engine is closed and all
@@ -130,7 +139,10 @@ impl JournalTail {
     ///
     /// # Errors
     /// If the frame was purged. If the journal has failed, once all its committed and durable frames have been read.
-    #[expect(clippy::should_implement_trait, reason = "fallible; the error says where to resume")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "fallible; the error says where to resume"
+    )]
     pub fn next(&mut self) -> Result<Option<Frame>, TailError> {
         match self.wait(None)? {
             TailNext::Frame(frame) => Ok(Some(frame)),
@@ -183,7 +195,10 @@ impl JournalTail {
     fn read(&mut self, journal: &Journal, end: LogIndex) -> Result<(), TailError> {
         let (next, first) = (self.next, journal.first_kept());
         if next < first.next_index() {
-            return Err(TailError::Purged { next, oldest: first.next_index() });
+            return Err(TailError::Purged {
+                next,
+                oldest: first.next_index(),
+            });
         }
         let frames = match journal.read(next, end.next(), READ_BYTES) {
             Ok(frames) => frames,
@@ -191,14 +206,22 @@ impl JournalTail {
                 self.core.store().note_damage(&error);
                 // A concurrent purge may have removed the frame.
                 let oldest = journal.first_kept().next_index();
-                return Err(if next < oldest { TailError::Purged { next, oldest } } else { error.into() });
+                return Err(if next < oldest {
+                    TailError::Purged { next, oldest }
+                } else {
+                    error.into()
+                });
             }
         };
         let follows = |chain: u64| frames.first().is_some_and(|frame| frame.follows(chain));
         if self.chain.is_some_and(|chain| !follows(chain)) {
             return Err(TailError::OtherHistory { next });
         }
-        assert_eq!(frames.first().map(|frame| frame.log_id().index), Some(next), "a committed frame is readable");
+        assert_eq!(
+            frames.first().map(|frame| frame.log_id().index),
+            Some(next),
+            "a committed frame is readable"
+        );
         self.ready.extend(frames);
         Ok(())
     }

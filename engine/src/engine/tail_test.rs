@@ -14,22 +14,40 @@ use crate::journal::{Frame, FrameKind, Payload};
 use crate::journal::{JournalMode, JournalOptions};
 
 fn engine(name: &str) -> Engine {
-    let journal = JournalOptions { segment_bytes: 64 << 10, ..options().journal };
-    let options = EngineOptions { retention_bytes: 0, journal, ..options() };
+    let journal = JournalOptions {
+        segment_bytes: 64 << 10,
+        ..options().journal
+    };
+    let options = EngineOptions {
+        retention_bytes: 0,
+        journal,
+        ..options()
+    };
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    Engine::create(disk, &Path::new("/").join(name), &identity(1), DatabaseId(9), options).expect("a new directory")
+    Engine::create(
+        disk,
+        &Path::new("/").join(name),
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .expect("a new directory")
 }
 
 fn put(engine: &Engine, length: usize) -> Frame {
     let work = |batch: &mut crate::Batch| {
         batch.create_tree("t").unwrap();
-        batch.put("t", b"k", &vec![length as u8; length]).expect("fits");
+        batch
+            .put("t", b"k", &vec![length as u8; length])
+            .expect("fits");
     };
     commit(engine, work).expect("changed something")
 }
 
 fn purge(engine: &Engine) {
-    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine
+        .purge(engine.applied().log_id.expect("not empty"))
+        .unwrap();
     engine.checkpoint().unwrap();
 }
 
@@ -45,7 +63,13 @@ fn available(tail: &mut JournalTail) -> Vec<Frame> {
 fn blank(engine: &Engine, term: u64) -> Frame {
     let index = engine.log_state().last.expect("not empty").index.next();
     let id = LogId::new(term, index.0);
-    Frame::encode(FrameKind::Blank, id, None, engine.last_chain(), Payload::new(bytes::Bytes::new()))
+    Frame::encode(
+        FrameKind::Blank,
+        id,
+        None,
+        engine.last_chain(),
+        Payload::new(bytes::Bytes::new()),
+    )
 }
 
 #[test]
@@ -54,14 +78,24 @@ fn a_tail_returns_only_committed_frames() {
     let mut tail = engine.tail(LogIndex(0));
     assert!(available(&mut tail).is_empty());
     let first = put(&engine, 100);
-    let later = commit_later(&engine, |batch| assert!(batch.put("t", b"later", b"").expect("fits").is_none()));
+    let later = commit_later(&engine, |batch| {
+        assert!(batch.put("t", b"later", b"").expect("fits").is_none())
+    });
     let later = later.expect("changed something");
     append(&engine, vec![later.clone()]);
-    assert!(engine.log_state().durable == Some(later.log_id()), "it is durable, and not committed");
+    assert!(
+        engine.log_state().durable == Some(later.log_id()),
+        "it is durable, and not committed"
+    );
     assert_eq!(available(&mut tail), [first]);
     // The leader of a later term replaces the frame.
     engine.drop_staged();
-    engine.cut_after(engine.applied().log_id, Box::new(|outcome| outcome.expect("durable"))).expect("queued");
+    engine
+        .cut_after(
+            engine.applied().log_id,
+            Box::new(|outcome| outcome.expect("durable")),
+        )
+        .expect("queued");
     assert!(available(&mut tail).is_empty());
     let other = blank(&engine, 2);
     append(&engine, vec![other.clone()]);
@@ -77,24 +111,47 @@ fn a_tail_returns_only_committed_frames() {
 #[test]
 fn an_applied_frame_is_returned_only_once_it_is_durable() {
     let disk = SimDisk::new(1);
-    let journal = JournalOptions { mode: JournalMode::Threaded, ..options().journal };
-    let options = EngineOptions { journal, ..options() };
+    let journal = JournalOptions {
+        mode: JournalMode::Threaded,
+        ..options().journal
+    };
+    let options = EngineOptions {
+        journal,
+        ..options()
+    };
     let disk: Arc<dyn Disk> = Arc::new(disk);
-    let engine = Engine::create(disk, Path::new("/node"), &identity(1), DatabaseId(9), options).unwrap();
+    let engine = Engine::create(
+        disk,
+        Path::new("/node"),
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .unwrap();
     let first = put(&engine, 100);
     let mut tail = engine.tail(LogIndex(0));
     assert_eq!(available(&mut tail), [first]);
     let (release, released) = std::sync::mpsc::channel::<()>();
     let held_up = move || released.recv().map_or(Ok(()), Ok);
-    engine.core.store().journal.run_in_order(Box::new(held_up), Box::new(drop)).expect("open");
+    engine
+        .core
+        .store()
+        .journal
+        .run_in_order(Box::new(held_up), Box::new(drop))
+        .expect("open");
     let frame = blank(&engine, 1);
-    engine.append(vec![frame.clone()], Box::new(drop)).expect("queued");
+    engine
+        .append(vec![frame.clone()], Box::new(drop))
+        .expect("queued");
     engine.apply(&frame).expect("applies");
     assert!(available(&mut tail).is_empty());
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| tail.next());
         release.send(()).expect("it waits");
-        assert_eq!(waiting.join().expect("no panic").expect("readable"), Some(frame));
+        assert_eq!(
+            waiting.join().expect("no panic").expect("readable"),
+            Some(frame)
+        );
     });
 }
 
@@ -103,7 +160,9 @@ fn a_purged_frame_is_reported_and_a_pin_prevents_that() {
     let engine = engine("node");
     let frames: Vec<Frame> = (0..30).map(|_| put(&engine, 20_000)).collect();
     let (mut slow, mut pinned) = (engine.tail(LogIndex(0)), engine.tail(LogIndex(0)));
-    let pin = engine.pin("tail", LogIndex(0), u64::MAX).expect("nothing is purged");
+    let pin = engine
+        .pin("tail", LogIndex(0), u64::MAX)
+        .expect("nothing is purged");
     purge(&engine);
     assert_eq!(available(&mut pinned), frames);
     drop(pin);
@@ -111,7 +170,10 @@ fn a_purged_frame_is_reported_and_a_pin_prevents_that() {
     purge(&engine);
     let oldest = engine.core.store().journal.first_kept().next_index();
     let error = slow.next_within(Duration::ZERO).expect_err("purged");
-    assert!(matches!(error, TailError::Purged { next: LogIndex(0), oldest: found } if found == oldest), "{error}");
+    assert!(
+        matches!(error, TailError::Purged { next: LogIndex(0), oldest: found } if found == oldest),
+        "{error}"
+    );
     assert_eq!(
         available(&mut engine.tail(oldest)).len() as u64,
         engine.applied().log_id.unwrap().index.0 + 1 - oldest.0
@@ -126,7 +188,13 @@ fn closing_the_tail_or_the_engine_ends_the_wait() {
     let closer = tail.closer();
     let waiting = std::thread::spawn(move || tail.next());
     closer.close();
-    assert!(waiting.join().expect("no panic").expect("no failure").is_none());
+    assert!(
+        waiting
+            .join()
+            .expect("no panic")
+            .expect("no failure")
+            .is_none()
+    );
 
     let mut tail = engine.tail(LogIndex(0));
     let waiting = std::thread::spawn(move || {
@@ -137,19 +205,32 @@ fn closing_the_tail_or_the_engine_ends_the_wait() {
         frames
     });
     drop((closer, engine));
-    assert_eq!(waiting.join().expect("no panic"), [first], "the committed frames are returned first");
+    assert_eq!(
+        waiting.join().expect("no panic"),
+        [first],
+        "the committed frames are returned first"
+    );
 }
 
 #[test]
 fn a_failed_journal_returns_its_committed_frames_and_then_the_error() {
     let disk = SimDisk::new(1);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let engine = Engine::create(shared, Path::new("/node"), &identity(1), DatabaseId(9), options()).unwrap();
+    let engine = Engine::create(
+        shared,
+        Path::new("/node"),
+        &identity(1),
+        DatabaseId(9),
+        options(),
+    )
+    .unwrap();
     let first = put(&engine, 100);
     let mut tail = engine.tail(LogIndex(0));
     // Name the active segment. A failed sync of a spare segment would be harmless.
     disk.fail_next_sync_of(Path::new("00000000000000000001.seg"));
-    engine.append(vec![blank(&engine, 1)], Box::new(drop)).expect("it was open");
+    engine
+        .append(vec![blank(&engine, 1)], Box::new(drop))
+        .expect("it was open");
     assert_eq!(tail.next().expect("readable"), Some(first));
     let error = tail.next().expect_err("the journal has failed");
     assert!(error.to_string().contains("injected"), "{error}");
@@ -160,7 +241,9 @@ fn a_failed_journal_returns_its_committed_frames_and_then_the_error() {
 fn a_pinned_tail_follows_a_writer_across_recycled_segments() {
     let engine = engine("node");
     let mut tail = engine.tail(LogIndex(0));
-    let pin = engine.pin("tail", LogIndex(0), u64::MAX).expect("nothing is purged");
+    let pin = engine
+        .pin("tail", LogIndex(0), u64::MAX)
+        .expect("nothing is purged");
     let begun = engine.last_chain();
     let reader = std::thread::spawn(move || {
         let (mut chain, mut next) = (begun, LogIndex(0));
@@ -192,13 +275,19 @@ fn a_tail_continues_after_seeding_if_the_history_matches() {
         target.apply(frame).expect("applies");
     }
     put(&other, 7);
-    let (mut tail, mut lost, mut foreign) =
-        (target.tail(LogIndex(0)), target.tail(LogIndex(0)), other.tail(LogIndex(0)));
+    let (mut tail, mut lost, mut foreign) = (
+        target.tail(LogIndex(0)),
+        target.tail(LogIndex(0)),
+        other.tail(LogIndex(0)),
+    );
     assert_eq!(available(&mut tail), frames[..3]);
     assert_eq!(available(&mut foreign).len(), 1);
     // A seeded journal starts after the source's checkpoint: at frame 3 for `target`, at frame 1 for `other`.
     let seed = |from: &Engine, to: &Engine| {
-        let (mut stream, mut receiver) = (from.seed_source(u64::MAX).unwrap(), to.seed_receiver().unwrap());
+        let (mut stream, mut receiver) = (
+            from.seed_source(u64::MAX).unwrap(),
+            to.seed_receiver().unwrap(),
+        );
         while let Some(chunk) = stream.next(1 << 20).expect("readable") {
             receiver.feed(chunk).expect("a good stream");
         }
@@ -221,8 +310,13 @@ fn a_tail_continues_after_seeding_if_the_history_matches() {
         receiver.feed(chunk).expect("a good stream");
     }
     receiver.finish().expect("switched");
-    let error = foreign.next_within(Duration::ZERO).expect_err("it read another frame 0");
-    assert!(matches!(error, TailError::OtherHistory { next: LogIndex(1) }), "{error}");
+    let error = foreign
+        .next_within(Duration::ZERO)
+        .expect_err("it read another frame 0");
+    assert!(
+        matches!(error, TailError::OtherHistory { next: LogIndex(1) }),
+        "{error}"
+    );
 
     let waiting = std::thread::spawn(move || (tail.next(), tail));
     let third = engine("third");
@@ -239,8 +333,19 @@ fn a_tail_continues_after_seeding_if_the_history_matches() {
     let (next, mut tail) = waiting.join().expect("no panic");
     assert_eq!(next.expect("readable").as_ref(), Some(&frames[3]));
     assert_eq!(available(&mut tail), frames[4..]);
-    let error = lost.next_within(Duration::ZERO).expect_err("the new journal starts later");
-    assert!(matches!(error, TailError::Purged { next: LogIndex(0), oldest: LogIndex(3) }), "{error}");
+    let error = lost
+        .next_within(Duration::ZERO)
+        .expect_err("the new journal starts later");
+    assert!(
+        matches!(
+            error,
+            TailError::Purged {
+                next: LogIndex(0),
+                oldest: LogIndex(3)
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[test]
@@ -248,21 +353,41 @@ fn returned_frames_survive_a_power_cut() {
     for seed in 0..8 {
         let disk = SimDisk::new(seed);
         let open = |disk: &SimDisk| {
-            Database::open_with(Arc::new(disk.clone()), Path::new("/db"), EngineOptions::default()).expect("opens")
+            Database::open_with(
+                Arc::new(disk.clone()),
+                Path::new("/db"),
+                EngineOptions::default(),
+            )
+            .expect("opens")
         };
         let database = open(&disk);
-        database.write(|txn| txn.create_tree("t")).expect("committed");
+        database
+            .write(|txn| txn.create_tree("t"))
+            .expect("committed");
         let deferred = database.with_durability(Durability::Deferred);
         let mut tail = database.engine().tail(LogIndex(0));
         for round in 0..60_u64 {
-            deferred.write(|txn| txn.put("t", &round.to_be_bytes(), &[7; 300])).expect("committed");
+            deferred
+                .write(|txn| txn.put("t", &round.to_be_bytes(), &[7; 300]))
+                .expect("committed");
             let seen = available(&mut tail);
             if round % 15 == seed % 15 {
                 let after = open(&disk.crash(CrashChoice::Seeded(seed * 100 + round)));
-                let last = after.engine().log_state().last.map(|last| last.index.next());
-                assert!(last >= Some(tail.position()), "returned up to {}, recovered up to {last:?}", tail.position());
+                let last = after
+                    .engine()
+                    .log_state()
+                    .last
+                    .map(|last| last.index.next());
+                assert!(
+                    last >= Some(tail.position()),
+                    "returned up to {}, recovered up to {last:?}",
+                    tail.position()
+                );
                 if let Some(frame) = seen.last() {
-                    assert_eq!(after.engine().chain_at(frame.log_id().index), Some(frame.chain()));
+                    assert_eq!(
+                        after.engine().chain_at(frame.log_id().index),
+                        Some(frame.chain())
+                    );
                 }
             }
         }

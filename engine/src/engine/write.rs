@@ -77,13 +77,17 @@ impl Engine {
     /// # Panics
     /// If the frames do not continue the log.
     pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        self.queue(Drainer::Thread, |journal| journal.queue_append(frames, done))
+        self.queue(Drainer::Thread, |journal| {
+            journal.queue_append(frames, done)
+        })
     }
 
     /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the queue itself, unless
     /// another thread is already writing.
     pub(crate) fn append_inline(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        self.queue(Drainer::Caller, |journal| journal.queue_append(frames, done))
+        self.queue(Drainer::Caller, |journal| {
+            journal.queue_append(frames, done)
+        })
     }
 
     /// Queues a job in the current journal, then has `writer` process the queue.
@@ -95,7 +99,10 @@ impl Engine {
         writer: Drainer,
         put: impl FnOnce(&Journal) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let journal = self.core.store.with(|store| put(&store.journal).map(|()| store.journal.clone()))?;
+        let journal = self
+            .core
+            .store
+            .with(|store| put(&store.journal).map(|()| store.journal.clone()))?;
         journal.dispatch(writer);
         Ok(())
     }
@@ -122,9 +129,15 @@ impl Engine {
         let applied = store.apply(frame)?;
         store.journal.note_committed(frame.log_id().index);
         // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per interval.
-        let Core { options, applied_bytes, bell, .. } = &*self.core;
+        let Core {
+            options,
+            applied_bytes,
+            bell,
+            ..
+        } = &*self.core;
         let bytes = frame.frame_bytes() as u64;
-        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.core.sizes().checkpoint_bytes / 8
+        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
+            >= self.core.sizes().checkpoint_bytes / 8
             || store.versions.bytes() >= options.version_bytes_limit / 2
         {
             applied_bytes.store(0, Ordering::Relaxed);
@@ -190,7 +203,8 @@ impl Engine {
         let mut space = self.core.space(&store);
         if self.core.options.background && space.level == SpaceLevel::Normal {
             let segments = 2 * store.journal.next_room_bytes();
-            *self.core.space_budget.lock() = SpaceBudget::new(&space, &self.core.sizes().space, segments);
+            *self.core.space_budget.lock() =
+                SpaceBudget::new(&space, &self.core.sizes().space, segments);
         }
         space.needed_bytes = self.core.needed(&store, bytes);
         if self.core.free_and_reserve() < space.needed_bytes {
@@ -220,12 +234,26 @@ impl Core {
 
     /// The size of the frames that every level but the last has space for.
     fn ordinary_frame_bytes(&self, store: &Store) -> u64 {
-        self.sizes().ordinary_frame_bytes.min(store.journal.max_payload_bytes() as u64)
+        self.sizes()
+            .ordinary_frame_bytes
+            .min(store.journal.max_payload_bytes() as u64)
     }
 
     fn disk_full(&self, space: &Space) -> DiskFull {
-        let Space { level, free_bytes, reserve_bytes, needed_bytes, .. } = *space;
-        DiskFull { directory: self.directory.clone(), level, free_bytes, reserve_bytes, needed_bytes }
+        let Space {
+            level,
+            free_bytes,
+            reserve_bytes,
+            needed_bytes,
+            ..
+        } = *space;
+        DiskFull {
+            directory: self.directory.clone(),
+            level,
+            free_bytes,
+            reserve_bytes,
+            needed_bytes,
+        }
     }
 
     pub(crate) fn space(&self, store: &Store) -> Space {
@@ -275,13 +303,23 @@ impl SpaceBudget {
     /// A sixteenth of the space above the high mark and `margin`. That is safe: a frame takes its size in the data file,
     /// and at most three times its size plus a segment in the journal.
     fn new(space: &Space, options: &SpaceOptions, margin: u64) -> Self {
-        let marks = options.reserve_bytes.saturating_add(options.high_bytes).saturating_add(margin);
-        Self { left: space.room_bytes().saturating_sub(marks) / 16, measured_at: Some(Instant::now()) }
+        let marks = options
+            .reserve_bytes
+            .saturating_add(options.high_bytes)
+            .saturating_add(margin);
+        Self {
+            left: space.room_bytes().saturating_sub(marks) / 16,
+            measured_at: Some(Instant::now()),
+        }
     }
 
     fn try_spend(&mut self, bytes: u64) -> bool {
-        let fresh = self.measured_at.is_some_and(|at| at.elapsed() < BUDGET_LIFETIME);
-        let Some(left) = self.left.checked_sub(bytes).filter(|_| fresh) else { return false };
+        let fresh = self
+            .measured_at
+            .is_some_and(|at| at.elapsed() < BUDGET_LIFETIME);
+        let Some(left) = self.left.checked_sub(bytes).filter(|_| fresh) else {
+            return false;
+        };
         self.left = left;
         true
     }

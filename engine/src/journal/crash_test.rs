@@ -20,8 +20,19 @@ fn scenario() -> Vec<Op> {
         Op::Cut(6),
         append(300, 3),
         Op::Cut(0),
-        Op::Together(vec![append(700, 2), append(9000, 1), Op::Cut(2), append(50, 4), append(60, 1)]),
-        Op::Together(vec![append(20_000, 4), Op::Cut(1), Op::Cut(2), append(30_000, 1)]),
+        Op::Together(vec![
+            append(700, 2),
+            append(9000, 1),
+            Op::Cut(2),
+            append(50, 4),
+            append(60, 1),
+        ]),
+        Op::Together(vec![
+            append(20_000, 4),
+            Op::Cut(1),
+            Op::Cut(2),
+            append(30_000, 1),
+        ]),
         append(30_000, 2),
         Op::Purge(3),
         append(30_000, 1),
@@ -44,7 +55,9 @@ fn scenario() -> Vec<Op> {
 }
 
 fn choices() -> impl Iterator<Item = CrashChoice> {
-    [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..6).map(CrashChoice::Seeded))
+    [CrashChoice::LoseAll, CrashChoice::KeepAll]
+        .into_iter()
+        .chain((0..6).map(CrashChoice::Seeded))
 }
 
 /// The number of disk operations without a crash.
@@ -65,11 +78,19 @@ fn acknowledged_frames_survive_and_truncated_frames_stay_gone() {
         let survived = rig.run(&scenario());
         assert!(!survived || boundary == operations, "boundary {boundary}");
         for choice in choices() {
-            let context = format!("power cut after operation {boundary} of {operations}, {choice:?}");
+            let context =
+                format!("power cut after operation {boundary} of {operations}, {choice:?}");
             let _context = OnPanic(&context);
-            let Some(mut after) = rig.crash(choice) else { continue };
+            let Some(mut after) = rig.crash(choice) else {
+                continue;
+            };
             // The journal stays usable, in a new term and through another crash.
-            let more = [Op::Append(vec![77, 8000]), Op::Cut(1), Op::Append(vec![9, 9, 9]), Op::Reopen];
+            let more = [
+                Op::Append(vec![77, 8000]),
+                Op::Cut(1),
+                Op::Append(vec![9, 9, 9]),
+                Op::Reopen,
+            ];
             assert!(after.run(&more));
             let mut again = after.crash(CrashChoice::LoseAll).expect("a journal exists");
             assert!(again.run(&[Op::Append(vec![1])]));
@@ -83,7 +104,14 @@ fn acknowledged_frames_survive_and_truncated_frames_stay_gone() {
 fn a_truncated_frame_does_not_reappear_under_a_new_block() {
     let append = |length| Op::Append(vec![length]);
     // The first frame ends at byte 384 of a sector, so a truncation block and a group block fill that sector.
-    let scenario = [append(240), append(100), Op::Cut(1), append(100), Op::Cut(1), append(100)];
+    let scenario = [
+        append(240),
+        append(100),
+        Op::Cut(1),
+        append(100),
+        Op::Cut(1),
+        append(100),
+    ];
     let mut rig = JournalRig::create(SimDisk::new(1));
     assert!(rig.run(&scenario));
     let operations = rig.disk.operation_count();
@@ -94,7 +122,8 @@ fn a_truncated_frame_does_not_reappear_under_a_new_block() {
         assert!(!rig.run(&scenario), "the last sync is not done");
         let context = format!("seed {seed}");
         let _context = OnPanic(&context);
-        rig.crash(CrashChoice::Seeded(seed)).expect("a journal exists");
+        rig.crash(CrashChoice::Seeded(seed))
+            .expect("a journal exists");
     }
 }
 
@@ -113,7 +142,9 @@ fn kills_and_then_a_power_cut() {
                     "killed after operation {boundary} of {operations}, syncs failed: {failed_syncs}, {choice:?}"
                 );
                 let _context = OnPanic(&context);
-                let Some(mut opened) = rig.kill(failed_syncs) else { continue };
+                let Some(mut opened) = rig.kill(failed_syncs) else {
+                    continue;
+                };
                 let mut after = opened.crash(choice).expect("a journal exists");
                 assert!(after.run(&[Op::Append(vec![77, 8000]), Op::Cut(1), Op::Append(vec![9])]));
                 drop(opened);
@@ -131,7 +162,8 @@ fn power_cuts_while_opening() {
         let mut rig = JournalRig::create(disk);
         rig.run(&scenario());
         for choice in [CrashChoice::KeepAll, CrashChoice::Seeded(boundary)] {
-            let context = format!("power cut after operation {boundary} of {operations}, {choice:?}");
+            let context =
+                format!("power cut after operation {boundary} of {operations}, {choice:?}");
             let _context = OnPanic(&context);
             rig.crash_while_opening(choice);
         }

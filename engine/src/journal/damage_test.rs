@@ -10,7 +10,8 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use crate::journal::format::{
-    FRAME_HEADER_BYTES, Frame, FrameKind, GroupBlock, GroupKind, Payload, SEGMENT_HEADER_BYTES, segment_path,
+    FRAME_HEADER_BYTES, Frame, FrameKind, GroupBlock, GroupKind, Payload, SEGMENT_HEADER_BYTES,
+    segment_path,
 };
 use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
 use crate::journal::{Journal, JournalMode, LogEnd, Scan, inspect};
@@ -22,11 +23,22 @@ fn directory() -> &'static Path {
 }
 
 fn create(disk: &SimDisk) -> Journal {
-    Journal::create(Arc::new(disk.clone()), directory(), EMPTY, small(JournalMode::Inline)).expect("create")
+    Journal::create(
+        Arc::new(disk.clone()),
+        directory(),
+        EMPTY,
+        small(JournalMode::Inline),
+    )
+    .expect("create")
 }
 
 fn open(disk: &SimDisk) -> (Journal, Scan) {
-    Journal::open(Arc::new(disk.clone()), directory(), small(JournalMode::Inline)).expect("open")
+    Journal::open(
+        Arc::new(disk.clone()),
+        directory(),
+        small(JournalMode::Inline),
+    )
+    .expect("open")
 }
 
 /// Appends groups of frames of these lengths.
@@ -34,17 +46,30 @@ fn append(journal: &Journal, groups: &[&[usize]]) {
     for lengths in groups {
         let term = journal.last().map_or(1, |last| last.term.0);
         let (callback, outcome) = done();
-        journal.append(frames_after(end_of(journal), term, lengths), callback).expect("append");
+        journal
+            .append(frames_after(end_of(journal), term, lengths), callback)
+            .expect("append");
         outcome.recv().expect("the callback runs").expect("durable");
     }
 }
 
 fn place(position: JournalPosition) -> (PathBuf, u64) {
-    (segment_path(directory(), position.0 / SEGMENT_BYTES), position.0 % SEGMENT_BYTES)
+    (
+        segment_path(directory(), position.0 / SEGMENT_BYTES),
+        position.0 % SEGMENT_BYTES,
+    )
 }
 
 /// Groups that span three segments: 3 frames, 1 large frame, 2 frames, and so on.
-const GROUPS: [&[usize]; 7] = [&[100, 0, 300], &[50_000], &[10, 20_000], &[40_000], &[1, 2, 3], &[8000], &[600, 700]];
+const GROUPS: [&[usize]; 7] = [
+    &[100, 0, 300],
+    &[50_000],
+    &[10, 20_000],
+    &[40_000],
+    &[1, 2, 3],
+    &[8000],
+    &[600, 700],
+];
 
 /// A disk that holds `GROUPS`: either closed and attested, or after a power cut just after the last sync.
 fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) {
@@ -56,7 +81,11 @@ fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) 
     let frames = (0..count).map(LogIndex);
     let places = frames.map(|index| {
         let frame = &journal.read(index, LogIndex(u64::MAX), 0).expect("read")[0];
-        (index, journal.position(index).expect("written"), frame.frame_bytes())
+        (
+            index,
+            journal.position(index).expect("written"),
+            frame.frame_bytes(),
+        )
     });
     let places = places.collect();
     if attested {
@@ -68,18 +97,48 @@ fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) 
 /// Checks that opening reports the damage and changes nothing, and that the journal works after a truncation.
 fn check_damage(disk: &SimDisk, at: (PathBuf, u64), index: LogIndex) {
     let (journal, scan) = open(disk);
-    let damage = scan.damage.as_ref().unwrap_or_else(|| panic!("no damage found at {at:?}"));
+    let damage = scan
+        .damage
+        .as_ref()
+        .unwrap_or_else(|| panic!("no damage found at {at:?}"));
     assert_eq!(damage.index, index, "{damage:?}");
-    assert!(damage.file <= at.0 && (damage.file < at.0 || damage.offset <= at.1), "{damage:?} of {at:?}");
-    assert_eq!(journal.last().map(|last| last.index.next()).unwrap_or_default(), index);
-    assert_eq!(journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read").len() as u64, index.0);
+    assert!(
+        damage.file <= at.0 && (damage.file < at.0 || damage.offset <= at.1),
+        "{damage:?} of {at:?}"
+    );
+    assert_eq!(
+        journal
+            .last()
+            .map(|last| last.index.next())
+            .unwrap_or_default(),
+        index
+    );
+    assert_eq!(
+        journal
+            .read(LogIndex(0), LogIndex(99), 1 << 20)
+            .expect("read")
+            .len() as u64,
+        index.0
+    );
     let next = frames_after(end_of(&journal), 2, &[5]);
     let refused = journal.append(next.clone(), done().0).expect_err("damaged");
-    assert!(matches!(refused, StorageError::Corrupted { .. }), "{refused}");
-    assert_eq!(journal.purge(LogIndex(index.0)).expect("purge"), None, "damage prevents purging");
-    let listed: Vec<_> = inspect(Arc::new(disk.clone()), directory()).expect("list").collect();
+    assert!(
+        matches!(refused, StorageError::Corrupted { .. }),
+        "{refused}"
+    );
+    assert_eq!(
+        journal.purge(LogIndex(index.0)).expect("purge"),
+        None,
+        "damage prevents purging"
+    );
+    let listed: Vec<_> = inspect(Arc::new(disk.clone()), directory())
+        .expect("list")
+        .collect();
     assert_eq!(listed.len() as u64, index.0 + 1);
-    assert!(matches!(listed.last(), Some(Err(StorageError::Corrupted { .. }))));
+    assert!(matches!(
+        listed.last(),
+        Some(Err(StorageError::Corrupted { .. }))
+    ));
     drop(journal);
     let (journal, scan) = open(disk);
     assert!(scan.damage.is_some(), "opening changed nothing");
@@ -112,7 +171,12 @@ fn bad_bytes_below_the_attested_position_are_damage() {
         let (file, offset) = place(position);
         // The frame's magic, its chain value, its checksum, its payload's ends.
         let mut inside = vec![0, 60, 71];
-        inside.extend((bytes > 72 + 8).then_some([72, bytes as u64 - 8]).into_iter().flatten());
+        inside.extend(
+            (bytes > 72 + 8)
+                .then_some([72, bytes as u64 - 8])
+                .into_iter()
+                .flatten(),
+        );
         for at in inside {
             let disk = disk.crash(CrashChoice::KeepAll);
             disk.flip_bit(&file, offset + at, 1);
@@ -125,7 +189,8 @@ fn bad_bytes_below_the_attested_position_are_damage() {
                 check_damage(&disk, (file.clone(), offset - 64 + at), index);
             }
         }
-        if index == group_start(index) && offset == SEGMENT_HEADER_BYTES + 64 && index > LogIndex(0) {
+        if index == group_start(index) && offset == SEGMENT_HEADER_BYTES + 64 && index > LogIndex(0)
+        {
             let disk = disk.crash(CrashChoice::KeepAll);
             disk.flip_bit(&file, 30, 0);
             check_damage(&disk, (file.clone(), 30), index);
@@ -157,7 +222,10 @@ fn bad_bytes_above_the_attested_position_end_the_journal() {
             append(&journal, &[&[1000, 20], &[30]]);
             drop(journal);
             let (_, scan) = open(&changed);
-            assert_eq!((scan.damage, scan.frames, scan.cut_bytes), (None, kept.0 + 3, 0));
+            assert_eq!(
+                (scan.damage, scan.frames, scan.cut_bytes),
+                (None, kept.0 + 3, 0)
+            );
         }
     }
 }
@@ -172,7 +240,11 @@ fn a_bad_attest_costs_nothing() {
         let disk = disk.crash(CrashChoice::KeepAll);
         disk.flip_bit(&file, (offset + bytes as u64).next_multiple_of(64) + at, 2);
         let (_, scan) = open(&disk);
-        assert_eq!((scan.damage, scan.frames), (None, places.len() as u64), "byte {at}");
+        assert_eq!(
+            (scan.damage, scan.frames),
+            (None, places.len() as u64),
+            "byte {at}"
+        );
     }
 }
 
@@ -181,7 +253,13 @@ fn without_its_first_header_a_journal_does_not_open() {
     let (disk, _) = sample(true);
     let first = segment_path(directory(), 1);
     disk.flip_bit(&first, 20, 0);
-    match Journal::open(Arc::new(disk.clone()), directory(), small(JournalMode::Inline)).err() {
+    match Journal::open(
+        Arc::new(disk.clone()),
+        directory(),
+        small(JournalMode::Inline),
+    )
+    .err()
+    {
         Some(StorageError::Corrupted { file, what, .. }) => {
             assert_eq!(file, first);
             assert!(what.contains("checksum"), "{what}");
@@ -189,21 +267,33 @@ fn without_its_first_header_a_journal_does_not_open() {
         other => panic!("expected damage, got {other:?}"),
     }
     disk.flip_bit(&first, 20, 0);
-    disk.open(&first, OpenMode::Write).expect("open").set_len(5000).expect("cut");
-    let error = inspect(Arc::new(disk.clone()), directory()).err().expect("too short");
+    disk.open(&first, OpenMode::Write)
+        .expect("open")
+        .set_len(5000)
+        .expect("cut");
+    let error = inspect(Arc::new(disk.clone()), directory())
+        .err()
+        .expect("too short");
     assert!(error.to_string().contains("5000 of 65536"), "{error}");
     disk.remove_dir_all(directory()).expect("remove");
     disk.create_dir_all(directory()).expect("make");
-    let error = Journal::open(Arc::new(disk), directory(), small(JournalMode::Inline)).err().expect("nothing there");
+    let error = Journal::open(Arc::new(disk), directory(), small(JournalMode::Inline))
+        .err()
+        .expect("nothing there");
     assert!(error.to_string().contains("no journal segment"), "{error}");
 }
 
 #[test]
 fn a_missing_segment_is_damage() {
     let (disk, _) = sample(true);
-    disk.remove_file(&segment_path(directory(), 2)).expect("remove");
+    disk.remove_file(&segment_path(directory(), 2))
+        .expect("remove");
     let (_, scan) = open(&disk);
-    assert_eq!(scan.damage.expect("damage").index, LogIndex(5), "its first frame: a group is at most 16 KiB");
+    assert_eq!(
+        scan.damage.expect("damage").index,
+        LogIndex(5),
+        "its first frame: a group is at most 16 KiB"
+    );
 }
 
 #[test]
@@ -213,14 +303,34 @@ fn a_read_detects_damage_that_occurred_after_opening() {
     append(&journal, &GROUPS);
     let (file, offset) = place(journal.position(LogIndex(3)).expect("written"));
     disk.flip_bit(&file, offset + 100, 0);
-    assert_eq!(journal.read(LogIndex(0), LogIndex(3), 1 << 20).expect("sound").len(), 3);
-    let error = journal.read(LogIndex(3), LogIndex(5), 1 << 20).expect_err("rotten");
-    assert!(matches!(error, StorageError::DamagedFrame { log_id, .. } if log_id.index == LogIndex(3)), "{error}");
+    assert_eq!(
+        journal
+            .read(LogIndex(0), LogIndex(3), 1 << 20)
+            .expect("sound")
+            .len(),
+        3
+    );
+    let error = journal
+        .read(LogIndex(3), LogIndex(5), 1 << 20)
+        .expect_err("rotten");
+    assert!(
+        matches!(error, StorageError::DamagedFrame { log_id, .. } if log_id.index == LogIndex(3)),
+        "{error}"
+    );
 }
 
 fn record(start: LogEnd, payload: Vec<u8>) -> Frame {
-    let id = LogId { term: Term(1), index: start.next_index() };
-    Frame::encode(FrameKind::Record, id, None, start.chain, Payload::new(Bytes::from(payload)))
+    let id = LogId {
+        term: Term(1),
+        index: start.next_index(),
+    };
+    Frame::encode(
+        FrameKind::Record,
+        id,
+        None,
+        start.chain,
+        Payload::new(Bytes::from(payload)),
+    )
 }
 
 /// A recycled file is full of sound frames and blocks: none of them is ever read again.
@@ -230,15 +340,26 @@ fn stale_frames_in_a_recycled_segment_are_ignored() {
     let journal = create(&disk);
     for _ in 0..20 {
         append(&journal, &[&[3000; 9], &[5000; 4], &[60_000]]);
-        journal.purge(LogIndex(journal.last().expect("frames").index.0 - 1)).expect("purge");
-        assert!(journal.stats().segments <= 2 && journal.stats().spares <= super::spare::KEPT_SPARES);
+        journal
+            .purge(LogIndex(journal.last().expect("frames").index.0 - 1))
+            .expect("purge");
+        assert!(
+            journal.stats().segments <= 2 && journal.stats().spares <= super::spare::KEPT_SPARES
+        );
         // A short group at the start of a recycled file, directly followed by stale frames.
         append(&journal, &[&[10]]);
         let (_, scan) = open(&disk.crash(CrashChoice::LoseAll));
         assert_eq!((scan.damage, scan.last.previous), (None, journal.last()));
     }
-    let last = disk.list_dir(directory()).expect("list").into_iter().rfind(|name| name.ends_with(".seg"));
-    assert!(last.expect("a segment").as_str() > "00000000000000000030.seg", "files were recycled");
+    let last = disk
+        .list_dir(directory())
+        .expect("list")
+        .into_iter()
+        .rfind(|name| name.ends_with(".seg"));
+    assert!(
+        last.expect("a segment").as_str() > "00000000000000000030.seg",
+        "files were recycled"
+    );
 }
 
 /// A value that holds the bytes of a journal, even with the right positions in its blocks, is only a value.
@@ -254,7 +375,11 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
         let position = JournalPosition(begin + 64 + (FRAME_HEADER_BYTES + payload.len()) as u64);
         assert!(position.0.is_multiple_of(64));
         let block = GroupBlock {
-            kind: if number % 2 == 0 { GroupKind::Cut } else { GroupKind::Append },
+            kind: if number % 2 == 0 {
+                GroupKind::Cut
+            } else {
+                GroupKind::Append
+            },
             number: 3 + number,
             epoch: number,
             attested: JournalPosition(position.0 + 1),
@@ -266,7 +391,9 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
         };
         payload.extend(block.encode());
     }
-    journal.append(vec![record(end_of(&journal), payload)], done().0).expect("append");
+    journal
+        .append(vec![record(end_of(&journal), payload)], done().0)
+        .expect("append");
     assert_eq!(
         journal.position(LogIndex(2)),
         Some(JournalPosition(begin + 64)),
@@ -289,7 +416,10 @@ fn forged_blocks_after_the_end_change_nothing() {
     for kind in [GroupKind::Append, GroupKind::Cut, GroupKind::Attest] {
         // Around the farthest block whose epoch and number opening adopts.
         let borders = ((1 << 40) - 2..(1 << 40) + 3).flat_map(|far| [(far, 3), (1, far)]);
-        for (epoch, number) in [(u64::MAX, u64::MAX), (1, u64::MAX), (u64::MAX, 3), (1, 3)].into_iter().chain(borders) {
+        for (epoch, number) in [(u64::MAX, u64::MAX), (1, u64::MAX), (u64::MAX, 3), (1, 3)]
+            .into_iter()
+            .chain(borders)
+        {
             let disk = SimDisk::new(1);
             let journal = create(&disk);
             append(&journal, &[&[100, 200]]);
@@ -311,8 +441,11 @@ fn forged_blocks_after_the_end_change_nothing() {
                 Some(position.0),
                 "the end is at the expected position"
             );
-            let file = disk.open(&segment_path(directory(), 1), OpenMode::Write).expect("open");
-            file.write_at(&[std::io::IoSlice::new(&forged.encode())], end).expect("write");
+            let file = disk
+                .open(&segment_path(directory(), 1), OpenMode::Write)
+                .expect("open");
+            file.write_at(&[std::io::IoSlice::new(&forged.encode())], end)
+                .expect("write");
             let disk = disk.crash(CrashChoice::KeepAll);
             for frames in 2..5 {
                 // A second opening writes its truncation block at the same position.

@@ -18,11 +18,14 @@ fn new_segments_never_exceed_the_estimate() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
         let disk = Arc::new(SimDisk::new(seed));
-        let journal = Journal::create(disk, Path::new("/j"), EMPTY, small(JournalMode::Inline)).expect("create");
+        let journal = Journal::create(disk, Path::new("/j"), EMPTY, small(JournalMode::Inline))
+            .expect("create");
         let largest = if seed % 2 == 0 { 60_000 } else { 5_000 };
         let mut appended = 0;
         for _ in 0..20 {
-            let lengths: Vec<usize> = (0..random.random_range(1..8)).map(|_| random.random_range(0..largest)).collect();
+            let lengths: Vec<usize> = (0..random.random_range(1..8))
+                .map(|_| random.random_range(0..largest))
+                .collect();
             let frames = frames_after(end_of(&journal), 1, &lengths);
             let bytes: u64 = frames.iter().map(|frame| frame.frame_bytes() as u64).sum();
             let (needed, before) = (journal.space_needed(bytes), journal.stats());
@@ -31,15 +34,24 @@ fn new_segments_never_exceed_the_estimate() {
             outcome.recv().expect("the callback runs").expect("durable");
             let begun = journal.stats().segments - before.segments;
             let made = begun.saturating_sub(before.spares) as u64 * MIN_SEGMENT_BYTES;
-            assert!(made <= needed, "seed {seed}: {lengths:?} took {made} bytes and {needed} were estimated");
+            assert!(
+                made <= needed,
+                "seed {seed}: {lengths:?} took {made} bytes and {needed} were estimated"
+            );
             exact += u32::from(made == needed);
             appended += bytes;
             let estimate = journal.bytes_after(None);
-            assert!(estimate >= appended, "seed {seed}: {appended} bytes, and {estimate} were estimated");
+            assert!(
+                estimate >= appended,
+                "seed {seed}: {appended} bytes, and {estimate} were estimated"
+            );
             assert_eq!(journal.bytes_after(journal.last()), 0);
         }
     }
-    assert!(exact > 100, "the estimate was exact in only {exact} of 800 cases");
+    assert!(
+        exact > 100,
+        "the estimate was exact in only {exact} of 800 cases"
+    );
 }
 
 /// Every attempt would fill the disk for a moment, and fail the writes of checkpoints and of other programs.
@@ -48,13 +60,22 @@ fn a_spare_is_prepared_only_once_it_fits() {
     const SEGMENT_BYTES: u64 = 4 << 20;
     let sim = SimDisk::new(1);
     let disk = CountingDisk::new(Arc::new(sim.clone()));
-    let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..small(JournalMode::Inline) };
-    let journal = Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, options).expect("create");
+    let options = JournalOptions {
+        segment_bytes: SEGMENT_BYTES,
+        ..small(JournalMode::Inline)
+    };
+    let journal =
+        Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, options).expect("create");
     sim.set_space_limit(Some(2 * SEGMENT_BYTES - 1));
     append(&journal, 1, &[10]);
     let before = disk.snapshot();
-    journal.set_short_of_space(true).expect("a missing spare is no error");
-    assert_eq!((disk.snapshot() - before, journal.stats().spares), (Default::default(), 0));
+    journal
+        .set_short_of_space(true)
+        .expect("a missing spare is no error");
+    assert_eq!(
+        (disk.snapshot() - before, journal.stats().spares),
+        (Default::default(), 0)
+    );
 
     sim.set_space_limit(Some(2 * SEGMENT_BYTES));
     append(&journal, 1, &[10]);

@@ -96,9 +96,14 @@ pub const MAX_SEGMENT_BYTES: u64 = 1 << 40;
 pub const FIRST_SEGMENT: u64 = 1;
 
 pub(super) const SECTOR_BYTES: u64 = 512;
-const _: () = assert!(SECTOR_BYTES.is_multiple_of(UNIT_BYTES) && SEGMENT_HEADER_BYTES.is_multiple_of(SECTOR_BYTES));
+const _: () = assert!(
+    SECTOR_BYTES.is_multiple_of(UNIT_BYTES) && SEGMENT_HEADER_BYTES.is_multiple_of(SECTOR_BYTES)
+);
 const _: () = assert!(MIN_SEGMENT_BYTES.is_multiple_of(SECTOR_BYTES));
-const _: () = assert!(SECOND_ATTEST_OFFSET.is_multiple_of(SECTOR_BYTES) && SECOND_ATTEST_OFFSET < SEGMENT_HEADER_BYTES);
+const _: () = assert!(
+    SECOND_ATTEST_OFFSET.is_multiple_of(SECTOR_BYTES)
+        && SECOND_ATTEST_OFFSET < SEGMENT_HEADER_BYTES
+);
 
 /// The end of a log, or of a prefix of it: all that is needed to check the next frame.
 ///
@@ -117,18 +122,25 @@ pub type LogStart = LogEnd;
 
 impl LogEnd {
     /// The end of an empty log.
-    pub const EMPTY: Self = Self { previous: None, chain: CHAIN_START };
+    pub const EMPTY: Self = Self {
+        previous: None,
+        chain: CHAIN_START,
+    };
 
     /// The position after `frame`.
     #[must_use]
     pub fn after(frame: &Frame) -> Self {
-        Self { previous: Some(frame.log_id()), chain: frame.chain() }
+        Self {
+            previous: Some(frame.log_id()),
+            chain: frame.chain(),
+        }
     }
 
     /// The index of the next frame.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
-        self.previous.map_or(LogIndex(0), |previous| previous.index.next())
+        self.previous
+            .map_or(LogIndex(0), |previous| previous.index.next())
     }
 
     /// Advances over `frame` if it has the next index, no lower term, and continues the chain. Returns whether it did.
@@ -158,12 +170,20 @@ pub(super) struct Geometry {
 
 impl Geometry {
     pub fn position(self, segment: u64, offset: u64) -> JournalPosition {
-        JournalPosition(segment.checked_mul(self.segment_bytes).expect("journal positions exhausted") + offset)
+        JournalPosition(
+            segment
+                .checked_mul(self.segment_bytes)
+                .expect("journal positions exhausted")
+                + offset,
+        )
     }
 
     /// The segment and the offset in it, in bytes.
     pub fn place(self, position: JournalPosition) -> (u64, u64) {
-        (position.0 / self.segment_bytes, position.0 % self.segment_bytes)
+        (
+            position.0 / self.segment_bytes,
+            position.0 % self.segment_bytes,
+        )
     }
 
     /// The offset at which groups must end. The last unit is reserved for a truncation block.
@@ -197,7 +217,10 @@ pub(super) fn spare_path(directory: &Path, number: u64) -> PathBuf {
 
 /// The number in a segment's name.
 pub(super) fn segment_number(name: &str) -> Option<u64> {
-    name.strip_suffix(".seg").filter(|digits| digits.len() == 20)?.parse().ok()
+    name.strip_suffix(".seg")
+        .filter(|digits| digits.len() == 20)?
+        .parse()
+        .ok()
 }
 
 /// The number in a spare's name.
@@ -218,7 +241,9 @@ const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CFR1");
 const FRAME_FORMAT_VERSION: u16 = 1;
 const CHAIN_OFFSET: usize = 56;
 const HEADER_CRC_OFFSET: usize = 68;
-const _: () = assert!(CHAIN_OFFSET + 8 + 4 == HEADER_CRC_OFFSET && HEADER_CRC_OFFSET + 4 == FRAME_HEADER_BYTES);
+const _: () = assert!(
+    CHAIN_OFFSET + 8 + 4 == HEADER_CRC_OFFSET && HEADER_CRC_OFFSET + 4 == FRAME_HEADER_BYTES
+);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(FRAME_ALIGNMENT_BYTES));
 
 /// The kind of a frame's payload. Exhaustive: a node could not apply a log with an unknown kind.
@@ -248,8 +273,16 @@ impl Payload {
     /// If they exceed [`MAX_PAYLOAD_BYTES`].
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
-        assert!(bytes.len() <= MAX_PAYLOAD_BYTES, "a payload of {} bytes", bytes.len());
-        Self { crc: crc32fast::hash(&bytes), hash: xxh3_64(&bytes), bytes }
+        assert!(
+            bytes.len() <= MAX_PAYLOAD_BYTES,
+            "a payload of {} bytes",
+            bytes.len()
+        );
+        Self {
+            crc: crc32fast::hash(&bytes),
+            hash: xxh3_64(&bytes),
+            bytes,
+        }
     }
 
     /// The bytes.
@@ -320,7 +353,10 @@ impl FrameHeader {
     /// Parses and verifies a header.
     pub fn parse(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
-            return Err(FrameError::Short { got: bytes.len(), needed: FRAME_HEADER_BYTES });
+            return Err(FrameError::Short {
+                got: bytes.len(),
+                needed: FRAME_HEADER_BYTES,
+            });
         };
         if u32_at(bytes, 0) != FRAME_MAGIC {
             return Err(FrameError::Header("no frame magic"));
@@ -338,18 +374,26 @@ impl FrameHeader {
             _ => return Err(FrameError::Header("unknown kind")),
         };
         let payload_bytes = u32_at(bytes, 12) as usize;
-        if payload_bytes > MAX_PAYLOAD_BYTES || u32_at(bytes, 8) as usize != frame_bytes(payload_bytes) {
+        if payload_bytes > MAX_PAYLOAD_BYTES
+            || u32_at(bytes, 8) as usize != frame_bytes(payload_bytes)
+        {
             return Err(FrameError::Header("lengths"));
         }
         let [term, index, commit] = [16, 24, 32].map(|offset| u64_at(bytes, offset));
-        if [term, index, commit].iter().any(|number| *number >= NEVER_REACHED) {
+        if [term, index, commit]
+            .iter()
+            .any(|number| *number >= NEVER_REACHED)
+        {
             return Err(FrameError::Header("a term or an index that no log reaches"));
         }
         Ok(Self {
             bytes: *bytes,
             kind,
             payload_bytes,
-            log_id: LogId { term: Term(term), index: LogIndex(index) },
+            log_id: LogId {
+                term: Term(term),
+                index: LogIndex(index),
+            },
             commit: commit.checked_sub(1).map(LogIndex),
             chain: u64_at(bytes, CHAIN_OFFSET),
         })
@@ -382,14 +426,31 @@ impl FrameHeader {
     /// Attaches the payload (without padding) and verifies its checksums.
     pub fn with_payload(self, bytes: Bytes) -> Result<Frame, FrameError> {
         if bytes.len() != self.payload_bytes {
-            return Err(FrameError::Short { got: bytes.len(), needed: self.payload_bytes });
+            return Err(FrameError::Short {
+                got: bytes.len(),
+                needed: self.payload_bytes,
+            });
         }
         let payload = Payload::new(bytes);
         if payload.hash != u64_at(&self.bytes, 40) || payload.crc != u32_at(&self.bytes, 48) {
             return Err(FrameError::Payload(self.log_id));
         }
-        let Self { bytes: header, kind, log_id, commit, chain, .. } = self;
-        Ok(Frame { header, kind, log_id, commit, chain, payload })
+        let Self {
+            bytes: header,
+            kind,
+            log_id,
+            commit,
+            chain,
+            ..
+        } = self;
+        Ok(Frame {
+            header,
+            kind,
+            log_id,
+            commit,
+            chain,
+            payload,
+        })
     }
 }
 
@@ -408,8 +469,13 @@ impl Frame {
         header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&FRAME_FORMAT_VERSION.to_le_bytes());
         header[6] = kind as u8;
-        header[8..12].copy_from_slice(&u32::try_from(frame_bytes(payload_bytes)).expect("bounded").to_le_bytes());
-        header[12..16].copy_from_slice(&u32::try_from(payload_bytes).expect("bounded").to_le_bytes());
+        header[8..12].copy_from_slice(
+            &u32::try_from(frame_bytes(payload_bytes))
+                .expect("bounded")
+                .to_le_bytes(),
+        );
+        header[12..16]
+            .copy_from_slice(&u32::try_from(payload_bytes).expect("bounded").to_le_bytes());
         header[16..24].copy_from_slice(&log_id.term.0.to_le_bytes());
         header[24..32].copy_from_slice(&log_id.index.0.to_le_bytes());
         header[32..40].copy_from_slice(&commit.map_or(0, |index| index.0 + 1).to_le_bytes());
@@ -419,7 +485,14 @@ impl Frame {
         header[CHAIN_OFFSET..CHAIN_OFFSET + 8].copy_from_slice(&chain.to_le_bytes());
         let crc = crc32fast::hash(&header[..HEADER_CRC_OFFSET]);
         header[HEADER_CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
-        Self { header, kind, log_id, commit, chain, payload }
+        Self {
+            header,
+            kind,
+            log_id,
+            commit,
+            chain,
+            payload,
+        }
     }
 
     /// Whether this frame follows one with chain value `previous_chain`.
@@ -479,7 +552,8 @@ const GROUP_FORMAT_VERSION: u16 = 2;
 /// How far a block's epoch or number can exceed those of an earlier block.
 const MAX_AHEAD: u64 = 1 << 40;
 const GROUP_CRC_OFFSET: usize = 60;
-const _: () = assert!(GROUP_CRC_OFFSET + 4 == GROUP_BLOCK_BYTES && GROUP_BLOCK_BYTES as u64 == UNIT_BYTES);
+const _: () =
+    assert!(GROUP_CRC_OFFSET + 4 == GROUP_BLOCK_BYTES && GROUP_BLOCK_BYTES as u64 == UNIT_BYTES);
 
 /// What a group block does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -525,10 +599,25 @@ pub fn chain_low(chain: u64) -> u32 {
 
 impl GroupBlock {
     /// A block without frames that follows `last` and attests its own position.
-    pub(super) fn new(kind: GroupKind, (number, epoch): (u64, u64), position: JournalPosition, last: LogEnd) -> Self {
+    pub(super) fn new(
+        kind: GroupKind,
+        (number, epoch): (u64, u64),
+        position: JournalPosition,
+        last: LogEnd,
+    ) -> Self {
         let end = JournalPosition(position.0 + UNIT_BYTES);
         let (first_index, chain_low) = (last.next_index(), chain_low(last.chain));
-        Self { kind, number, epoch, attested: position, position, end, first_index, frames: 0, chain_low }
+        Self {
+            kind,
+            number,
+            epoch,
+            attested: position,
+            position,
+            end,
+            first_index,
+            frames: 0,
+            chain_low,
+        }
     }
 
     /// The block as bytes.
@@ -538,7 +627,10 @@ impl GroupBlock {
     #[must_use]
     pub fn encode(&self) -> [u8; GROUP_BLOCK_BYTES] {
         let length = self.end.0 - self.position.0;
-        assert!(length.is_multiple_of(UNIT_BYTES), "a group of {length} bytes");
+        assert!(
+            length.is_multiple_of(UNIT_BYTES),
+            "a group of {length} bytes"
+        );
         let units = u32::try_from(length / UNIT_BYTES).expect("groups are bounded");
         let mut bytes = [0; GROUP_BLOCK_BYTES];
         bytes[0..4].copy_from_slice(&GROUP_MAGIC);
@@ -581,7 +673,9 @@ impl GroupBlock {
             epoch: u64_at(bytes, 16),
             attested: JournalPosition(u64_at(bytes, 24)),
             position: JournalPosition(u64_at(bytes, 32)),
-            end: JournalPosition(u64_at(bytes, 32).checked_add(u64::from(u32_at(bytes, 40)) * UNIT_BYTES)?),
+            end: JournalPosition(
+                u64_at(bytes, 32).checked_add(u64::from(u32_at(bytes, 40)) * UNIT_BYTES)?,
+            ),
             first_index: LogIndex(u64_at(bytes, 48)),
             frames: u32_at(bytes, 56),
             chain_low: u32_at(bytes, 44),
@@ -592,7 +686,8 @@ impl GroupBlock {
     /// Whether this block's epoch and number are plausibly close to those of an earlier block.
     #[must_use]
     pub fn is_near(&self, epoch: u64, number: u64) -> bool {
-        self.epoch.saturating_sub(epoch) <= MAX_AHEAD && self.number.saturating_sub(number) <= MAX_AHEAD
+        self.epoch.saturating_sub(epoch) <= MAX_AHEAD
+            && self.number.saturating_sub(number) <= MAX_AHEAD
     }
 }
 
@@ -600,7 +695,10 @@ const SEGMENT_MAGIC: [u8; 4] = *b"CSEG";
 const SEGMENT_FORMAT_VERSION: u16 = 2;
 const SEGMENT_CRC_OFFSET: usize = 68;
 const SEGMENT_USED_BYTES: usize = SEGMENT_CRC_OFFSET + 4;
-const _: () = assert!(SEGMENT_USED_BYTES <= 512, "the header fits one sector, so it is written atomically");
+const _: () = assert!(
+    SEGMENT_USED_BYTES <= 512,
+    "the header fits one sector, so it is written atomically"
+);
 
 /// A decoded segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -658,11 +756,17 @@ impl SegmentHeader {
             segment_bytes: u64_at(bytes, 16),
             first_group: u64_at(bytes, 24),
             epoch: u64_at(bytes, 32),
-            start: LogEnd { previous, chain: u64_at(bytes, 56) },
+            start: LogEnd {
+                previous,
+                chain: u64_at(bytes, 56),
+            },
         };
         let (term, index) = previous.map_or((0, 0), |previous| (previous.term.0, previous.index.0));
         let end = header.number.saturating_mul(header.segment_bytes);
-        if [term, index, header.first_group, header.epoch, end].iter().any(|number| *number >= NEVER_REACHED) {
+        if [term, index, header.first_group, header.epoch, end]
+            .iter()
+            .any(|number| *number >= NEVER_REACHED)
+        {
             return Err("a number or a place that no journal reaches");
         }
         Ok(header)

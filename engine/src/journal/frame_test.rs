@@ -4,11 +4,19 @@ use bytes::Bytes;
 use calamus_disk::ids::{LogId, LogIndex};
 use proptest::prelude::*;
 
-use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, Payload, frame_bytes};
+use crate::journal::format::{
+    FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, Payload, frame_bytes,
+};
 
 fn sample() -> Frame {
     let payload = Payload::new(Bytes::from_static(b"the payload of a frame"));
-    Frame::encode(FrameKind::Record, LogId::new(0x0102, 0x0304_0506), Some(LogIndex(0xFF)), 0xABCD, payload)
+    Frame::encode(
+        FrameKind::Record,
+        LogId::new(0x0102, 0x0304_0506),
+        Some(LogIndex(0xFF)),
+        0xABCD,
+        payload,
+    )
 }
 
 fn decode(header: &[u8], payload: &[u8]) -> Result<Frame, FrameError> {
@@ -37,9 +45,21 @@ fn golden_bytes() {
 
 #[test]
 fn fields_round_trip() {
-    for (kind, commit) in [(FrameKind::Blank, None), (FrameKind::Membership, Some(LogIndex(0)))] {
-        let frame = Frame::encode(kind, LogId::new(7, 8), commit, 9, Payload::new(Bytes::new()));
-        assert_eq!((frame.kind(), frame.commit(), frame.log_id()), (kind, commit, LogId::new(7, 8)));
+    for (kind, commit) in [
+        (FrameKind::Blank, None),
+        (FrameKind::Membership, Some(LogIndex(0))),
+    ] {
+        let frame = Frame::encode(
+            kind,
+            LogId::new(7, 8),
+            commit,
+            9,
+            Payload::new(Bytes::new()),
+        );
+        assert_eq!(
+            (frame.kind(), frame.commit(), frame.log_id()),
+            (kind, commit, LogId::new(7, 8))
+        );
         assert!(frame.follows(9) && !frame.follows(10));
         assert_eq!(decode(frame.header(), b"").expect("a valid frame"), frame);
     }
@@ -59,12 +79,19 @@ fn a_flipped_bit_is_found() {
     for bit in 0..FRAME_HEADER_BYTES * 8 {
         let mut header = *frame.header();
         header[bit / 8] ^= 1 << (bit % 8);
-        assert!(matches!(FrameHeader::parse(&header), Err(FrameError::Header(_))), "bit {bit} of the header");
+        assert!(
+            matches!(FrameHeader::parse(&header), Err(FrameError::Header(_))),
+            "bit {bit} of the header"
+        );
     }
     for bit in 0..payload.len() * 8 {
         let mut changed = payload.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(decode(frame.header(), &changed), Err(FrameError::Payload(frame.log_id())), "bit {bit}");
+        assert_eq!(
+            decode(frame.header(), &changed),
+            Err(FrameError::Payload(frame.log_id())),
+            "bit {bit}"
+        );
     }
 }
 
@@ -73,11 +100,23 @@ fn short_input_is_reported_as_short() {
     let frame = sample();
     for length in 0..FRAME_HEADER_BYTES {
         let short = FrameHeader::parse(&frame.header()[..length]).expect_err("too short");
-        assert_eq!(short, FrameError::Short { got: length, needed: FRAME_HEADER_BYTES });
+        assert_eq!(
+            short,
+            FrameError::Short {
+                got: length,
+                needed: FRAME_HEADER_BYTES
+            }
+        );
     }
     let payload = frame.payload().bytes();
     let short = decode(frame.header(), &payload[..10]).expect_err("too short");
-    assert_eq!(short, FrameError::Short { got: 10, needed: 22 });
+    assert_eq!(
+        short,
+        FrameError::Short {
+            got: 10,
+            needed: 22
+        }
+    );
 }
 
 /// A faulty or hostile peer can send invalid fields under a valid checksum.
@@ -88,7 +127,9 @@ fn invalid_fields_with_a_valid_checksum_are_rejected() {
         header[offset..offset + bytes.len()].copy_from_slice(bytes);
         let crc = crc32fast::hash(&header[..68]);
         header[68..].copy_from_slice(&crc.to_le_bytes());
-        FrameHeader::parse(&header).expect_err("nonsense").to_string()
+        FrameHeader::parse(&header)
+            .expect_err("nonsense")
+            .to_string()
     };
     assert!(with(0, b"CFR2").contains("magic"));
     assert!(with(4, &[2, 0]).contains("format version"));
@@ -102,7 +143,13 @@ fn invalid_fields_with_a_valid_checksum_are_rejected() {
 #[test]
 fn the_chain_depends_on_all_of_the_history() {
     let next = |chain, text: &'static [u8]| {
-        Frame::encode(FrameKind::Record, LogId::new(1, 1), None, chain, Payload::new(Bytes::from_static(text)))
+        Frame::encode(
+            FrameKind::Record,
+            LogId::new(1, 1),
+            None,
+            chain,
+            Payload::new(Bytes::from_static(text)),
+        )
     };
     let chains = [next(0, b"a"), next(1, b"a"), next(0, b"b")].map(|frame| frame.chain());
     assert!(chains[0] != chains[1] && chains[0] != chains[2] && chains[1] != chains[2]);
@@ -124,11 +171,23 @@ proptest! {
 
 #[test]
 fn numbers_that_no_log_reaches_are_refused() {
-    for (id, commit) in
-        [(LogId::new(1 << 62, 3), None), (LogId::new(1, 1 << 62), None), (LogId::new(1, 3), Some(1 << 62))]
-    {
-        let frame = Frame::encode(FrameKind::Blank, id, commit.map(LogIndex), 0, Payload::new(Bytes::new()));
+    for (id, commit) in [
+        (LogId::new(1 << 62, 3), None),
+        (LogId::new(1, 1 << 62), None),
+        (LogId::new(1, 3), Some(1 << 62)),
+    ] {
+        let frame = Frame::encode(
+            FrameKind::Blank,
+            id,
+            commit.map(LogIndex),
+            0,
+            Payload::new(Bytes::new()),
+        );
         let refused = decode(frame.header(), &[]);
-        assert_eq!(refused, Err(FrameError::Header("a term or an index that no log reaches")), "{id} {commit:?}");
+        assert_eq!(
+            refused,
+            Err(FrameError::Header("a term or an index that no log reaches")),
+            "{id} {commit:?}"
+        );
     }
 }

@@ -59,13 +59,25 @@ impl Journal {
             progress: Condvar::new(),
             retrier,
         });
-        let journal = Self { inner: Arc::new(JournalOwner { shared: shared.clone(), threads: Mutex::default() }) };
+        let journal = Self {
+            inner: Arc::new(JournalOwner {
+                shared: shared.clone(),
+                threads: Mutex::default(),
+            }),
+        };
         if options.mode == JournalMode::Threaded {
-            for (name, body) in [("journal", writer::run as fn(&Shared)), ("journal-spare", writer::run_spares)] {
+            for (name, body) in [
+                ("journal", writer::run as fn(&Shared)),
+                ("journal-spare", writer::run_spares),
+            ] {
                 let shared = shared.clone();
-                let thread = std::thread::Builder::new().name(name.into()).spawn(move || body(&shared));
+                let thread = std::thread::Builder::new()
+                    .name(name.into())
+                    .spawn(move || body(&shared));
                 // On error, dropping `journal` stops the thread that already runs.
-                let thread = thread.map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
+                let thread = thread.map_err(|error| {
+                    StorageError::io(directory, 0, "start a thread for", &error)
+                })?;
                 journal.inner.threads.lock().push(thread);
             }
         }
@@ -96,7 +108,8 @@ impl Journal {
     /// The largest payload that [`Self::append`] accepts. A frame must fit into one segment.
     #[must_use]
     pub fn max_payload_bytes(&self) -> usize {
-        let capacity = usize::try_from(self.shared().geometry.fresh_capacity()).unwrap_or(usize::MAX);
+        let capacity =
+            usize::try_from(self.shared().geometry.fresh_capacity()).unwrap_or(usize::MAX);
         (capacity - FRAME_HEADER_BYTES).min(MAX_PAYLOAD_BYTES)
     }
 
@@ -118,10 +131,21 @@ impl Journal {
     pub(crate) fn queue_append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         let shared = self.shared();
         let capacity = shared.geometry.fresh_capacity();
-        if let Some(frame) = frames.iter().find(|frame| span(frame.frame_bytes()) > capacity) {
-            let what =
-                format!("frame {} has {} bytes, a segment holds {capacity}", frame.log_id(), frame.frame_bytes());
-            return Err(StorageError::with_kind(&shared.directory, "append", ErrorKind::InvalidInput, what));
+        if let Some(frame) = frames
+            .iter()
+            .find(|frame| span(frame.frame_bytes()) > capacity)
+        {
+            let what = format!(
+                "frame {} has {} bytes, a segment holds {capacity}",
+                frame.log_id(),
+                frame.frame_bytes()
+            );
+            return Err(StorageError::with_kind(
+                &shared.directory,
+                "append",
+                ErrorKind::InvalidInput,
+                what,
+            ));
         }
         if let Some(damage) = &shared.state.lock().damaged {
             return Err(damage.clone());
@@ -171,7 +195,11 @@ impl Journal {
     }
 
     /// Like [`Self::cut_after`], but the caller must call [`Self::dispatch`] afterwards.
-    pub(crate) fn queue_truncation(&self, last: Option<LogId>, done: Done) -> Result<(), StorageError> {
+    pub(crate) fn queue_truncation(
+        &self,
+        last: Option<LogId>,
+        done: Done,
+    ) -> Result<(), StorageError> {
         self.queue(|state| state.truncate_after(last, done))
     }
 
@@ -281,7 +309,9 @@ impl Journal {
     /// Enables retries: on a full disk, writes now draw on `reserve` and then wait. See [`crate::space::retry`].
     pub(crate) fn enable_retries(&self, reserve: Arc<Reserve>) {
         let shared = self.shared();
-        shared.retrier.begin(reserve, shared.options.mode == JournalMode::Threaded);
+        shared
+            .retrier
+            .begin(reserve, shared.options.mode == JournalMode::Threaded);
     }
 
     /// The retry policy for writes in [`Self::run_in_order`] jobs.
@@ -303,7 +333,11 @@ impl Journal {
             }
             shared.spare_wake.notify_all();
         }
-        if shared.options.mode == JournalMode::Inline { spare::housekeep_all(shared) } else { Ok(()) }
+        if shared.options.mode == JournalMode::Inline {
+            spare::housekeep_all(shared)
+        } else {
+            Ok(())
+        }
     }
 
     /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would need.
@@ -349,7 +383,11 @@ impl Journal {
     /// The age of the oldest unfinished job.
     #[must_use]
     pub fn oldest_pending(&self) -> Option<Duration> {
-        self.shared().state.lock().oldest_pending().map(|since| since.elapsed())
+        self.shared()
+            .state
+            .lock()
+            .oldest_pending()
+            .map(|since| since.elapsed())
     }
 
     /// Why the journal stopped, if it did.
@@ -371,7 +409,10 @@ impl JournalOwner {
         let this_thread = std::thread::current().id();
         let within_callback = {
             let mut state = shared.state.lock();
-            if !state.closing && state.poisoned.is_none() && shared.options.mode == JournalMode::Inline {
+            if !state.closing
+                && state.poisoned.is_none()
+                && shared.options.mode == JournalMode::Inline
+            {
                 state.attest();
             }
             state.closing = true;
@@ -385,14 +426,19 @@ impl JournalOwner {
             shared.drain();
         }
         let mut threads = self.threads.lock();
-        let is_ours = threads.iter().any(|thread| thread.thread().id() == this_thread);
+        let is_ours = threads
+            .iter()
+            .any(|thread| thread.thread().id() == this_thread);
         if within_callback && !is_ours {
             // Joining would deadlock: the writer thread waits for this callback. The draining thread holds a handle,
             // and dropping the last handle joins the threads.
             return;
         }
         let threads = std::mem::take(&mut *threads);
-        for thread in threads.into_iter().filter(|thread| thread.thread().id() != this_thread) {
+        for thread in threads
+            .into_iter()
+            .filter(|thread| thread.thread().id() != this_thread)
+        {
             // A panic has already poisoned the journal and been reported.
             drop(thread.join());
         }

@@ -150,8 +150,8 @@ mod walk_test;
 use calamus_disk::FailPoints;
 
 pub use format::{
-    CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, LogEnd,
-    MAX_PAYLOAD_BYTES, Payload, frame_bytes,
+    CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader,
+    FrameKind, LogEnd, MAX_PAYLOAD_BYTES, Payload, frame_bytes,
 };
 pub(crate) use handle::Drainer;
 pub use handle::Journal;
@@ -210,7 +210,9 @@ impl Default for JournalOptions {
 impl JournalOptions {
     /// `first_segment_bytes`, made valid.
     fn first_room_bytes(&self) -> u64 {
-        self.first_segment_bytes.clamp(1, format::MAX_SEGMENT_BYTES).next_multiple_of(format::MIN_SEGMENT_BYTES)
+        self.first_segment_bytes
+            .clamp(1, format::MAX_SEGMENT_BYTES)
+            .next_multiple_of(format::MIN_SEGMENT_BYTES)
     }
 }
 
@@ -226,8 +228,8 @@ pub type Damage = JournalDamage;
 #[deprecated(note = "use `journal::format`")]
 pub mod frame {
     pub use super::format::{
-        CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind,
-        MAX_PAYLOAD_BYTES, Payload, frame_bytes,
+        CHAIN_START, FRAME_ALIGNMENT_BYTES, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader,
+        FrameKind, MAX_PAYLOAD_BYTES, Payload, frame_bytes,
     };
 }
 

@@ -38,12 +38,19 @@ struct PowerCycle {
 }
 
 fn cycle() -> impl Strategy<Value = PowerCycle> {
-    (prop::collection::vec(op(), 1..16), 0.0..1.2_f64, prop::option::of(any::<u64>()))
+    (
+        prop::collection::vec(op(), 1..16),
+        0.0..1.2_f64,
+        prop::option::of(any::<u64>()),
+    )
         .prop_map(|(ops, until, left)| PowerCycle { ops, until, left })
 }
 
 fn cases() -> u32 {
-    std::env::var("CALAMUS_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(96)
+    std::env::var("CALAMUS_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(96)
 }
 
 proptest! {

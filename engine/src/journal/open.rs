@@ -12,8 +12,8 @@ use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, is_segment_size,
-    segment_number, segment_path, spare_path,
+    FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
+    is_segment_size, segment_number, segment_path, spare_path,
 };
 use crate::journal::room::Rooms;
 use crate::journal::spare::{self, Zeroing, make_spare};
@@ -53,13 +53,26 @@ impl Journal {
         options: JournalOptions,
     ) -> Result<Self, StorageError> {
         let segment_bytes = options.segment_bytes;
-        let reject = |kind, what: String| Err(StorageError::with_kind(directory, "create journal", kind, what));
+        let reject = |kind, what: String| {
+            Err(StorageError::with_kind(
+                directory,
+                "create journal",
+                kind,
+                what,
+            ))
+        };
         if !is_segment_size(segment_bytes) {
-            let what = format!("invalid segment size {segment_bytes}: use a multiple of 512 from {MIN_SEGMENT_BYTES}");
+            let what = format!(
+                "invalid segment size {segment_bytes}: use a multiple of 512 from {MIN_SEGMENT_BYTES}"
+            );
             return reject(ErrorKind::InvalidInput, what);
         }
         calamus_disk::create_dir_durable(&*disk, directory)?;
-        if disk.list_dir(directory)?.iter().any(|name| segment_number(name).is_some()) {
+        if disk
+            .list_dir(directory)?
+            .iter()
+            .any(|name| segment_number(name).is_some())
+        {
             return reject(ErrorKind::AlreadyExists, "a journal already exists".into());
         }
         let temporary = spare_path(directory, 0);
@@ -67,7 +80,13 @@ impl Journal {
         let first = spare::create_empty(&*disk, &temporary)?;
         let rooms = Rooms::new(&*first, geometry, &options)?;
         make_spare(&*disk, &*first, rooms, rooms.least, &|_| Zeroing::Continue)?;
-        let header = SegmentHeader { number: FIRST_SEGMENT, segment_bytes, first_group: 1, epoch: 0, start };
+        let header = SegmentHeader {
+            number: FIRST_SEGMENT,
+            segment_bytes,
+            first_group: 1,
+            epoch: 0,
+            start,
+        };
         let file = disk.open(&temporary, OpenMode::Write)?;
         file.write_at(&[IoSlice::new(&header.encode()[..])], 0)?;
         file.sync_data()?;
@@ -75,10 +94,24 @@ impl Journal {
         disk.rename(&temporary, &path)?;
         disk.sync_dir(directory)?;
 
-        let end = TruncationPoint { segment: FIRST_SEGMENT, offset: SEGMENT_HEADER_BYTES, last: start };
+        let end = TruncationPoint {
+            segment: FIRST_SEGMENT,
+            offset: SEGMENT_HEADER_BYTES,
+            last: start,
+        };
         let writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
-        let segment = Segment::new(FIRST_SEGMENT, start, disk.open(&path, OpenMode::Read)?, rooms.least);
-        let mut state = JournalState::new(geometry, Index::new(start), [segment].into(), options.cache_bytes);
+        let segment = Segment::new(
+            FIRST_SEGMENT,
+            start,
+            disk.open(&path, OpenMode::Read)?,
+            rooms.least,
+        );
+        let mut state = JournalState::new(
+            geometry,
+            Index::new(start),
+            [segment].into(),
+            options.cache_bytes,
+        );
         state.spares.rooms = rooms;
         Self::start(disk, directory, options, state, writer)
     }
@@ -90,21 +123,36 @@ impl Journal {
     ///
     /// # Errors
     /// I/O errors, a bad header in the first segment, or an epoch or group number that no journal reaches.
-    pub fn open(disk: Arc<dyn Disk>, directory: &Path, options: JournalOptions) -> Result<(Self, Scan), StorageError> {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: JournalOptions,
+    ) -> Result<(Self, Scan), StorageError> {
         let mut walker = Walker::new(disk.clone(), directory)?;
         let (scan, index) = scan(&mut walker)?;
         // Later blocks must stay far below the numbers that a walk rejects.
         if walker.ending().epoch.max(walker.ending().number) > NEVER_REACHED / 3 {
-            return Err(walker.damage_here("a block has an impossible epoch or number".to_owned()).error());
+            return Err(walker
+                .damage_here("a block has an impossible epoch or number".to_owned())
+                .error());
         }
         let (geometry, (segment, offset)) = (walker.geometry, walker.tail);
-        let end = TruncationPoint { segment, offset, last: scan.last };
+        let end = TruncationPoint {
+            segment,
+            offset,
+            last: scan.last,
+        };
         let mut writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
-        (writer.number, writer.epoch, writer.must_truncate) = (walker.ending().number, walker.ending().epoch, true);
+        (writer.number, writer.epoch, writer.must_truncate) =
+            (walker.ending().number, walker.ending().epoch, true);
 
         // A segment whose first group is torn holds no frame, so the journal ends in the previous segment.
         walker.segments.retain(|kept| kept.number <= segment);
-        let mut strays: Vec<u64> = walker.numbers.into_iter().filter(|number| *number > segment).collect();
+        let mut strays: Vec<u64> = walker
+            .numbers
+            .into_iter()
+            .filter(|number| *number > segment)
+            .collect();
         let mut state = JournalState::new(geometry, index, walker.segments, options.cache_bytes);
         state.measure_rooms(Rooms::new(&*writer.file, geometry, &options)?)?;
         if let Some(damage) = &scan.damage {
@@ -114,7 +162,15 @@ impl Journal {
             if scan.end > walker.attested {
                 // A group that attests another segment is the first in its own, so the header is rewritten too.
                 let (attested_segment, attested) = geometry.place(walker.attested);
-                rewrite(&*writer.file, if attested_segment == segment { attested } else { 0 }, offset)?;
+                rewrite(
+                    &*writer.file,
+                    if attested_segment == segment {
+                        attested
+                    } else {
+                        0
+                    },
+                    offset,
+                )?;
                 state.stats.syncs += 1;
             }
             writer.truncate(&*disk, directory, &end, &JournalOptions::default())?;
@@ -136,16 +192,31 @@ fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
         highest_commit = highest_commit.max(frame.commit());
         frames += 1;
     }
-    let (damage, cut_bytes) = (walker.ending().damage.clone(), walker.ending().unfinished_bytes);
+    let (damage, cut_bytes) = (
+        walker.ending().damage.clone(),
+        walker.ending().unfinished_bytes,
+    );
     let end = walker.geometry.position(walker.tail.0, walker.tail.1);
-    Ok((Scan { first, last: walker.last, frames, highest_commit, damage, cut_bytes, end }, index))
+    Ok((
+        Scan {
+            first,
+            last: walker.last,
+            frames,
+            highest_commit,
+            damage,
+            cut_bytes,
+            end,
+        },
+        index,
+    ))
 }
 
 /// Rewrites a range with its own bytes and syncs it. This makes it durable even if an earlier sync failed.
 fn rewrite(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> {
     const PIECE_BYTES: u64 = 1 << 20;
     for start in (from..to).step_by(PIECE_BYTES as usize) {
-        let mut bytes = vec![0; usize::try_from(PIECE_BYTES.min(to - start)).expect("a piece fits memory")];
+        let mut bytes =
+            vec![0; usize::try_from(PIECE_BYTES.min(to - start)).expect("a piece fits memory")];
         file.read_exact_at(&mut bytes, start)?;
         file.write_at(&[IoSlice::new(&bytes)], start)?;
     }

@@ -51,7 +51,14 @@ pub(super) fn read(
     let mut left = max_bytes;
     let mut next = from;
     while next < until && (frames.is_empty() || left > 0) {
-        let looked_up = look_up(&shared.state.lock(), shared, next, until, left, frames.is_empty())?;
+        let looked_up = look_up(
+            &shared.state.lock(),
+            shared,
+            next,
+            until,
+            left,
+            frames.is_empty(),
+        )?;
         let found = match looked_up {
             Next::Frames(found) => found,
             Next::Run(run) => match read_run(&run)? {
@@ -59,7 +66,12 @@ pub(super) fn read(
                 Err(((id, entry), offset, what)) => {
                     if shared.state.lock().index.still_has((id, entry)) {
                         let file = run.file.path().to_path_buf();
-                        return Err(StorageError::DamagedFrame { file, offset, log_id: id, what });
+                        return Err(StorageError::DamagedFrame {
+                            file,
+                            offset,
+                            log_id: id,
+                            what,
+                        });
                     }
                     if !frames.is_empty() {
                         break;
@@ -72,7 +84,10 @@ pub(super) fn read(
         next = last.log_id().index.next();
         left = left.saturating_sub(found.iter().map(Frame::frame_bytes).sum());
         // After a concurrent truncation, the new frames may belong to another history.
-        if frames.last().is_some_and(|before| !found[0].follows(before.chain())) {
+        if frames
+            .last()
+            .is_some_and(|before| !found[0].follows(before.chain()))
+        {
             break;
         }
         frames.extend(found);
@@ -93,8 +108,16 @@ fn look_up(
         return Ok(Next::Frames(Vec::new()));
     }
     if from < state.index.first_index() {
-        let what = format!("frame {from} is purged, the first kept one is {}", state.index.first_index());
-        return Err(StorageError::with_kind(&shared.directory, "read", std::io::ErrorKind::NotFound, what));
+        let what = format!(
+            "frame {from} is purged, the first kept one is {}",
+            state.index.first_index()
+        );
+        return Err(StorageError::with_kind(
+            &shared.directory,
+            "read",
+            std::io::ErrorKind::NotFound,
+            what,
+        ));
     }
     let mut taken = 0;
     let mut fits = |bytes: usize| {
@@ -104,26 +127,54 @@ fn look_up(
     };
     if state.cache.first_index().is_some_and(|first| first <= from) {
         let cached = (from.0..until.0).map_while(|index| state.cache.get(LogIndex(index)));
-        return Ok(Next::Frames(cached.take_while(|frame| fits(frame.frame_bytes())).cloned().collect()));
+        return Ok(Next::Frames(
+            cached
+                .take_while(|frame| fits(frame.frame_bytes()))
+                .cloned()
+                .collect(),
+        ));
     }
-    let until = state.cache.first_index().map_or(until, |first| until.min(first));
+    let until = state
+        .cache
+        .first_index()
+        .map_or(until, |first| until.min(first));
     let entry_at = |index| state.index.get(index).expect("below the end of the index");
     let (segment, offset) = state.geometry.place(entry_at(from).position);
-    let kept = state.segments.iter().find(|kept| kept.number == segment).expect("a written frame has a segment");
-    let mut run = ReadRun { file: kept.file.clone(), segment, offset, frames: Vec::new() };
+    let kept = state
+        .segments
+        .iter()
+        .find(|kept| kept.number == segment)
+        .expect("a written frame has a segment");
+    let mut run = ReadRun {
+        file: kept.file.clone(),
+        segment,
+        offset,
+        frames: Vec::new(),
+    };
     let mut end = 0;
     for index in (from.0..until.0).map(LogIndex) {
         let entry = entry_at(index);
         let (segment, offset) = state.geometry.place(entry.position);
-        let too_far = segment != run.segment || offset + span(entry.bytes as usize) - run.offset > RUN_BYTES;
+        let too_far =
+            segment != run.segment || offset + span(entry.bytes as usize) - run.offset > RUN_BYTES;
         if (index > from && too_far) || !fits(entry.bytes as usize) {
             break;
         }
         assert!(offset >= end, "frames are stored in log order");
         end = offset + u64::from(entry.bytes);
-        run.frames.push((state.index.log_id(index).expect("below the end of the index"), entry));
+        run.frames.push((
+            state
+                .index
+                .log_id(index)
+                .expect("below the end of the index"),
+            entry,
+        ));
     }
-    Ok(if run.frames.is_empty() { Next::Frames(Vec::new()) } else { Next::Run(run) })
+    Ok(if run.frames.is_empty() {
+        Next::Frames(Vec::new())
+    } else {
+        Next::Run(run)
+    })
 }
 
 /// A frame that failed verification, its segment offset, and the reason.
@@ -134,7 +185,11 @@ fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError>
     let first = run.frames.first().expect("a run has frames").1.position.0;
     let (_, last) = run.frames.last().expect("a run has frames");
     let length = last.position.0 - first + u64::from(last.bytes);
-    let buffer = match read_bytes(&*run.file, run.offset, usize::try_from(length).expect("a run fits memory")) {
+    let buffer = match read_bytes(
+        &*run.file,
+        run.offset,
+        usize::try_from(length).expect("a run fits memory"),
+    ) {
         Err(error) if error.is_unreadable() => {
             return match run.frames[..] {
                 [frame] => Ok(Err((frame, run.offset, error.to_string()))),
@@ -146,7 +201,9 @@ fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError>
     let mut frames = Vec::with_capacity(run.frames.len());
     for (id, entry) in &run.frames {
         let at = entry.position.0 - first;
-        let from = usize::try_from(at).expect("within the run").min(buffer.len());
+        let from = usize::try_from(at)
+            .expect("within the run")
+            .min(buffer.len());
         let bytes = buffer.slice(from..buffer.len().min(from + entry.bytes as usize));
         match decode(&bytes, *id, entry) {
             Ok(frame) => frames.push(frame),
@@ -161,7 +218,12 @@ fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>
     let mut frames = Vec::with_capacity(run.frames.len());
     for &(id, entry) in &run.frames {
         let offset = run.offset + (entry.position.0 - first);
-        match read_run(&ReadRun { file: run.file.clone(), segment: run.segment, offset, frames: vec![(id, entry)] })? {
+        match read_run(&ReadRun {
+            file: run.file.clone(),
+            segment: run.segment,
+            offset,
+            frames: vec![(id, entry)],
+        })? {
             Ok(frame) => frames.extend(frame),
             mismatch => return Ok(mismatch),
         }
@@ -196,10 +258,15 @@ fn read_bytes(file: &dyn DiskFile, offset: u64, length: usize) -> Result<Bytes, 
 pub(super) fn decode(bytes: &Bytes, id: LogId, entry: &IndexEntry) -> Result<Frame, String> {
     let header = FrameHeader::parse(bytes).map_err(|error| error.to_string())?;
     if header.log_id != id || header.chain != entry.chain || header.frame_bytes() != bytes.len() {
-        return Err(format!("found frame {} instead of frame {id}", header.log_id));
+        return Err(format!(
+            "found frame {} instead of frame {id}",
+            header.log_id
+        ));
     }
     let payload = bytes.slice(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_bytes());
-    header.with_payload(payload).map_err(|error| error.to_string())
+    header
+        .with_payload(payload)
+        .map_err(|error| error.to_string())
 }
 
 /// The outcome of [`Journal::wait_for`].
@@ -281,7 +348,9 @@ impl Journal {
 }
 
 fn last_final(state: &JournalState) -> Option<LogIndex> {
-    state.committed.min(state.durable.map(|durable| durable.index))
+    state
+        .committed
+        .min(state.durable.map(|durable| durable.index))
 }
 
 #[cfg(test)]
@@ -297,15 +366,40 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let real: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let simulated: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        let expected: Vec<u8> = (0..3 * CALL_BYTES + 1_234).map(|at| (at % 251) as u8).collect();
-        for (disk, path) in [(real, folder.path().join("file")), (simulated, Path::new("/file").to_path_buf())] {
+        let expected: Vec<u8> = (0..3 * CALL_BYTES + 1_234)
+            .map(|at| (at % 251) as u8)
+            .collect();
+        for (disk, path) in [
+            (real, folder.path().join("file")),
+            (simulated, Path::new("/file").to_path_buf()),
+        ] {
             let file = disk.open(&path, OpenMode::CreateNew).expect("created");
-            file.write_at(&[IoSlice::new(&expected)], 0).expect("written");
-            for offset in [0, 8, 4_095, 4_096, 4_104, CALL_BYTES - 8, CALL_BYTES, 2 * CALL_BYTES + 16] {
-                for length in [8, CALL_BYTES - 1, CALL_BYTES, CALL_BYTES + 8, 2 * CALL_BYTES, 4 * CALL_BYTES] {
+            file.write_at(&[IoSlice::new(&expected)], 0)
+                .expect("written");
+            for offset in [
+                0,
+                8,
+                4_095,
+                4_096,
+                4_104,
+                CALL_BYTES - 8,
+                CALL_BYTES,
+                2 * CALL_BYTES + 16,
+            ] {
+                for length in [
+                    8,
+                    CALL_BYTES - 1,
+                    CALL_BYTES,
+                    CALL_BYTES + 8,
+                    2 * CALL_BYTES,
+                    4 * CALL_BYTES,
+                ] {
                     let found = read_bytes(&*file, offset as u64, length).expect("readable");
                     let end = expected.len().min(offset + length);
-                    assert!(found == expected[offset..end], "{length} bytes from {offset}");
+                    assert!(
+                        found == expected[offset..end],
+                        "{length} bytes from {offset}"
+                    );
                 }
             }
             let beyond = read_bytes(&*file, 1 << 30, CALL_BYTES).expect("readable");

@@ -34,14 +34,25 @@ pub(super) struct Unit {
 }
 
 /// Infers the id of the block at `units[at]` from its neighbours.
-pub(super) fn infer_id(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<BlockId> {
-    match (from_earlier_blocks(units, at, header), from_later_blocks(units, at)) {
+pub(super) fn infer_id(
+    units: &[Unit],
+    at: usize,
+    header: Option<&SegmentHeader>,
+) -> Option<BlockId> {
+    match (
+        from_earlier_blocks(units, at, header),
+        from_later_blocks(units, at),
+    ) {
         (Some(before), Some(after)) => (before == after).then_some(before),
         (before, after) => before.or(after),
     }
 }
 
-fn from_earlier_blocks(units: &[Unit], at: usize, header: Option<&SegmentHeader>) -> Option<BlockId> {
+fn from_earlier_blocks(
+    units: &[Unit],
+    at: usize,
+    header: Option<&SegmentHeader>,
+) -> Option<BlockId> {
     for (distance, unit) in (0..).zip(units[..=at].iter().rev()) {
         if let Some(block) = &unit.block {
             return Some((block.number + distance, block.epoch));
@@ -68,8 +79,15 @@ fn from_later_blocks(units: &[Unit], at: usize) -> Option<BlockId> {
 /// Infers the id that a segment header holds, from the first blocks of the segment.
 pub(super) fn infer_first_id(segment: u64, units: &[Unit]) -> Option<BlockId> {
     match units.first()? {
-        Unit { kind: GroupKind::Append, block: Some(block), .. } => Some((block.number, block.epoch)),
-        Unit { kind: GroupKind::Append, .. } => infer_id(units, 0, None),
+        Unit {
+            kind: GroupKind::Append,
+            block: Some(block),
+            ..
+        } => Some((block.number, block.epoch)),
+        Unit {
+            kind: GroupKind::Append,
+            ..
+        } => infer_id(units, 0, None),
         _ => (segment == FIRST_SEGMENT).then_some((1, 0)),
     }
 }
@@ -83,11 +101,22 @@ pub(super) fn block(
     id: BlockId,
 ) -> Option<GroupBlock> {
     let (segment, _) = state.geometry.place(state.index.get(next)?.position);
-    let mut block = GroupBlock::new(kind, id, state.geometry.position(segment, offset), state.index.end_before(next)?);
+    let mut block = GroupBlock::new(
+        kind,
+        id,
+        state.geometry.position(segment, offset),
+        state.index.end_before(next)?,
+    );
     if kind == GroupKind::Append {
         // The group extends to the next gap between frames.
         for index in (next.0..).map(LogIndex) {
-            let Some(entry) = state.index.get(index).filter(|entry| entry.position == block.end) else { break };
+            let Some(entry) = state
+                .index
+                .get(index)
+                .filter(|entry| entry.position == block.end)
+            else {
+                break;
+            };
             block.end = entry.end();
             block.frames += 1;
             block.chain_low = chain_low(entry.chain);

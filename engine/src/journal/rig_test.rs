@@ -52,7 +52,10 @@ enum Request {
 }
 
 pub(super) fn end_of(frames: &[Frame]) -> LogEnd {
-    frames.last().map_or(EMPTY, |last| LogEnd { previous: Some(last.log_id()), chain: last.chain() })
+    frames.last().map_or(EMPTY, |last| LogEnd {
+        previous: Some(last.log_id()),
+        chain: last.chain(),
+    })
 }
 
 fn options() -> JournalOptions {
@@ -72,7 +75,15 @@ impl JournalRig {
 
     fn with(disk: SimDisk, journal: Option<Journal>, frames: Vec<Frame>, term: u64) -> Self {
         let acked = Arc::new(AtomicUsize::new(0));
-        Self { disk, journal, states: vec![frames], acked, term, single_cut: false, purged_upto: None }
+        Self {
+            disk,
+            journal,
+            states: vec![frames],
+            acked,
+            term,
+            single_cut: false,
+            purged_upto: None,
+        }
     }
 
     fn newest(&self) -> &[Frame] {
@@ -90,7 +101,11 @@ impl JournalRig {
         let acked = self.acked.clone();
         Box::new(move |outcome| {
             if outcome.is_ok() {
-                assert_eq!(acked.fetch_add(1, Ordering::SeqCst) + 1, number, "callbacks run in queue order");
+                assert_eq!(
+                    acked.fetch_add(1, Ordering::SeqCst) + 1,
+                    number,
+                    "callbacks run in queue order"
+                );
             }
         })
     }
@@ -122,7 +137,8 @@ impl JournalRig {
         match op {
             Op::Append(_) | Op::Cut(_) => ask(&journal, self.prepare(op, first_kept))?,
             Op::Together(ops) => {
-                let asks: Vec<Request> = ops.iter().map(|op| self.prepare(op, first_kept)).collect();
+                let asks: Vec<Request> =
+                    ops.iter().map(|op| self.prepare(op, first_kept)).collect();
                 let inner = journal.clone();
                 // Requests from inside a job stay queued until the job ends.
                 let job = Box::new(move || asks.into_iter().try_for_each(|one| ask(&inner, one)));
@@ -130,7 +146,11 @@ impl JournalRig {
             }
             Op::Purge(keep) => {
                 let newest = self.newest();
-                if let Some(upto) = newest.len().checked_sub(keep + 1).map(|slot| newest[slot].log_id().index) {
+                if let Some(upto) = newest
+                    .len()
+                    .checked_sub(keep + 1)
+                    .map(|slot| newest[slot].log_id().index)
+                {
                     self.purged_upto = self.purged_upto.max(Some(upto));
                     let previous = journal.purge(upto)?;
                     assert_eq!(journal.first_kept().previous, previous);
@@ -141,8 +161,13 @@ impl JournalRig {
             Op::Reopen => {
                 drop(journal);
                 self.journal = None;
-                let (journal, scan) = Journal::open(disk_of(&self.disk), Path::new(DIRECTORY), options())?;
-                assert_eq!((scan.damage, scan.last), (None, end_of(self.newest())), "after a clean stop");
+                let (journal, scan) =
+                    Journal::open(disk_of(&self.disk), Path::new(DIRECTORY), options())?;
+                assert_eq!(
+                    (scan.damage, scan.last),
+                    (None, end_of(self.newest())),
+                    "after a clean stop"
+                );
                 self.journal = Some(journal);
             }
         }
@@ -150,7 +175,11 @@ impl JournalRig {
         if let Some(error) = journal.poisoned() {
             return Err(error);
         }
-        assert_eq!(self.acked.load(Ordering::SeqCst), self.states.len() - 1, "everything asked for is done");
+        assert_eq!(
+            self.acked.load(Ordering::SeqCst),
+            self.states.len() - 1,
+            "everything asked for is done"
+        );
         self.check_content()
     }
 
@@ -158,21 +187,32 @@ impl JournalRig {
     fn check_content(&self) -> Result<(), StorageError> {
         let journal = self.journal.as_ref().expect("open");
         let first = usize::try_from(journal.first_kept().next_index().0).expect("small");
-        assert!(first == 0 || Some(LogIndex(first as u64 - 1)) <= self.purged_upto, "only purged frames are missing");
+        assert!(
+            first == 0 || Some(LogIndex(first as u64 - 1)) <= self.purged_upto,
+            "only purged frames are missing"
+        );
         let newest = self.newest();
         assert_eq!(journal.first_kept(), end_of(&newest[..first]));
-        assert_eq!((journal.last(), journal.last_chain()), (end_of(newest).previous, end_of(newest).chain));
+        assert_eq!(
+            (journal.last(), journal.last_chain()),
+            (end_of(newest).previous, end_of(newest).chain)
+        );
         assert_eq!(journal.durable(), journal.last());
         assert!(read_all(journal)? == newest[first..], "the frames differ");
         let names = self.disk.list_dir(Path::new(DIRECTORY))?;
         let segments = names.iter().filter(|name| name.ends_with(".seg")).count();
-        assert_eq!(segments, journal.stats().segments, "no segment is left over: {names:?}");
+        assert_eq!(
+            segments,
+            journal.stats().segments,
+            "no segment is left over: {names:?}"
+        );
         Ok(())
     }
 
     /// Cuts the power, reopens and checks the journal. Returns `None` if it was never created.
     pub fn crash(&mut self, choice: CrashChoice) -> Option<Self> {
-        self.reopen_on(self.disk.crash(choice)).unwrap_or_else(|error| panic!("opening failed: {error}"))
+        self.reopen_on(self.disk.crash(choice))
+            .unwrap_or_else(|error| panic!("opening failed: {error}"))
     }
 
     /// Like `crash`, but only kills the process. With `failed_syncs`, a sync of every file fails before reopening.
@@ -182,11 +222,14 @@ impl JournalRig {
         if failed_syncs && next.exists(directory).expect("the power is on") {
             for name in next.list_dir(directory).expect("the power is on") {
                 next.fail_next_sync();
-                let file = next.open(&directory.join(name), OpenMode::Write).expect("it exists");
+                let file = next
+                    .open(&directory.join(name), OpenMode::Write)
+                    .expect("it exists");
                 file.sync_data().expect_err("injected failure");
             }
         }
-        self.reopen_on(next).unwrap_or_else(|error| panic!("opening failed: {error}"))
+        self.reopen_on(next)
+            .unwrap_or_else(|error| panic!("opening failed: {error}"))
     }
 
     /// Reopens and checks the journal on `disk`. Returns `None` if it was never created.
@@ -210,8 +253,14 @@ impl JournalRig {
             disk.crash_after(boundary);
             let opened = Journal::open(disk_of(&disk), Path::new(DIRECTORY), options()).is_ok();
             let operations = disk.operation_count();
-            for second in [CrashChoice::LoseAll, CrashChoice::KeepAll, CrashChoice::Seeded(boundary)] {
-                let again = self.reopen_on(disk.crash(second)).unwrap_or_else(|error| panic!("{second:?}: {error}"));
+            for second in [
+                CrashChoice::LoseAll,
+                CrashChoice::KeepAll,
+                CrashChoice::Seeded(boundary),
+            ] {
+                let again = self
+                    .reopen_on(disk.crash(second))
+                    .unwrap_or_else(|error| panic!("{second:?}: {error}"));
                 if let Some(mut rig) = again {
                     assert!(rig.run(&[Op::Append(vec![10, 20])]), "appends continue");
                 }
@@ -230,12 +279,25 @@ impl JournalRig {
         let found = read_all(journal)?;
         let first = usize::try_from(journal.first_kept().next_index().0).expect("small");
         let length = first + found.len();
-        let shortest = possible.iter().map(Vec::len).min().expect("at least the acked one");
-        assert!(length >= shortest, "{length} frames are left, {shortest} were promised");
+        let shortest = possible
+            .iter()
+            .map(Vec::len)
+            .min()
+            .expect("at least the acked one");
+        assert!(
+            length >= shortest,
+            "{length} frames are left, {shortest} were promised"
+        );
         let fits = |state: &&Vec<Frame>| state.get(first..length).is_some_and(|part| part == found);
-        let state = possible.iter().find(fits).expect("the frames are those of some state");
+        let state = possible
+            .iter()
+            .find(fits)
+            .expect("the frames are those of some state");
         if possible.len() == 2 && self.single_cut {
-            assert!(possible.iter().any(|state| state.len() == length), "a truncation is atomic");
+            assert!(
+                possible.iter().any(|state| state.len() == length),
+                "a truncation is atomic"
+            );
         }
         Ok(state[..length].to_vec())
     }
@@ -253,7 +315,9 @@ fn read_all(journal: &Journal) -> Result<Vec<Frame>, StorageError> {
     let mut frames = Vec::new();
     loop {
         let more = journal.read(next, LogIndex(u64::MAX), 20_000)?;
-        let Some(last) = more.last() else { return Ok(frames) };
+        let Some(last) = more.last() else {
+            return Ok(frames);
+        };
         next = last.log_id().index.next();
         frames.extend(more);
     }

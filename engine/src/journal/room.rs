@@ -42,11 +42,24 @@ pub(super) struct Rooms {
 
 impl Rooms {
     /// The rooms of a journal on the disk that holds `file`.
-    pub fn new(file: &dyn DiskFile, geometry: Geometry, options: &JournalOptions) -> Result<Self, StorageError> {
+    pub fn new(
+        file: &dyn DiskFile,
+        geometry: Geometry,
+        options: &JournalOptions,
+    ) -> Result<Self, StorageError> {
         let whole = geometry.segment_bytes;
         let has_holes = file.allocated_bytes()?.is_some();
-        let least = if has_holes { options.first_room_bytes().min(whole) } else { whole };
-        Ok(Self { whole, least, most: whole, current: least })
+        let least = if has_holes {
+            options.first_room_bytes().min(whole)
+        } else {
+            whole
+        };
+        Ok(Self {
+            whole,
+            least,
+            most: whole,
+            current: least,
+        })
     }
 
     /// The room of the next segment, unless its first frame needs more.
@@ -61,7 +74,9 @@ impl Rooms {
 
     /// The smallest room in which a group can end at the offset `end`.
     pub fn holding(self, end: u64) -> u64 {
-        (end + UNIT_BYTES).next_multiple_of(self.least).min(self.whole)
+        (end + UNIT_BYTES)
+            .next_multiple_of(self.least)
+            .min(self.whole)
     }
 
     /// The room that an existing file has.
@@ -80,12 +95,18 @@ impl Rooms {
 
 /// How many bytes of frames fit after a group block at `offset`, in a segment with this room.
 pub(super) fn capacity(room: u64, offset: u64) -> u64 {
-    Geometry { segment_bytes: room }.capacity(offset)
+    Geometry {
+        segment_bytes: room,
+    }
+    .capacity(offset)
 }
 
 /// How many bytes of frames fit into a fresh segment with this room.
 pub(super) fn fresh_capacity(room: u64) -> u64 {
-    Geometry { segment_bytes: room }.fresh_capacity()
+    Geometry {
+        segment_bytes: room,
+    }
+    .fresh_capacity()
 }
 
 impl JournalState {
@@ -107,7 +128,8 @@ impl JournalState {
     /// Adds the segment that is written from now on.
     pub fn push_segment(&mut self, mut segment: Segment) {
         if let Some(previous) = self.segments.back() {
-            segment.holes_before = previous.holes_before + self.geometry.segment_bytes - previous.room;
+            segment.holes_before =
+                previous.holes_before + self.geometry.segment_bytes - previous.room;
         }
         self.spares.rooms.current = segment.room;
         self.segments.push_back(segment);
@@ -117,7 +139,8 @@ impl JournalState {
     fn distance(&self, from: JournalPosition, to: JournalPosition) -> u64 {
         let without_holes = |position: JournalPosition| {
             let (number, _) = self.geometry.place(position);
-            let slot = usize::try_from(number - self.segments[0].number).expect("a retained segment");
+            let slot =
+                usize::try_from(number - self.segments[0].number).expect("a retained segment");
             position.0 - self.segments[slot].holes_before
         };
         without_holes(to).saturating_sub(without_holes(from))
@@ -178,7 +201,9 @@ impl JournalState {
             return 0;
         }
         // Unwritten frames have no position yet; `pending_bytes` counts them.
-        let written = self.written_position(next).map_or(0, |first| self.distance_to_end(first));
+        let written = self
+            .written_position(next)
+            .map_or(0, |first| self.distance_to_end(first));
         written + self.pending_bytes() as u64
     }
 }
@@ -211,7 +236,10 @@ impl Journal {
     /// Whether segments wait to be removed, or would if the frames up to `upto` were purged.
     pub(crate) fn can_shrink(&self, upto: Option<LogIndex>) -> bool {
         let state = self.shared().state.lock();
-        let end_of_first = state.segments.get(1).and_then(|second| second.start.previous);
+        let end_of_first = state
+            .segments
+            .get(1)
+            .and_then(|second| second.start.previous);
         end_of_first.is_some_and(|last| Some(last.index) <= upto) || state.spares.is_shrinking()
     }
 }

@@ -27,8 +27,8 @@ use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{BLOCK_BYTES, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    Frame, GroupBlock, GroupKind, LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, segment_path,
-    span,
+    Frame, GroupBlock, GroupKind, LogEnd, SECTOR_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
+    UNIT_BYTES, segment_path, span,
 };
 use crate::journal::reader::decode;
 use crate::journal::rebuild::{self, BlockId, Unit};
@@ -87,43 +87,70 @@ struct FailedCheck {
 
 impl Journal {
     /// Verifies about `max_bytes` of durable frames, starting at `from`. Returns `None` after the last durable frame.
-    pub(crate) fn scrub_from(&self, from: LogIndex, max_bytes: u64) -> Result<Option<ScrubbedRun>, StorageError> {
+    pub(crate) fn scrub_from(
+        &self,
+        from: LogIndex,
+        max_bytes: u64,
+    ) -> Result<Option<ScrubbedRun>, StorageError> {
         let shared = self.shared();
-        let Some(run) = plan(&shared.state.lock(), from, max_bytes) else { return Ok(None) };
+        let Some(run) = plan(&shared.state.lock(), from, max_bytes) else {
+            return Ok(None);
+        };
         let aligned = run.from - run.from % BLOCK_BYTES;
         let mut buffer = vec![0; usize::try_from(run.to - aligned).expect("a run fits memory")];
         let got = match run.file.read_past_cache(&mut buffer, aligned) {
-            Err(StorageError::Io { operation: "read", .. }) => read_in_blocks(&*run.file, &mut buffer, aligned),
+            Err(StorageError::Io {
+                operation: "read", ..
+            }) => read_in_blocks(&*run.file, &mut buffer, aligned),
             got => got?,
         };
         buffer[got..].fill(0);
         let bad = confirm(shared, &run, compare(shared, &run, &buffer.into(), aligned));
         let next = run.frames.last().expect("a run has frames").0.index.next();
-        Ok(Some(ScrubbedRun { next, frames: run.frames.len() as u64, bytes: run.to - aligned, bad }))
+        Ok(Some(ScrubbedRun {
+            next,
+            frames: run.frames.len() as u64,
+            bytes: run.to - aligned,
+            bad,
+        }))
     }
 
     /// Finds damage in the frames and blocks within about two disk blocks of the frame at `index`.
     pub(crate) fn scrub_around(&self, index: LogIndex) -> Result<Vec<BadPart>, StorageError> {
         let state = self.shared().state.lock();
-        let Some(frame) = state.index.get(index) else { return Ok(Vec::new()) };
+        let Some(frame) = state.index.get(index) else {
+            return Ok(Vec::new());
+        };
         let (segment, _) = state.geometry.place(frame.position);
-        let reaches = |from: IndexEntry, to: IndexEntry| from.end().0 + 2 * BLOCK_BYTES > to.position.0;
+        let reaches =
+            |from: IndexEntry, to: IndexEntry| from.end().0 + 2 * BLOCK_BYTES > to.position.0;
         let near = |index: u64| {
             let entry = state.index.get(LogIndex(index))?;
             let is_near = reaches(entry, frame) && reaches(frame, entry);
-            (is_near && state.geometry.place(entry.position).0 == segment).then_some((LogIndex(index), entry))
+            (is_near && state.geometry.place(entry.position).0 == segment)
+                .then_some((LogIndex(index), entry))
         };
-        let (from, first) = (0..index.0).rev().map_while(near).last().unwrap_or((index, frame));
+        let (from, first) = (0..index.0)
+            .rev()
+            .map_while(near)
+            .last()
+            .unwrap_or((index, frame));
         let (_, last) = (index.0..).map_while(near).last().unwrap_or((index, frame));
         drop(state);
         let bytes = last.end().0 - first.position.0 + SEGMENT_HEADER_BYTES + BLOCK_BYTES;
-        Ok(self.scrub_from(from, bytes)?.map(|piece| piece.bad).unwrap_or_default())
+        Ok(self
+            .scrub_from(from, bytes)?
+            .map(|piece| piece.bad)
+            .unwrap_or_default())
     }
 }
 
 /// Reads block by block. Unreadable blocks become zeros, which then fail verification.
 fn read_in_blocks(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> usize {
-    for (block, at) in buffer.chunks_mut(BLOCK_BYTES as usize).zip((offset..).step_by(BLOCK_BYTES as usize)) {
+    for (block, at) in buffer
+        .chunks_mut(BLOCK_BYTES as usize)
+        .zip((offset..).step_by(BLOCK_BYTES as usize))
+    {
         let got = file.read_past_cache(block, at).unwrap_or(0);
         block[got..].fill(0);
     }
@@ -143,65 +170,143 @@ fn plan(state: &JournalState, first: LogIndex, max_bytes: u64) -> Option<ScrubRu
         let (number, end) = geometry.place(entry.end());
         (number == segment).then_some(end)
     };
-    let previous_end = first.0.checked_sub(1).and_then(frame_at).and_then(end_in_segment);
-    let (start, from) = (previous_end.is_none().then_some(kept.start), previous_end.unwrap_or(0));
-    frames.extend(durable.take_while(|frame| end_in_segment(*frame).is_some_and(|end| end - from <= max_bytes)));
+    let previous_end = first
+        .0
+        .checked_sub(1)
+        .and_then(frame_at)
+        .and_then(end_in_segment);
+    let (start, from) = (
+        previous_end.is_none().then_some(kept.start),
+        previous_end.unwrap_or(0),
+    );
+    frames.extend(
+        durable
+            .take_while(|frame| end_in_segment(*frame).is_some_and(|end| end - from <= max_bytes)),
+    );
     let to = end_in_segment(*frames.last()?)?;
     let chain = index.end_before(first).expect("a retained frame").chain;
-    Some(ScrubRun { file: kept.file.clone(), segment, start, from, to, chain, frames })
+    Some(ScrubRun {
+        file: kept.file.clone(),
+        segment,
+        start,
+        from,
+        to,
+        chain,
+        frames,
+    })
 }
 
 fn compare(shared: &Shared, run: &ScrubRun, bytes: &Bytes, aligned: u64) -> Vec<FailedCheck> {
     let mut bad = Vec::new();
     let slice = |from: u64, to: u64| {
-        let place = |at: u64| usize::try_from(at - aligned).expect("within the run").min(bytes.len());
+        let place = |at: u64| {
+            usize::try_from(at - aligned)
+                .expect("within the run")
+                .min(bytes.len())
+        };
         bytes.slice(place(from)..place(to))
     };
-    let header = run.start.map(|start| header_of(shared, run, start, &slice(0, SEGMENT_HEADER_BYTES)));
+    let header = run
+        .start
+        .map(|start| header_of(shared, run, start, &slice(0, SEGMENT_HEADER_BYTES)));
     let units = units(shared, run, &slice);
     let block = |of, offset, what: &str, block_id| {
         let part = DamagedPart::Block(shared.geometry.position(run.segment, offset));
-        FailedCheck { part, of, offset, what: what.to_owned(), block_id }
+        FailedCheck {
+            part,
+            of,
+            offset,
+            what: what.to_owned(),
+            block_id,
+        }
     };
     let sound = header.as_ref().and_then(|header| header.as_ref().ok());
     if let Some(Err(what)) = &header {
         let first = rebuild::infer_first_id(run.segment, &units);
-        bad.push(block(0, 0, what, first.map(|block_id| (GroupKind::Append, block_id))));
+        bad.push(block(
+            0,
+            0,
+            what,
+            first.map(|block_id| (GroupKind::Append, block_id)),
+        ));
     }
-    for (at, unit) in units.iter().enumerate().filter(|(_, unit)| unit.block.is_none()) {
+    for (at, unit) in units
+        .iter()
+        .enumerate()
+        .filter(|(_, unit)| unit.block.is_none())
+    {
         let block_id = rebuild::infer_id(&units, at, sound).map(|block_id| (unit.kind, block_id));
-        bad.push(block(unit.next_frame, unit.offset, "a group block is missing", block_id));
+        bad.push(block(
+            unit.next_frame,
+            unit.offset,
+            "a group block is missing",
+            block_id,
+        ));
     }
     let mut chain = run.chain;
     for (of, (id, entry)) in run.frames.iter().enumerate() {
         let (_, offset) = shared.geometry.place(entry.position);
-        if let Err(what) = check(&slice(offset, offset + u64::from(entry.bytes)), *id, entry, chain) {
-            bad.push(FailedCheck { part: DamagedPart::Frame(*id), of, offset, what, block_id: None });
+        if let Err(what) = check(
+            &slice(offset, offset + u64::from(entry.bytes)),
+            *id,
+            entry,
+            chain,
+        ) {
+            bad.push(FailedCheck {
+                part: DamagedPart::Frame(*id),
+                of,
+                offset,
+                what,
+                block_id: None,
+            });
         }
         chain = entry.chain;
     }
     bad
 }
 
-fn header_of(shared: &Shared, run: &ScrubRun, start: LogEnd, bytes: &[u8]) -> Result<SegmentHeader, String> {
+fn header_of(
+    shared: &Shared,
+    run: &ScrubRun,
+    start: LogEnd,
+    bytes: &[u8],
+) -> Result<SegmentHeader, String> {
     let header = SegmentHeader::decode(bytes)?;
-    let fits =
-        header.number == run.segment && header.segment_bytes == shared.geometry.segment_bytes && header.start == start;
-    if fits { Ok(header) } else { Err("it is another segment's header".to_owned()) }
+    let fits = header.number == run.segment
+        && header.segment_bytes == shared.geometry.segment_bytes
+        && header.start == start;
+    if fits {
+        Ok(header)
+    } else {
+        Err("it is another segment's header".to_owned())
+    }
 }
 
 /// The units of a run that must hold blocks: the gaps between its frames.
 fn units(shared: &Shared, run: &ScrubRun, slice: &dyn Fn(u64, u64) -> Bytes) -> Vec<Unit> {
     let mut units = Vec::new();
-    let mut at = if run.start.is_some() { SEGMENT_HEADER_BYTES } else { run.from };
+    let mut at = if run.start.is_some() {
+        SEGMENT_HEADER_BYTES
+    } else {
+        run.from
+    };
     for (of, (_, entry)) in run.frames.iter().enumerate() {
         let (_, frame) = shared.geometry.place(entry.position);
         for offset in (at..frame).step_by(UNIT_BYTES as usize) {
             let position = shared.geometry.position(run.segment, offset);
             let block = GroupBlock::decode(&slice(offset, offset + UNIT_BYTES), position);
-            let kind = if offset + UNIT_BYTES == frame { GroupKind::Append } else { GroupKind::Cut };
+            let kind = if offset + UNIT_BYTES == frame {
+                GroupKind::Append
+            } else {
+                GroupKind::Cut
+            };
             let block = block.filter(|block| block.kind == kind);
-            units.push(Unit { offset, next_frame: of, kind, block });
+            units.push(Unit {
+                offset,
+                next_frame: of,
+                kind,
+                block,
+            });
         }
         at = frame + span(entry.bytes as usize);
     }
@@ -209,7 +314,11 @@ fn units(shared: &Shared, run: &ScrubRun, slice: &dyn Fn(u64, u64) -> Bytes) -> 
 }
 
 fn check(bytes: &Bytes, id: LogId, entry: &IndexEntry, chain: u64) -> Result<(), String> {
-    if decode(bytes, id, entry)?.follows(chain) { Ok(()) } else { Err("its chain value does not follow".to_owned()) }
+    if decode(bytes, id, entry)?.follows(chain) {
+        Ok(())
+    } else {
+        Err("its chain value does not follow".to_owned())
+    }
 }
 
 /// Reports the mismatches as damage, unless their frames were purged or truncated during the read.
@@ -220,16 +329,28 @@ fn confirm(shared: &Shared, run: &ScrubRun, bad: Vec<FailedCheck>) -> Vec<BadPar
     let state = shared.state.lock();
     let file = segment_path(&shared.directory, run.segment);
     let report = |bad: FailedCheck| {
-        let rebuilt = bad.block_id.and_then(|block_id| rebuilt(&state, run, &bad, block_id));
+        let rebuilt = bad
+            .block_id
+            .and_then(|block_id| rebuilt(&state, run, &bad, block_id));
         let error = match bad.part {
-            DamagedPart::Frame(log_id) => {
-                StorageError::DamagedFrame { file: file.clone(), offset: bad.offset, log_id, what: bad.what }
-            }
+            DamagedPart::Frame(log_id) => StorageError::DamagedFrame {
+                file: file.clone(),
+                offset: bad.offset,
+                log_id,
+                what: bad.what,
+            },
             _ => StorageError::corrupted(&file, bad.offset, bad.what),
         };
-        BadPart { part: bad.part, error, rebuilt }
+        BadPart {
+            part: bad.part,
+            error,
+            rebuilt,
+        }
     };
-    bad.into_iter().filter(|bad| state.index.still_has(run.frames[bad.of])).map(report).collect()
+    bad.into_iter()
+        .filter(|bad| state.index.still_has(run.frames[bad.of]))
+        .map(report)
+        .collect()
 }
 
 fn rebuilt(
@@ -243,20 +364,34 @@ fn rebuilt(
         Some(start) => {
             let segment_bytes = state.geometry.segment_bytes;
             let (first_group, epoch) = block_id;
-            let header = SegmentHeader { number: run.segment, segment_bytes, first_group, epoch, start };
+            let header = SegmentHeader {
+                number: run.segment,
+                segment_bytes,
+                first_group,
+                epoch,
+                start,
+            };
             // Only the first sector, so that the attest block's copy survives.
             header.encode()[..SECTOR_BYTES as usize].to_vec()
         }
-        None => rebuild::block(state, kind, bad.offset, before.index, block_id)?.encode().to_vec(),
+        None => rebuild::block(state, kind, bad.offset, before.index, block_id)?
+            .encode()
+            .to_vec(),
     };
-    Some(Rebuilt { before, segment: run.segment, offset: bad.offset, bytes })
+    Some(Rebuilt {
+        before,
+        segment: run.segment,
+        offset: bad.offset,
+        bytes,
+    })
 }
 
 /// The segment and offset of `frame`, if exactly this frame is in the index and written.
 fn locate(shared: &Shared, frame: &Frame) -> Option<(u64, u64)> {
     let (index, id) = (&shared.state.lock().index, frame.log_id());
     let position = index.get(id.index)?.position;
-    let matches = index.still_has((id, IndexEntry::of(frame, position))) && index.end_before(id.index)?.accept(frame);
+    let matches = index.still_has((id, IndexEntry::of(frame, position)))
+        && index.end_before(id.index)?.accept(frame);
     (matches && position.0 > 0).then(|| shared.geometry.place(position))
 }
 
@@ -270,21 +405,34 @@ fn overwrite(
     may_erase: bool,
 ) -> Result<bool, StorageError> {
     let path = segment_path(&shared.directory, segment);
-    let file = shared.retrier.retry(|| shared.disk.open(&path, OpenMode::Write))?;
+    let file = shared
+        .retrier
+        .retry(|| shared.disk.open(&path, OpenMode::Write))?;
     let parts: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let write = || shared.retrier.retry(|| file.write_at(&parts, offset));
     if let Err(error) = write() {
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let mut edges = [offset, end - 1].map(|at| at - at % BLOCK_BYTES).to_vec();
         edges.dedup();
-        edges.retain(|at| file.read_at(&mut [0], *at).is_err_and(|error| error.is_unreadable()));
-        let Some(last) = edges.last() else { return Err(error) };
-        if !may_erase || !has_group_from(&shared.state.lock(), shared.geometry.position(segment, *last).0 + BLOCK_BYTES)
+        edges.retain(|at| {
+            file.read_at(&mut [0], *at)
+                .is_err_and(|error| error.is_unreadable())
+        });
+        let Some(last) = edges.last() else {
+            return Err(error);
+        };
+        if !may_erase
+            || !has_group_from(
+                &shared.state.lock(),
+                shared.geometry.position(segment, *last).0 + BLOCK_BYTES,
+            )
         {
             return Ok(false);
         }
         for at in edges {
-            shared.retrier.retry(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
+            shared
+                .retrier
+                .retry(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
         }
         write()?;
     }
@@ -294,8 +442,14 @@ fn overwrite(
 
 /// Whether a durable group begins at `position` or later. Its block is the gap between two frames.
 fn has_group_from(state: &JournalState, position: u64) -> bool {
-    let Some(durable) = state.durable else { return false };
-    let entries = || (0..=durable.index.0).rev().map_while(|index| state.index.get(LogIndex(index)));
+    let Some(durable) = state.durable else {
+        return false;
+    };
+    let entries = || {
+        (0..=durable.index.0)
+            .rev()
+            .map_while(|index| state.index.get(LogIndex(index)))
+    };
     entries()
         .zip(entries().skip(1))
         .take_while(|(entry, _)| entry.position.0 >= position + UNIT_BYTES)
@@ -315,8 +469,16 @@ impl Journal {
         let frame = frame.clone();
         self.run_repair(move |shared| {
             // The frame may have been purged or truncated while the job was queued.
-            let Some((segment, offset)) = locate(shared, &frame) else { return Ok(false) };
-            overwrite(shared, segment, offset, &[frame.header(), frame.payload().bytes()], true)
+            let Some((segment, offset)) = locate(shared, &frame) else {
+                return Ok(false);
+            };
+            overwrite(
+                shared,
+                segment,
+                offset,
+                &[frame.header(), frame.payload().bytes()],
+                true,
+            )
         })
     }
 
@@ -327,7 +489,13 @@ impl Journal {
                 return Ok(false);
             }
             // Only the header's disk block has no frames. Frames may be the only copy, and the read error temporary.
-            overwrite(shared, rebuilt.segment, rebuilt.offset, &[&rebuilt.bytes], rebuilt.offset == 0)
+            overwrite(
+                shared,
+                rebuilt.segment,
+                rebuilt.offset,
+                &[&rebuilt.bytes],
+                rebuilt.offset == 0,
+            )
         })
     }
 

@@ -90,9 +90,18 @@ fn is_due(failure: Option<&Failure>) -> bool {
 }
 
 enum Task {
-    Retire { segment: Retired, keep_as: Option<u64> },
-    Create { spare: u64, rooms: Rooms, in_advance: bool },
-    Remove { spare: PathBuf },
+    Retire {
+        segment: Retired,
+        keep_as: Option<u64>,
+    },
+    Create {
+        spare: u64,
+        rooms: Rooms,
+        in_advance: bool,
+    },
+    Remove {
+        spare: PathBuf,
+    },
 }
 
 /// Who runs a task.
@@ -113,7 +122,10 @@ impl Spares {
 
     /// How many ready spares suit the next segment.
     pub fn suitable(&self) -> usize {
-        self.ready.iter().filter(|spare| self.rooms.suits(spare.room)).count()
+        self.ready
+            .iter()
+            .filter(|spare| self.rooms.suits(spare.room))
+            .count()
     }
 
     /// The bytes of disk that spares and purged segments take.
@@ -129,7 +141,11 @@ impl Spares {
     }
 
     fn kept(&self) -> usize {
-        if self.short_of_space { KEPT_WHEN_SHORT } else { KEPT_SPARES }
+        if self.short_of_space {
+            KEPT_WHEN_SHORT
+        } else {
+            KEPT_SPARES
+        }
     }
 
     /// The spare number for a retired segment, or `None` if it does not suit or there are enough spares.
@@ -153,18 +169,25 @@ impl Spares {
 
     /// Whether a task is due and no other task is running.
     pub fn has_task(&self) -> bool {
-        let may_create = self.wanted && self.suitable() == 0 && is_due(self.create_failure.as_ref());
+        let may_create =
+            self.wanted && self.suitable() == 0 && is_due(self.create_failure.as_ref());
         (self.may_retire() || self.surplus().is_some() || may_create) && !self.working
     }
 
     /// The place in `ready` of a spare to remove.
     fn surplus(&self) -> Option<usize> {
-        let unsuitable = self.ready.iter().position(|spare| !self.rooms.suits(spare.room));
+        let unsuitable = self
+            .ready
+            .iter()
+            .position(|spare| !self.rooms.suits(spare.room));
         unsuitable.or_else(|| (self.ready.len() > self.kept()).then(|| self.ready.len() - 1))
     }
 
     fn take_suitable(&mut self) -> Option<Spare> {
-        let place = self.ready.iter().rposition(|spare| self.rooms.suits(spare.room))?;
+        let place = self
+            .ready
+            .iter()
+            .rposition(|spare| self.rooms.suits(spare.room))?;
         Some(self.ready.remove(place))
     }
 
@@ -176,25 +199,44 @@ impl Spares {
         if self.may_retire()
             && let Some(segment) = self.purged.pop_front()
         {
-            return Some(Task::Retire { segment, keep_as: self.keep_as(segment) });
+            return Some(Task::Retire {
+                segment,
+                keep_as: self.keep_as(segment),
+            });
         }
         if let Some(place) = self.surplus() {
-            return Some(Task::Remove { spare: self.ready.remove(place).path });
+            return Some(Task::Remove {
+                spare: self.ready.remove(place).path,
+            });
         }
         let in_advance = runner != Runner::Writer && !self.urgent;
-        Some(Task::Create { spare: self.next(), rooms: self.rooms, in_advance })
+        Some(Task::Create {
+            spare: self.next(),
+            rooms: self.rooms,
+            in_advance,
+        })
     }
 }
 
 /// Runs one task. Returns `false` if no task is due.
 fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
-    let Some(task) = shared.state.lock().spares.take_task(runner) else { return Ok(false) };
+    let Some(task) = shared.state.lock().spares.take_task(runner) else {
+        return Ok(false);
+    };
     let (disk, directory) = (&*shared.disk, shared.directory.as_path());
     let outcome = match &task {
-        Task::Retire { segment, keep_as } => retire_file(disk, directory, *segment, *keep_as, &shared.retrier),
+        Task::Retire { segment, keep_as } => {
+            retire_file(disk, directory, *segment, *keep_as, &shared.retrier)
+        }
         // The attempt would take all remaining space before it fails.
-        Task::Create { in_advance: true, rooms, .. } if !fits(shared, rooms.next()) => Ok(None),
-        Task::Create { spare, rooms, .. } => create(shared, spare_path(directory, *spare), *rooms, runner),
+        Task::Create {
+            in_advance: true,
+            rooms,
+            ..
+        } if !fits(shared, rooms.next()) => Ok(None),
+        Task::Create { spare, rooms, .. } => {
+            create(shared, spare_path(directory, *spare), *rooms, runner)
+        }
         Task::Remove { spare } => disk.remove_file(spare).map(|()| None),
     };
     let mut state = shared.state.lock();
@@ -206,14 +248,19 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
                 Task::Retire { .. } => state.spares.retire_failure = None,
                 // The next group asks again, and so does a waiting writer.
                 Task::Create { .. } if spare.is_none() => state.spares.wanted = false,
-                Task::Create { .. } => (state.spares.create_failure, state.spares.failure_logged) = (None, false),
+                Task::Create { .. } => {
+                    (state.spares.create_failure, state.spares.failure_logged) = (None, false)
+                }
                 Task::Remove { .. } => {}
             }
             state.spares.ready.extend(spare);
             Ok(true)
         }
         Err(error) => {
-            let failure = Some(Failure { error: error.clone(), at: Instant::now() });
+            let failure = Some(Failure {
+                error: error.clone(),
+                at: Instant::now(),
+            });
             match task {
                 Task::Retire { segment, .. } => {
                     // Later segments must wait, or the numbers on disk would have a gap.
@@ -230,7 +277,12 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
 }
 
 /// Durably creates a spare for the next segment. Returns `None` if the journal closes first.
-fn create(shared: &Shared, path: PathBuf, rooms: Rooms, runner: Runner) -> Result<Option<Spare>, StorageError> {
+fn create(
+    shared: &Shared,
+    path: PathBuf,
+    rooms: Rooms,
+    runner: Runner,
+) -> Result<Option<Spare>, StorageError> {
     let (disk, room) = (&*shared.disk, rooms.next());
     let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
     let file = create_empty(disk, &path)?;
@@ -241,14 +293,22 @@ fn create(shared: &Shared, path: PathBuf, rooms: Rooms, runner: Runner) -> Resul
 
 /// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as unlimited.
 fn fits(shared: &Shared, bytes: u64) -> bool {
-    shared.disk.free_bytes(&shared.directory).unwrap_or(u64::MAX) >= bytes
+    shared
+        .disk
+        .free_bytes(&shared.directory)
+        .unwrap_or(u64::MAX)
+        >= bytes
 }
 
 /// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
 fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
     let mut state = shared.state.lock();
     state.spares.made_bytes = done;
-    if shared.options.mode == JournalMode::Threaded && state.is_busy() && !state.spares.urgent && !state.closing {
+    if shared.options.mode == JournalMode::Threaded
+        && state.is_busy()
+        && !state.spares.urgent
+        && !state.closing
+    {
         shared.spare_wake.wait_for(&mut state, PAUSE);
     }
     match (may_stop && state.closing, state.spares.urgent) {
@@ -267,7 +327,10 @@ fn retire_file(
     retrier: &Retrier,
 ) -> Result<Option<Spare>, StorageError> {
     let path = segment_path(directory, segment.number);
-    let kept = keep_as.map(|number| Spare { path: spare_path(directory, number), room: segment.room });
+    let kept = keep_as.map(|number| Spare {
+        path: spare_path(directory, number),
+        room: segment.room,
+    });
     match &kept {
         Some(spare) => retrier.retry(|| disk.rename(&path, &spare.path))?,
         None => disk.remove_file(&path)?,
@@ -280,7 +343,13 @@ fn retire_file(
 pub(super) fn retire_now(shared: &Shared, segments: &[Retired]) -> Result<(), StorageError> {
     for segment in segments.iter().rev() {
         let keep_as = shared.state.lock().spares.keep_as(*segment);
-        let kept = retire_file(&*shared.disk, &shared.directory, *segment, keep_as, &shared.retrier)?;
+        let kept = retire_file(
+            &*shared.disk,
+            &shared.directory,
+            *segment,
+            keep_as,
+            &shared.retrier,
+        )?;
         shared.state.lock().spares.ready.extend(kept);
     }
     Ok(())
@@ -301,9 +370,15 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
             return Ok(spare);
         }
         // The failure stays recorded during the wait, so that the spare thread does not retry early.
-        if let Some(error) = state.spares.create_failure.as_ref().map(|failure| failure.error.clone()) {
+        if let Some(error) = state
+            .spares
+            .create_failure
+            .as_ref()
+            .map(|failure| failure.error.clone())
+        {
             let room = state.spares.rooms.next();
-            let again = MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, room));
+            let again =
+                MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, room));
             state.spares.create_failure = None;
             if again {
                 failed = true;
@@ -315,7 +390,8 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
         state.ensure_running()?;
         state.spares.wanted = true;
         // While closing, the spare thread may be gone: then the writer does its work.
-        if shared.options.mode == JournalMode::Threaded && (state.spares.working || !state.closing) {
+        if shared.options.mode == JournalMode::Threaded && (state.spares.working || !state.closing)
+        {
             state.spares.urgent = true;
             shared.spare_wake.notify_all();
             shared.spare_wake.wait(&mut state);
@@ -365,15 +441,28 @@ pub(super) fn run(shared: &Shared) {
 }
 
 /// Collects the spares when a journal opens. Deletes incomplete and surplus spares, and retires the `strays`.
-pub(super) fn tidy(disk: &dyn Disk, directory: &Path, rooms: Rooms, strays: &[u64]) -> Result<Spares, StorageError> {
-    let mut spares = Spares { rooms, ..Spares::default() };
+pub(super) fn tidy(
+    disk: &dyn Disk,
+    directory: &Path,
+    rooms: Rooms,
+    strays: &[u64],
+) -> Result<Spares, StorageError> {
+    let mut spares = Spares {
+        rooms,
+        ..Spares::default()
+    };
     for name in disk.list_dir(directory)? {
-        let Some(number) = spare_number(&name) else { continue };
+        let Some(number) = spare_number(&name) else {
+            continue;
+        };
         spares.next_number = spares.next_number.max(number);
         let path = directory.join(&name);
         let file = disk.open(&path, OpenMode::Read)?;
         if file.len()? == rooms.whole && spares.ready() < spares.kept() {
-            spares.ready.push(Spare { path, room: rooms.measure(&*file)? });
+            spares.ready.push(Spare {
+                path,
+                room: rooms.measure(&*file)?,
+            });
         } else {
             disk.remove_file(&path)?;
         }
@@ -383,7 +472,13 @@ pub(super) fn tidy(disk: &dyn Disk, directory: &Path, rooms: Rooms, strays: &[u6
         let room = rooms.measure(&*disk.open(&segment_path(directory, number), OpenMode::Read)?)?;
         let segment = Retired { number, room };
         let keep_as = spares.keep_as(segment);
-        spares.ready.extend(retire_file(disk, directory, segment, keep_as, &Retrier::default())?);
+        spares.ready.extend(retire_file(
+            disk,
+            directory,
+            segment,
+            keep_as,
+            &Retrier::default(),
+        )?);
     }
     Ok(spares)
 }
@@ -403,7 +498,10 @@ pub(super) enum Zeroing {
 }
 
 /// Creates an empty file, in place of any earlier one. The name is not synced.
-pub(super) fn create_empty(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StorageError> {
+pub(super) fn create_empty(
+    disk: &dyn Disk,
+    path: &Path,
+) -> Result<Arc<dyn DiskFile>, StorageError> {
     if disk.exists(path)? {
         disk.remove_file(path)?;
     }
@@ -441,7 +539,11 @@ fn retryable(mut error: StorageError) -> StorageError {
     error
 }
 
-fn write_zeros(file: &dyn DiskFile, bytes: u64, next: &dyn Fn(u64) -> Zeroing) -> Result<bool, StorageError> {
+fn write_zeros(
+    file: &dyn DiskFile,
+    bytes: u64,
+    next: &dyn Fn(u64) -> Zeroing,
+) -> Result<bool, StorageError> {
     let mut done = 0;
     while done < bytes {
         let piece = match next(done) {

@@ -46,11 +46,20 @@ pub(super) struct Segment {
 
 impl Segment {
     pub fn new(number: u64, start: LogEnd, file: Arc<dyn DiskFile>, room: u64) -> Self {
-        Self { number, start, file, room, holes_before: 0 }
+        Self {
+            number,
+            start,
+            file,
+            room,
+            holes_before: 0,
+        }
     }
 
     fn retired(self) -> Retired {
-        Retired { number: self.number, room: self.room }
+        Retired {
+            number: self.number,
+            room: self.room,
+        }
     }
 }
 
@@ -172,14 +181,29 @@ pub(super) struct JournalState {
 }
 
 impl JournalState {
-    pub fn new(geometry: Geometry, index: Index, segments: VecDeque<Segment>, cache_bytes: usize) -> Self {
+    pub fn new(
+        geometry: Geometry,
+        index: Index,
+        segments: VecDeque<Segment>,
+        cache_bytes: usize,
+    ) -> Self {
         assert!(!segments.is_empty());
         let (durable, cache) = (index.end().previous, Cache::new(cache_bytes));
-        Self { geometry, durable, index, cache, segments, end_offset: SEGMENT_HEADER_BYTES, ..Self::default() }
+        Self {
+            geometry,
+            durable,
+            index,
+            cache,
+            segments,
+            end_offset: SEGMENT_HEADER_BYTES,
+            ..Self::default()
+        }
     }
 
     pub fn ensure_running(&self) -> Result<(), StorageError> {
-        self.poisoned.as_ref().map_or(Ok(()), |error| Err(StorageError::Poisoned(error.to_string())))
+        self.poisoned.as_ref().map_or(Ok(()), |error| {
+            Err(StorageError::Poisoned(error.to_string()))
+        })
     }
 
     /// Fails unless the journal accepts new jobs.
@@ -192,7 +216,11 @@ impl JournalState {
     }
 
     pub fn enqueue(&mut self, job: Job, done: Option<Done>) {
-        self.queue.push_back(Queued { job, done, since: Instant::now() });
+        self.queue.push_back(Queued {
+            job,
+            done,
+            since: Instant::now(),
+        });
     }
 
     /// Indexes, caches and queues frames.
@@ -202,8 +230,13 @@ impl JournalState {
     pub fn append(&mut self, frames: Vec<Frame>, done: Done) {
         for frame in &frames {
             let end = self.index.end();
-            assert!(frame.follows(end.chain), "the chain of frame {} does not follow {end:?}", frame.log_id());
-            self.index.push(frame.log_id(), IndexEntry::of(frame, JournalPosition(0)));
+            assert!(
+                frame.follows(end.chain),
+                "the chain of frame {} does not follow {end:?}",
+                frame.log_id()
+            );
+            self.index
+                .push(frame.log_id(), IndexEntry::of(frame, JournalPosition(0)));
             self.cache.push(frame.clone());
             self.queued_bytes += frame.frame_bytes();
         }
@@ -219,12 +252,24 @@ impl JournalState {
     /// # Panics
     /// If `last` is neither a retained frame nor the frame just before those.
     pub fn truncate_after(&mut self, last: Option<LogId>, done: Done) {
-        let known = last.map_or(self.index.start().previous, |last| self.index.log_id(last.index));
-        assert_eq!(known, last, "truncation after a frame that the journal does not have");
-        let first_gone = LogEnd { previous: last, chain: 0 }.next_index();
+        let known = last.map_or(self.index.start().previous, |last| {
+            self.index.log_id(last.index)
+        });
+        assert_eq!(
+            known, last,
+            "truncation after a frame that the journal does not have"
+        );
+        let first_gone = LogEnd {
+            previous: last,
+            chain: 0,
+        }
+        .next_index();
         self.index.truncate_after(last);
         self.cache.truncate_from(first_gone);
-        if self.durable.is_some_and(|durable| durable.index >= first_gone) {
+        if self
+            .durable
+            .is_some_and(|durable| durable.index >= first_gone)
+        {
             self.durable = last;
         }
         if let Some(in_flight) = &mut self.in_flight {
@@ -233,11 +278,17 @@ impl JournalState {
         for queued in &mut self.queue {
             match &mut queued.job {
                 Job::Append(frames) => {
-                    while let Some(frame) = frames.pop_back_if(|frame| frame.log_id().index >= first_gone) {
+                    while let Some(frame) =
+                        frames.pop_back_if(|frame| frame.log_id().index >= first_gone)
+                    {
                         self.queued_bytes -= frame.frame_bytes();
                     }
                 }
-                Job::Truncate(earlier) if earlier.is_some_and(|earlier| earlier.index >= first_gone) => *earlier = last,
+                Job::Truncate(earlier)
+                    if earlier.is_some_and(|earlier| earlier.index >= first_gone) =>
+                {
+                    *earlier = last
+                }
                 _ => {}
             }
         }
@@ -253,7 +304,13 @@ impl JournalState {
             return gone;
         }
         let upto = Some(upto).min(self.durable.map(|durable| durable.index));
-        while self.segments.len() > 1 && self.segments[1].start.previous.map(|previous| previous.index) <= upto {
+        while self.segments.len() > 1
+            && self.segments[1]
+                .start
+                .previous
+                .map(|previous| previous.index)
+                <= upto
+        {
             gone.push(self.segments.pop_front().expect("more than one").retired());
         }
         if !gone.is_empty() {
@@ -284,17 +341,31 @@ impl JournalState {
             Job::Attest => Work::Attest,
             Job::Append(_) => unreachable!("handled above"),
         };
-        self.in_flight = Some(InFlight { bytes: 0, frames: 0, since, live_below: self.index.next_index() });
+        self.in_flight = Some(InFlight {
+            bytes: 0,
+            frames: 0,
+            since,
+            live_below: self.index.next_index(),
+        });
         Some((work, completions))
     }
 
     /// Takes as many queued frames as fit into one group.
-    fn take_group(&mut self, since: Instant, offset: u64, max_group_bytes: usize) -> (Work, Completions) {
+    fn take_group(
+        &mut self,
+        since: Instant,
+        offset: u64,
+        max_group_bytes: usize,
+    ) -> (Work, Completions) {
         let mut frames: Vec<Frame> = Vec::new();
         let mut completions = Completions::default();
         let (mut used, mut bytes, mut fresh) = (0, 0, false);
         let mut capacity = room::capacity(self.spares.rooms.current, offset);
-        'jobs: while let Some(Queued { job: Job::Append(waiting), .. }) = self.queue.front_mut() {
+        'jobs: while let Some(Queued {
+            job: Job::Append(waiting),
+            ..
+        }) = self.queue.front_mut()
+        {
             while let Some(frame) = waiting.front() {
                 let span = span(frame.frame_bytes());
                 if frames.is_empty() && span > capacity {
@@ -309,12 +380,25 @@ impl JournalState {
                 bytes += frame.frame_bytes();
                 frames.extend(waiting.pop_front());
             }
-            completions.0.extend(self.queue.pop_front().and_then(|queued| queued.done));
+            completions
+                .0
+                .extend(self.queue.pop_front().and_then(|queued| queued.done));
         }
         self.queued_bytes -= bytes;
-        let live_below = frames.last().map_or(self.index.next_index(), |frame| frame.log_id().index.next());
-        self.in_flight = Some(InFlight { bytes, frames: frames.len(), since, live_below });
-        let work = if frames.is_empty() { Work::Nothing } else { Work::Group { frames, fresh } };
+        let live_below = frames
+            .last()
+            .map_or(self.index.next_index(), |frame| frame.log_id().index.next());
+        self.in_flight = Some(InFlight {
+            bytes,
+            frames: frames.len(),
+            since,
+            live_below,
+        });
+        let work = if frames.is_empty() {
+            Work::Nothing
+        } else {
+            Work::Group { frames, fresh }
+        };
         (work, completions)
     }
 
@@ -322,13 +406,31 @@ impl JournalState {
     fn truncation_point(&self, last: Option<LogId>) -> TruncationPoint {
         if last == self.index.start().previous {
             let first = self.segments[0].number;
-            return TruncationPoint { segment: first, offset: SEGMENT_HEADER_BYTES, last: self.index.start() };
+            return TruncationPoint {
+                segment: first,
+                offset: SEGMENT_HEADER_BYTES,
+                last: self.index.start(),
+            };
         }
         let index = last.expect("a kept frame").index;
-        let entry = self.index.get(index).expect("the target of a queued truncation is retained");
-        assert_ne!(entry.position, JournalPosition(0), "frame {index} is written before a truncation after it");
+        let entry = self
+            .index
+            .get(index)
+            .expect("the target of a queued truncation is retained");
+        assert_ne!(
+            entry.position,
+            JournalPosition(0),
+            "frame {index} is written before a truncation after it"
+        );
         let (segment, offset) = self.geometry.place(entry.end());
-        TruncationPoint { segment, offset, last: LogEnd { previous: last, chain: entry.chain } }
+        TruncationPoint {
+            segment,
+            offset,
+            last: LogEnd {
+                previous: last,
+                chain: entry.chain,
+            },
+        }
     }
 
     pub fn finish(&mut self) {
@@ -343,7 +445,10 @@ impl JournalState {
             let index = frame.log_id().index;
             if index < in_flight.live_below {
                 self.index.set_position(index, position);
-                assert!(self.durable < Some(frame.log_id()), "frames become durable in log order");
+                assert!(
+                    self.durable < Some(frame.log_id()),
+                    "frames become durable in log order"
+                );
                 self.durable = Some(frame.log_id());
             }
         }
@@ -372,13 +477,25 @@ impl JournalState {
         self.in_flight = None;
         self.truncations -= 1;
         let mut gone = Vec::new();
-        let Some(bytes) = written_bytes else { return gone };
-        while let Some(segment) = self.segments.pop_back_if(|segment| segment.number > target.segment) {
+        let Some(bytes) = written_bytes else {
+            return gone;
+        };
+        while let Some(segment) = self
+            .segments
+            .pop_back_if(|segment| segment.number > target.segment)
+        {
             gone.push(segment.retired());
         }
-        self.spares.rooms.current = self.segments.back().expect("a truncation targets a retained segment").room;
+        self.spares.rooms.current = self
+            .segments
+            .back()
+            .expect("a truncation targets a retained segment")
+            .room;
         let least = self.spares.rooms.least;
-        gone.extend(self.strays.drain(..).map(|number| Retired { number, room: least }));
+        gone.extend(self.strays.drain(..).map(|number| Retired {
+            number,
+            room: least,
+        }));
         gone.sort_unstable_by_key(|segment| segment.number);
         self.damaged = None;
         self.end_offset = end_offset;
@@ -393,7 +510,12 @@ impl JournalState {
         self.poisoned.get_or_insert_with(|| error.clone());
         self.in_flight = None;
         self.queued_bytes = 0;
-        Completions(self.queue.drain(..).filter_map(|queued| queued.done).collect())
+        Completions(
+            self.queue
+                .drain(..)
+                .filter_map(|queued| queued.done)
+                .collect(),
+        )
     }
 
     pub fn is_busy(&self) -> bool {
@@ -406,25 +528,44 @@ impl JournalState {
 
     /// Whether the journal is idle and has written no group since the counter was `groups`.
     pub fn is_idle_since(&self, groups: u64) -> bool {
-        self.poisoned.is_none() && self.drainer.is_none() && !self.has_work() && self.stats.groups == groups
+        self.poisoned.is_none()
+            && self.drainer.is_none()
+            && !self.has_work()
+            && self.stats.groups == groups
     }
 
     /// Bytes of frames that are not durable yet.
     pub fn pending_bytes(&self) -> usize {
-        self.queued_bytes + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.bytes)
+        self.queued_bytes
+            + self
+                .in_flight
+                .as_ref()
+                .map_or(0, |in_flight| in_flight.bytes)
     }
 
     /// How many frames are not durable yet.
     pub fn pending_frames(&self) -> usize {
-        let queued =
-            self.queue.iter().map(|queued| if let Job::Append(frames) = &queued.job { frames.len() } else { 0 });
-        queued.sum::<usize>() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.frames)
+        let queued = self.queue.iter().map(|queued| {
+            if let Job::Append(frames) = &queued.job {
+                frames.len()
+            } else {
+                0
+            }
+        });
+        queued.sum::<usize>()
+            + self
+                .in_flight
+                .as_ref()
+                .map_or(0, |in_flight| in_flight.frames)
     }
 
     /// When the oldest unfinished job was queued.
     pub fn oldest_pending(&self) -> Option<Instant> {
         let queued = self.queue.front().map(|queued| queued.since);
-        self.in_flight.as_ref().map(|in_flight| in_flight.since).or(queued)
+        self.in_flight
+            .as_ref()
+            .map(|in_flight| in_flight.since)
+            .or(queued)
     }
 
     pub fn stats(&self) -> JournalStats {
@@ -446,7 +587,10 @@ pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// Returns a callback, and a function that blocks until the callback has run and returns its result.
 pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) {
     let (sender, receiver) = std::sync::mpsc::channel();
-    (Box::new(move |result| drop(sender.send(result))), move || receiver.recv().unwrap_or_else(|_| Err(panicked())))
+    (
+        Box::new(move |result| drop(sender.send(result))),
+        move || receiver.recv().unwrap_or_else(|_| Err(panicked())),
+    )
 }
 
 /// Completion callbacks; each is called exactly once. If their holder panics, they receive an error.
@@ -490,7 +634,11 @@ impl IndexEntry {
     }
 
     pub fn of(frame: &Frame, position: JournalPosition) -> Self {
-        Self { position, chain: frame.chain(), bytes: u32::try_from(frame.frame_bytes()).expect("frames are bounded") }
+        Self {
+            position,
+            chain: frame.chain(),
+            bytes: u32::try_from(frame.frame_bytes()).expect("frames are bounded"),
+        }
     }
 }
 
@@ -507,7 +655,11 @@ pub(super) struct Index {
 
 impl Index {
     pub fn new(start: LogEnd) -> Self {
-        Self { start, entries: VecDeque::new(), terms: VecDeque::new() }
+        Self {
+            start,
+            entries: VecDeque::new(),
+            terms: VecDeque::new(),
+        }
     }
 
     /// The end of the log before the first retained frame.
@@ -527,7 +679,10 @@ impl Index {
         match (self.entries.back(), self.terms.back()) {
             (Some(entry), Some((_, term))) => {
                 let index = LogIndex(self.next_index().0 - 1);
-                LogEnd { previous: Some(LogId { term: *term, index }), chain: entry.chain }
+                LogEnd {
+                    previous: Some(LogId { term: *term, index }),
+                    chain: entry.chain,
+                }
             }
             _ => self.start,
         }
@@ -544,12 +699,19 @@ impl Index {
 
     /// The log id of a retained frame, or of the frame just before those.
     pub fn log_id(&self, index: LogIndex) -> Option<LogId> {
-        if let Some(previous) = self.start.previous.filter(|previous| previous.index == index) {
+        if let Some(previous) = self
+            .start
+            .previous
+            .filter(|previous| previous.index == index)
+        {
             return Some(previous);
         }
         self.slot(index)?;
         let run = self.terms.partition_point(|(first, _)| *first <= index);
-        Some(LogId { term: self.terms[run - 1].1, index })
+        Some(LogId {
+            term: self.terms[run - 1].1,
+            index,
+        })
     }
 
     /// The end of the log just before `next`, which is a retained frame or the next to be appended.
@@ -558,7 +720,10 @@ impl Index {
             return Some(self.start);
         }
         let last = LogIndex(next.0.checked_sub(1)?);
-        Some(LogEnd { previous: self.log_id(last), chain: self.get(last)?.chain })
+        Some(LogEnd {
+            previous: self.log_id(last),
+            chain: self.get(last)?.chain,
+        })
     }
 
     pub fn chain(&self, index: LogIndex) -> Option<u64> {
@@ -574,24 +739,49 @@ impl Index {
     /// If the frame does not follow the last frame.
     pub fn push(&mut self, log_id: LogId, entry: IndexEntry) {
         let end = self.end();
-        assert_eq!(log_id.index, self.next_index(), "frame {log_id} does not follow {:?}", end.previous);
+        assert_eq!(
+            log_id.index,
+            self.next_index(),
+            "frame {log_id} does not follow {:?}",
+            end.previous
+        );
         let last_term = end.previous.map(|previous| previous.term);
-        assert!(last_term <= Some(log_id.term), "the term of frame {log_id} is below that of {:?}", end.previous);
-        if self.terms.back().is_none_or(|(_, term)| *term != log_id.term) {
+        assert!(
+            last_term <= Some(log_id.term),
+            "the term of frame {log_id} is below that of {:?}",
+            end.previous
+        );
+        if self
+            .terms
+            .back()
+            .is_none_or(|(_, term)| *term != log_id.term)
+        {
             self.terms.push_back((log_id.index, log_id.term));
         }
         self.entries.push_back(entry);
     }
 
     pub fn set_position(&mut self, index: LogIndex, position: JournalPosition) {
-        let slot = self.slot(index).expect("a frame being written is in the index");
+        let slot = self
+            .slot(index)
+            .expect("a frame being written is in the index");
         self.entries[slot].position = position;
     }
 
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = LogEnd { previous: last, chain: 0 }.next_index().0 - self.first_index().0;
-        self.entries.truncate(usize::try_from(kept).expect("within the index"));
-        while self.terms.back().is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index)) {
+        let kept = LogEnd {
+            previous: last,
+            chain: 0,
+        }
+        .next_index()
+        .0 - self.first_index().0;
+        self.entries
+            .truncate(usize::try_from(kept).expect("within the index"));
+        while self
+            .terms
+            .back()
+            .is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index))
+        {
             self.terms.pop_back();
         }
     }
@@ -599,7 +789,8 @@ impl Index {
     /// Forgets the frames before `start`.
     pub fn purge(&mut self, start: LogEnd) {
         let gone = start.next_index().0 - self.first_index().0;
-        self.entries.drain(..usize::try_from(gone).expect("within the index"));
+        self.entries
+            .drain(..usize::try_from(gone).expect("within the index"));
         self.start = start;
         while self.terms.len() > 1 && self.terms[1].0 <= start.next_index() {
             self.terms.pop_front();
@@ -622,7 +813,11 @@ pub(super) struct Cache {
 
 impl Cache {
     pub fn new(bound_bytes: usize) -> Self {
-        Self { frames: VecDeque::new(), bytes: 0, bound_bytes }
+        Self {
+            frames: VecDeque::new(),
+            bytes: 0,
+            bound_bytes,
+        }
     }
 
     pub fn first_index(&self) -> Option<LogIndex> {
@@ -640,13 +835,19 @@ impl Cache {
     }
 
     pub fn truncate_from(&mut self, first_gone: LogIndex) {
-        while let Some(frame) = self.frames.pop_back_if(|frame| frame.log_id().index >= first_gone) {
+        while let Some(frame) = self
+            .frames
+            .pop_back_if(|frame| frame.log_id().index >= first_gone)
+        {
             self.bytes -= frame.frame_bytes();
         }
     }
 
     pub fn drop_below(&mut self, first_kept: LogIndex) {
-        while let Some(frame) = self.frames.pop_front_if(|frame| frame.log_id().index < first_kept) {
+        while let Some(frame) = self
+            .frames
+            .pop_front_if(|frame| frame.log_id().index < first_kept)
+        {
             self.bytes -= frame.frame_bytes();
         }
     }
@@ -654,7 +855,12 @@ impl Cache {
     /// Evicts the oldest frames up to `durable` until the cache fits its bound.
     pub fn evict(&mut self, durable: Option<LogIndex>) {
         while self.bytes > self.bound_bytes {
-            let Some(frame) = self.frames.pop_front_if(|frame| Some(frame.log_id().index) <= durable) else { return };
+            let Some(frame) = self
+                .frames
+                .pop_front_if(|frame| Some(frame.log_id().index) <= durable)
+            else {
+                return;
+            };
             self.bytes -= frame.frame_bytes();
         }
     }

@@ -14,7 +14,9 @@ use crate::journal::{Done, Journal, JournalMode, JournalOptions};
 
 fn append(journal: &Journal, lengths: &[usize]) -> Receiver<Result<(), StorageError>> {
     let (callback, outcome) = done();
-    journal.append(frames_after(end_of(journal), 1, lengths), callback).expect("append");
+    journal
+        .append(frames_after(end_of(journal), 1, lengths), callback)
+        .expect("append");
     outcome
 }
 
@@ -53,18 +55,32 @@ fn queued_appends_share_one_write_and_one_sync() {
     let losing = LosingDisk::new();
     let counting = CountingDisk::new(Arc::new(losing.clone()));
     let disk: Arc<dyn Disk> = Arc::new(counting.clone());
-    let options = JournalOptions { segment_bytes: 1 << 20, ..small(JournalMode::Threaded) };
+    let options = JournalOptions {
+        segment_bytes: 1 << 20,
+        ..small(JournalMode::Threaded)
+    };
     let journal = Journal::create(disk, folder.path(), EMPTY, options).expect("create");
     let before = counting.snapshot();
     let hang = Hang::new(&losing);
     let first = append(&journal, &[10]);
-    until("the first group is being written", || (counting.snapshot() - before).journal.writes == 1);
+    until("the first group is being written", || {
+        (counting.snapshot() - before).journal.writes == 1
+    });
     let second: Vec<_> = (0..50).map(|_| append(&journal, &[20, 30])).collect();
     assert!(first.try_recv().is_err() && journal.durable().is_none());
     assert_eq!(journal.pending_bytes(), 88 + 50 * (96 + 104));
     let age = journal.oldest_pending().expect("something waits");
-    until("it grows older", || journal.oldest_pending().is_some_and(|now| now > age));
-    assert_eq!(journal.read(LogIndex(0), LogIndex(999), 1 << 20).expect("read").len(), 101, "readable at once");
+    until("it grows older", || {
+        journal.oldest_pending().is_some_and(|now| now > age)
+    });
+    assert_eq!(
+        journal
+            .read(LogIndex(0), LogIndex(999), 1 << 20)
+            .expect("read")
+            .len(),
+        101,
+        "readable at once"
+    );
     drop(hang);
     wait(&first);
     second.iter().for_each(wait);
@@ -73,10 +89,19 @@ fn queued_appends_share_one_write_and_one_sync() {
     let counts = counting.snapshot() - before;
     let attests = journal.stats().attests;
     // An attest is written in two places.
-    assert_eq!((counts.journal.writes - 2 * attests, counts.journal.syncs), (2, 2));
+    assert_eq!(
+        (counts.journal.writes - 2 * attests, counts.journal.syncs),
+        (2, 2)
+    );
     assert_eq!((journal.stats().groups, journal.stats().syncs), (2, 2));
-    assert_eq!((counts.data, counts.meta, counts.vote, counts.other), Default::default());
-    assert_eq!((journal.pending_bytes(), journal.oldest_pending()), (0, None));
+    assert_eq!(
+        (counts.data, counts.meta, counts.vote, counts.other),
+        Default::default()
+    );
+    assert_eq!(
+        (journal.pending_bytes(), journal.oldest_pending()),
+        (0, None)
+    );
 }
 
 /// Truncation removes queued and in-flight frames at once and permanently.
@@ -92,16 +117,23 @@ fn a_truncation_removes_frames_in_flight() {
     let bytes = counting.snapshot().journal.bytes;
     let hang = Hang::new(&losing);
     let mut waiting = vec![append(&journal, &[20, 3000, 40])];
-    until("it is being written", || counting.snapshot().journal.bytes > bytes + 3000);
+    until("it is being written", || {
+        counting.snapshot().journal.bytes > bytes + 3000
+    });
     waiting.push(append(&journal, &[50, 60]));
     let kept = journal.log_id(LogIndex(1));
-    for (last, lengths) in [(journal.log_id(LogIndex(4)), &[1, 2][..]), (kept, &[70, 80])] {
+    for (last, lengths) in [
+        (journal.log_id(LogIndex(4)), &[1, 2][..]),
+        (kept, &[70, 80]),
+    ] {
         let (callback, outcome) = done();
         journal.cut_after(last, callback).expect("cut");
         assert_eq!(journal.last(), last, "gone at once");
         waiting.extend([outcome, append(&journal, lengths)]);
     }
-    let expected = journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read");
+    let expected = journal
+        .read(LogIndex(0), LogIndex(99), 1 << 20)
+        .expect("read");
     assert_eq!(expected.len(), 4);
     // The group in flight makes the old frame 2 durable, not its replacement.
     let (seen, durable_between) = channel();
@@ -113,11 +145,21 @@ fn a_truncation_removes_frames_in_flight() {
     waiting.iter().for_each(wait);
     assert!(durable_between.recv().expect("sent") <= journal.durable());
     assert_eq!(journal.durable(), journal.last());
-    assert_eq!(journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read"), expected);
+    assert_eq!(
+        journal
+            .read(LogIndex(0), LogIndex(99), 1 << 20)
+            .expect("read"),
+        expected
+    );
     drop(journal);
     let (journal, scan) = Journal::open(disk, folder.path(), options).expect("open");
     assert_eq!(scan.damage, None);
-    assert_eq!(journal.read(LogIndex(0), LogIndex(99), 1 << 20).expect("read"), expected);
+    assert_eq!(
+        journal
+            .read(LogIndex(0), LogIndex(99), 1 << 20)
+            .expect("read"),
+        expected
+    );
 }
 
 /// A truncation to the end of a segment is pending. Purging that segment would remove its target.
@@ -132,14 +174,19 @@ fn nothing_is_purged_while_a_truncation_is_pending() {
     assert_eq!(journal.stats().segments, 2);
     let hang = Hang::new(&losing);
     let (callback, outcome) = done();
-    journal.cut_after(journal.log_id(LogIndex(1)), callback).expect("cut");
+    journal
+        .cut_after(journal.log_id(LogIndex(1)), callback)
+        .expect("cut");
     assert_eq!(journal.purge(LogIndex(1)).expect("purge"), None);
     drop(hang);
     wait(&outcome);
     wait(&append(&journal, &[7]));
     drop(journal);
     let (journal, scan) = Journal::open(disk, folder.path(), options).expect("open");
-    assert_eq!((scan.damage, scan.frames, journal.first_kept()), (None, 3, EMPTY));
+    assert_eq!(
+        (scan.damage, scan.frames, journal.first_kept()),
+        (None, 3, EMPTY)
+    );
 }
 
 #[test]
@@ -147,7 +194,8 @@ fn a_kill_loses_only_unacknowledged_frames() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
     let options = small(JournalMode::Threaded);
-    let journal = Journal::create(Arc::new(losing.clone()), folder.path(), EMPTY, options).expect("create");
+    let journal =
+        Journal::create(Arc::new(losing.clone()), folder.path(), EMPTY, options).expect("create");
     wait(&append(&journal, &[10, 3000, 60_000, 5]));
     let hang = Hang::new(&losing);
     let lost = append(&journal, &[20, 30]);
@@ -172,7 +220,9 @@ fn notes() -> (impl Fn(&'static str) -> Done, Noted) {
     let inner = notes.clone();
     let note = move |what| -> Done {
         let notes = inner.clone();
-        Box::new(move |outcome: Result<(), StorageError>| notes.lock().expect("sound").push((what, outcome.is_ok())))
+        Box::new(move |outcome: Result<(), StorageError>| {
+            notes.lock().expect("sound").push((what, outcome.is_ok()))
+        })
     };
     (note, notes)
 }
@@ -182,9 +232,12 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
     let disk = SimDisk::new(1);
     let options = small(JournalMode::Inline);
     let directory = Path::new("/journal");
-    let journal = Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
+    let journal =
+        Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
     let (note, noted) = notes();
-    journal.append(frames_after(EMPTY, 1, &[1]), note("durable")).expect("append");
+    journal
+        .append(frames_after(EMPTY, 1, &[1]), note("durable"))
+        .expect("append");
     let (inner, failing) = (journal.clone(), disk.clone());
     let inside = [note("failed"), note("waiting"), note("cut"), note("job")];
     let job = Box::new(move || {
@@ -206,7 +259,13 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
         ("job", false),
     ];
     assert_eq!(*noted.lock().expect("sound"), expected);
-    assert!(journal.poisoned().expect("stopped").to_string().contains("injected"));
+    assert!(
+        journal
+            .poisoned()
+            .expect("stopped")
+            .to_string()
+            .contains("injected")
+    );
     let operations = disk.operation_count();
     let refused = [
         journal.append(Vec::new(), note("late")),
@@ -219,9 +278,20 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
         assert!(matches!(outcome, Err(StorageError::Poisoned(_))));
     }
     journal.close();
-    assert_eq!(disk.operation_count(), operations, "nothing is written any more");
-    assert_eq!((journal.pending_bytes(), journal.oldest_pending()), (0, None));
-    assert_eq!(*noted.lock().expect("sound"), expected, "no callback runs twice");
+    assert_eq!(
+        disk.operation_count(),
+        operations,
+        "nothing is written any more"
+    );
+    assert_eq!(
+        (journal.pending_bytes(), journal.oldest_pending()),
+        (0, None)
+    );
+    assert_eq!(
+        *noted.lock().expect("sound"),
+        expected,
+        "no callback runs twice"
+    );
 }
 
 /// A sync fails and the node restarts. Another sync may fail during opening. After a successful opening, the power
@@ -233,12 +303,18 @@ fn a_failed_sync_does_not_become_a_success_by_opening_again() {
         for failures_of_opening in 0..3 {
             let mut disk = SimDisk::new(1);
             let open = |disk: &SimDisk| Journal::open(Arc::new(disk.clone()), directory, options);
-            let journal = Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
+            let journal =
+                Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
             wait(&append(&journal, &[20_000]));
             wait(&append(&journal, &[20_000]));
-            journal.purge(LogIndex(0)).expect("purges nothing, but creates a spare");
+            journal
+                .purge(LogIndex(0))
+                .expect("purges nothing, but creates a spare");
             disk.fail_next_sync();
-            append(&journal, lengths).recv().expect("the callback runs").expect_err("injected failure");
+            append(&journal, lengths)
+                .recv()
+                .expect("the callback runs")
+                .expect_err("injected failure");
             for _ in 0..failures_of_opening {
                 disk = disk.kill();
                 disk.fail_next_sync();
@@ -249,18 +325,29 @@ fn a_failed_sync_does_not_become_a_success_by_opening_again() {
             assert_eq!((scan.damage, journal.stats().segments), (None, segments));
             let durable = journal.durable();
             let (_, scan) = open(&disk.crash(CrashChoice::LoseAll)).expect("open");
-            assert_eq!((scan.damage, scan.last.previous), (None, durable), "{failures_of_opening}");
+            assert_eq!(
+                (scan.damage, scan.last.previous),
+                (None, durable),
+                "{failures_of_opening}"
+            );
         }
     }
 }
 
 #[test]
 fn a_failed_job_stops_the_journal() {
-    let journal =
-        Journal::create(Arc::new(SimDisk::new(1)), Path::new("/j"), EMPTY, small(JournalMode::Inline)).expect("create");
+    let journal = Journal::create(
+        Arc::new(SimDisk::new(1)),
+        Path::new("/j"),
+        EMPTY,
+        small(JournalMode::Inline),
+    )
+    .expect("create");
     let (callback, outcome) = done();
     let failure = StorageError::corrupted("/vote", 0, "injected failure");
-    journal.run_in_order(Box::new(move || Err(failure)), callback).expect("queued");
+    journal
+        .run_in_order(Box::new(move || Err(failure)), callback)
+        .expect("queued");
     assert!(outcome.recv().expect("the callback runs").is_err());
     assert!(journal.append(Vec::new(), done().0).is_err());
 }
@@ -269,7 +356,8 @@ fn a_failed_job_stops_the_journal() {
 fn a_panicking_job_fails_its_own_callback_and_later_callbacks() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk: Arc<dyn Disk> = Arc::new(LosingDisk::new());
-    let journal = Journal::create(disk, folder.path(), EMPTY, small(JournalMode::Threaded)).expect("create");
+    let journal =
+        Journal::create(disk, folder.path(), EMPTY, small(JournalMode::Threaded)).expect("create");
     let (go, gate) = channel::<()>();
     let job = Box::new(move || {
         gate.recv().expect("the test releases the job");
@@ -280,7 +368,10 @@ fn a_panicking_job_fails_its_own_callback_and_later_callbacks() {
     let waiting = append(&journal, &[1]);
     go.send(()).expect("it waits");
     for outcome in [own, waiting] {
-        let error = outcome.recv().expect("the callback runs").expect_err("the journal has stopped");
+        let error = outcome
+            .recv()
+            .expect("the callback runs")
+            .expect_err("the journal has stopped");
         assert!(error.to_string().contains("panicked"), "{error}");
     }
     journal.close();
@@ -289,17 +380,30 @@ fn a_panicking_job_fails_its_own_callback_and_later_callbacks() {
 #[test]
 fn a_full_disk_stops_the_journal_where_a_new_segment_is_needed() {
     let disk = SimDisk::new(1);
-    let journal =
-        Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, small(JournalMode::Inline)).expect("create");
+    let journal = Journal::create(
+        Arc::new(disk.clone()),
+        Path::new("/j"),
+        EMPTY,
+        small(JournalMode::Inline),
+    )
+    .expect("create");
     disk.set_space_limit(Some(64 << 10));
     wait(&append(&journal, &[30_000]));
-    let error = append(&journal, &[40_000]).recv().expect("the callback runs").expect_err("no space");
+    let error = append(&journal, &[40_000])
+        .recv()
+        .expect("the callback runs")
+        .expect_err("no space");
     assert!(error.is_no_space(), "{error}");
     let names = disk.list_dir(Path::new("/j")).expect("list");
-    assert_eq!(names, ["00000000000000000001.seg"], "no half-made spare stays");
+    assert_eq!(
+        names,
+        ["00000000000000000001.seg"],
+        "no half-made spare stays"
+    );
     drop(journal);
     disk.set_space_limit(None);
-    let (journal, scan) = Journal::open(Arc::new(disk), Path::new("/j"), small(JournalMode::Inline)).expect("open");
+    let (journal, scan) =
+        Journal::open(Arc::new(disk), Path::new("/j"), small(JournalMode::Inline)).expect("open");
     assert_eq!((scan.damage, scan.frames), (None, 1));
     wait(&append(&journal, &[40_000]));
 }
@@ -308,15 +412,22 @@ fn a_full_disk_stops_the_journal_where_a_new_segment_is_needed() {
 #[test]
 fn recycling_continues_when_no_spare_can_be_created() {
     let disk = SimDisk::new(1);
-    let journal =
-        Journal::create(Arc::new(disk.clone()), Path::new("/j"), EMPTY, small(JournalMode::Threaded)).expect("create");
+    let journal = Journal::create(
+        Arc::new(disk.clone()),
+        Path::new("/j"),
+        EMPTY,
+        small(JournalMode::Threaded),
+    )
+    .expect("create");
     disk.set_space_limit(Some(130 << 10));
     for index in 0..8 {
         wait(&append(&journal, &[30_000]));
         if index > 1 {
             // Two frames fill a segment, so all earlier segments can be purged.
             journal.purge(LogIndex(index - 1)).expect("purge");
-            until("the purged segment is a spare", || journal.stats().spares + journal.stats().segments == 2);
+            until("the purged segment is a spare", || {
+                journal.stats().spares + journal.stats().segments == 2
+            });
         }
     }
     journal.close();
@@ -328,15 +439,26 @@ fn recycling_continues_when_no_spare_can_be_created() {
 fn create_rejects_bad_sizes_and_existing_journals() {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let create = |segment_bytes| {
-        let options = JournalOptions { segment_bytes, ..small(JournalMode::Inline) };
+        let options = JournalOptions {
+            segment_bytes,
+            ..small(JournalMode::Inline)
+        };
         Journal::create(disk.clone(), Path::new("/j"), EMPTY, options).map(drop)
     };
     for segment_bytes in [0, 63 << 10, (64 << 10) + 1, 1 << 41] {
         let error = create(segment_bytes).expect_err("no size");
-        assert!(error.to_string().contains("invalid segment size"), "{error}");
+        assert!(
+            error.to_string().contains("invalid segment size"),
+            "{error}"
+        );
     }
     create(64 << 10).expect("a size");
-    assert!(create(64 << 10).expect_err("there is one").to_string().contains("already"));
+    assert!(
+        create(64 << 10)
+            .expect_err("there is one")
+            .to_string()
+            .contains("already")
+    );
 }
 
 /// Closing abandons an unfinished spare, but still writes the queued frames.
@@ -345,7 +467,10 @@ fn closing_does_not_wait_for_spares() {
     for round in 0..20 {
         let folder = tempfile::tempdir().expect("a folder");
         let disk: Arc<dyn Disk> = Arc::new(LosingDisk::new());
-        let options = JournalOptions { segment_bytes: 4 << 20, ..small(JournalMode::Threaded) };
+        let options = JournalOptions {
+            segment_bytes: 4 << 20,
+            ..small(JournalMode::Threaded)
+        };
         let journal = Journal::create(disk.clone(), folder.path(), EMPTY, options).expect("create");
         let outcome = append(&journal, &[1 << 20, 1 << 20, 1 << 20, 1000, 1 << 20, 5]);
         if round % 2 == 0 {
@@ -364,19 +489,31 @@ fn closing_does_not_wait_for_spares() {
 fn a_callback_that_runs_on_a_caller_may_close_the_journal() {
     let folder = tempfile::tempdir().expect("a folder");
     let losing = LosingDisk::new();
-    let options = JournalOptions { segment_bytes: 1 << 20, ..small(JournalMode::Threaded) };
-    let journal = Journal::create(Arc::new(losing.clone()), folder.path(), EMPTY, options).expect("create");
+    let options = JournalOptions {
+        segment_bytes: 1 << 20,
+        ..small(JournalMode::Threaded)
+    };
+    let journal =
+        Journal::create(Arc::new(losing.clone()), folder.path(), EMPTY, options).expect("create");
     let (closed, closer) = channel();
     let closing = journal.clone();
     let caller = std::thread::current().id();
     let callback: Done = Box::new(move |outcome| {
         outcome.expect("durable");
         closing.close();
-        closed.send(std::thread::current().id()).expect("waited for");
+        closed
+            .send(std::thread::current().id())
+            .expect("waited for");
     });
-    journal.queue_append(frames_after(end_of(&journal), 1, &[10]), callback).expect("queued");
+    journal
+        .queue_append(frames_after(end_of(&journal), 1, &[10]), callback)
+        .expect("queued");
     journal.dispatch(super::Drainer::Caller);
-    assert_eq!(closer.recv().expect("the callback runs"), caller, "the caller drains the queue");
+    assert_eq!(
+        closer.recv().expect("the callback runs"),
+        caller,
+        "the caller drains the queue"
+    );
     assert!(journal.sync().is_err(), "it is closed");
     drop(journal);
     let (_, scan) = Journal::open(Arc::new(losing), folder.path(), options).expect("opens");

@@ -14,8 +14,9 @@ use calamus_disk::{BLOCK_BYTES, Disk, OpenMode};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::journal::format::{
-    FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
-    SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_number, segment_path, span, spare_number,
+    FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, GROUP_BLOCK_BYTES, Geometry, GroupBlock,
+    GroupKind, LogEnd, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_number,
+    segment_path, span, spare_number,
 };
 use crate::journal::walk::{JournalDamage, NoHeader, WINDOW_BYTES, Walker, Window, open_segment};
 
@@ -87,7 +88,9 @@ pub fn survey(
 ) -> Result<Survey, StorageError> {
     let mut found = Survey::default();
     list(&**disk, directory, &mut found)?;
-    let Some(lowest) = found.segments.first() else { return Ok(found) };
+    let Some(lowest) = found.segments.first() else {
+        return Ok(found);
+    };
     let from = match Walker::new(disk.clone(), directory) {
         Ok(walker) => walk(walker, &mut found, each)?,
         Err(error) => {
@@ -95,14 +98,34 @@ pub fn survey(
                 StorageError::Corrupted { file, offset, what } => (file, offset, what),
                 error => (lowest.file.clone(), 0, unreadable(error)?),
             };
-            found.damage.push(JournalDamage { position: JournalPosition(0), file, offset, index: LogIndex(0), what });
+            found.damage.push(JournalDamage {
+                position: JournalPosition(0),
+                file,
+                offset,
+                index: LogIndex(0),
+                what,
+            });
             Some(((lowest.number, SEGMENT_HEADER_BYTES), (0, 0)))
         }
     };
-    let whole = found.segments.iter().find_map(|segment| segment.header.as_ref().ok());
-    let geometry = whole.map(|header| Geometry { segment_bytes: header.segment_bytes });
+    let whole = found
+        .segments
+        .iter()
+        .find_map(|segment| segment.header.as_ref().ok());
+    let geometry = whole.map(|header| Geometry {
+        segment_bytes: header.segment_bytes,
+    });
     if let (Some((from, current)), Some(geometry)) = (from, geometry) {
-        Resync { disk: &**disk, directory, geometry, found: &mut found, each, current, last: None }.search(from)?;
+        Resync {
+            disk: &**disk,
+            directory,
+            geometry,
+            found: &mut found,
+            each,
+            current,
+            last: None,
+        }
+        .search(from)?;
     }
     Ok(found)
 }
@@ -110,7 +133,10 @@ pub fn survey(
 /// Lists the files, and opens each.
 fn list(disk: &dyn Disk, directory: &Path, found: &mut Survey) -> Result<(), StorageError> {
     let names = disk.list_dir(directory)?;
-    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+    let mut numbers: Vec<u64> = names
+        .iter()
+        .filter_map(|name| segment_number(name))
+        .collect();
     numbers.sort_unstable();
     for number in numbers {
         let file = segment_path(directory, number);
@@ -119,7 +145,14 @@ fn list(disk: &dyn Disk, directory: &Path, found: &mut Survey) -> Result<(), Sto
             Err(error) => Err(unreadable(error)?),
         };
         let bytes = disk.open(&file, OpenMode::Read)?.len()?;
-        found.segments.push(SegmentInfo { number, bytes, file, header, frames: 0, range: None });
+        found.segments.push(SegmentInfo {
+            number,
+            bytes,
+            file,
+            header,
+            frames: 0,
+            range: None,
+        });
     }
     for name in names.iter().filter(|name| spare_number(name).is_some()) {
         let file = directory.join(name);
@@ -146,7 +179,10 @@ fn walk(
             Ok(None) => break,
             Err(error) => {
                 found.damage.push(walker.damage_here(unreadable(error)?));
-                (found.end, found.attested) = (geometry.position(walker.tail.0, walker.tail.1), walker.attested);
+                (found.end, found.attested) = (
+                    geometry.position(walker.tail.0, walker.tail.1),
+                    walker.attested,
+                );
                 // The walker may have counted a group whose frames it could not read.
                 let (place, (epoch, number)) = walker.resume_point();
                 return Ok(Some((place, (epoch, number.saturating_sub(1)))));
@@ -173,7 +209,11 @@ fn walk(
 /// Describes a read error as damage, and passes other errors on.
 fn unreadable(error: StorageError) -> Result<String, StorageError> {
     match error {
-        StorageError::Io { operation: "read", message, .. } => Ok(format!("it cannot be read: {message}")),
+        StorageError::Io {
+            operation: "read",
+            message,
+            ..
+        } => Ok(format!("it cannot be read: {message}")),
         error => Err(error),
     }
 }
@@ -182,7 +222,10 @@ impl Survey {
     /// Counts a frame for its segment.
     fn note(&mut self, geometry: Geometry, frame: &Frame, position: JournalPosition) {
         let (number, _) = geometry.place(position);
-        let segment = self.segments.iter_mut().find(|segment| segment.number == number);
+        let segment = self
+            .segments
+            .iter_mut()
+            .find(|segment| segment.number == number);
         let segment = segment.expect("a frame is in a listed segment");
         segment.frames += 1;
         let first = segment.range.map_or(frame.log_id(), |(first, _)| first);
@@ -206,20 +249,37 @@ struct Resync<'s> {
 impl Resync<'_> {
     /// Searches from (segment, offset) to the end of the last segment.
     fn search(&mut self, from: (u64, u64)) -> Result<(), StorageError> {
-        let numbers: Vec<u64> = self.found.segments.iter().map(|segment| segment.number).collect();
+        let numbers: Vec<u64> = self
+            .found
+            .segments
+            .iter()
+            .map(|segment| segment.number)
+            .collect();
         for segment in numbers.into_iter().filter(|number| *number >= from.0) {
             let path = segment_path(self.directory, segment);
             if segment > from.0 {
                 match open_segment(self.disk, &path, Some(self.geometry.segment_bytes)) {
-                    Ok((_, Ok(header))) if header.epoch >= self.current.0 => self.last = Some(header.start),
-                    Ok((_, Err(NoHeader { what, is_fresh: false }))) => self.damaged(segment, 0, what),
+                    Ok((_, Ok(header))) if header.epoch >= self.current.0 => {
+                        self.last = Some(header.start)
+                    }
+                    Ok((
+                        _,
+                        Err(NoHeader {
+                            what,
+                            is_fresh: false,
+                        }),
+                    )) => self.damaged(segment, 0, what),
                     Ok(_) => self.last = None,
                     Err(error) => self.damaged(segment, 0, unreadable(error)?),
                 }
             }
             let file = self.disk.open(&path, OpenMode::Read)?;
             let mut window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
-            let mut offset = if segment == from.0 { from.1 } else { SEGMENT_HEADER_BYTES };
+            let mut offset = if segment == from.0 {
+                from.1
+            } else {
+                SEGMENT_HEADER_BYTES
+            };
             while offset <= self.geometry.limit() {
                 offset = match self.step(&mut window, segment, offset) {
                     Ok(next) => next,
@@ -235,10 +295,17 @@ impl Resync<'_> {
     }
 
     /// Examines one offset and returns the next.
-    fn step(&mut self, window: &mut Window, segment: u64, offset: u64) -> Result<u64, StorageError> {
+    fn step(
+        &mut self,
+        window: &mut Window,
+        segment: u64,
+        offset: u64,
+    ) -> Result<u64, StorageError> {
         let bytes = window.bytes(offset, GROUP_BLOCK_BYTES as u64)?;
         let block = GroupBlock::decode(&bytes, self.geometry.position(segment, offset));
-        let Some(block) = block.filter(|block| self.may_follow(block)) else { return Ok(offset + UNIT_BYTES) };
+        let Some(block) = block.filter(|block| self.may_follow(block)) else {
+            return Ok(offset + UNIT_BYTES);
+        };
         match block.kind {
             GroupKind::Attest => {}
             GroupKind::Cut => (self.current, self.last) = ((block.epoch, block.number), None),
@@ -255,11 +322,20 @@ impl Resync<'_> {
         block.epoch >= self.current.0
             && block.number > self.current.1
             && (no_block_yet || block.is_near(self.current.0, self.current.1))
-            && block.end <= self.geometry.position(block.position.0 / self.geometry.segment_bytes + 1, 0)
+            && block.end
+                <= self
+                    .geometry
+                    .position(block.position.0 / self.geometry.segment_bytes + 1, 0)
     }
 
     /// Reads the frames of a group and returns its end offset.
-    fn group(&mut self, window: &mut Window, segment: u64, at: u64, block: &GroupBlock) -> Result<u64, StorageError> {
+    fn group(
+        &mut self,
+        window: &mut Window,
+        segment: u64,
+        at: u64,
+        block: &GroupBlock,
+    ) -> Result<u64, StorageError> {
         let end = at + (block.end.0 - block.position.0).max(UNIT_BYTES);
         let mut offset = at + UNIT_BYTES;
         let mut index = block.first_index;
@@ -275,16 +351,31 @@ impl Resync<'_> {
             let header = match header {
                 Ok(header) if fits(&header) => header,
                 bad => {
-                    let what = bad
-                        .err()
-                        .map_or_else(|| "the frame does not belong to its group".into(), |bad| bad.to_string());
-                    self.lost(segment, offset, index, format!("{what}; of its group, {} frames are lost", left + 1));
+                    let what = bad.err().map_or_else(
+                        || "the frame does not belong to its group".into(),
+                        |bad| bad.to_string(),
+                    );
+                    self.lost(
+                        segment,
+                        offset,
+                        index,
+                        format!("{what}; of its group, {} frames are lost", left + 1),
+                    );
                     self.last = None;
                     return Ok(end);
                 }
             };
-            let payload = window.bytes(offset + FRAME_HEADER_BYTES as u64, header.payload_bytes() as u64)?;
-            let (start, bytes) = (LogEnd { previous: Some(header.log_id), chain: header.chain }, header.frame_bytes());
+            let payload = window.bytes(
+                offset + FRAME_HEADER_BYTES as u64,
+                header.payload_bytes() as u64,
+            )?;
+            let (start, bytes) = (
+                LogEnd {
+                    previous: Some(header.log_id),
+                    chain: header.chain,
+                },
+                header.frame_bytes(),
+            );
             match header.with_payload(payload) {
                 Ok(frame) => self.frame(&frame, self.geometry.position(segment, offset)),
                 Err(error) => self.lost(segment, offset, index, error.to_string()),
@@ -306,10 +397,24 @@ impl Resync<'_> {
     }
 
     fn lost(&mut self, segment: u64, offset: u64, index: LogIndex, what: String) {
-        let (position, file) = (self.geometry.position(segment, offset), segment_path(self.directory, segment));
+        let (position, file) = (
+            self.geometry.position(segment, offset),
+            segment_path(self.directory, segment),
+        );
         // The walk has already reported the first damage.
-        if !self.found.damage.iter().any(|damage| (&damage.file, damage.offset) == (&file, offset)) {
-            self.found.damage.push(JournalDamage { position, file, offset, index, what });
+        if !self
+            .found
+            .damage
+            .iter()
+            .any(|damage| (&damage.file, damage.offset) == (&file, offset))
+        {
+            self.found.damage.push(JournalDamage {
+                position,
+                file,
+                offset,
+                index,
+                what,
+            });
         }
     }
 
@@ -369,7 +474,10 @@ pub fn frame_hash(frame: &Frame) -> u64 {
 pub fn frames(
     disk: Arc<dyn Disk>,
     directory: &Path,
-) -> Result<impl Iterator<Item = Result<(Frame, JournalPosition), StorageError>> + use<>, StorageError> {
+) -> Result<
+    impl Iterator<Item = Result<(Frame, JournalPosition), StorageError>> + use<>,
+    StorageError,
+> {
     let mut walker = Walker::new(disk, directory)?;
     let mut over = false;
     Ok(std::iter::from_fn(move || {
@@ -378,7 +486,13 @@ pub fn frames(
         }
         let next = walker.next_frame().transpose();
         over = !matches!(next, Some(Ok(_)));
-        next.or_else(|| walker.ending().damage.as_ref().map(|damage| Err(damage.error())))
+        next.or_else(|| {
+            walker
+                .ending()
+                .damage
+                .as_ref()
+                .map(|damage| Err(damage.error()))
+        })
     }))
 }
 

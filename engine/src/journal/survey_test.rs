@@ -18,13 +18,26 @@ fn directory() -> &'static Path {
 fn sample() -> (SimDisk, Vec<JournalPosition>) {
     let disk = SimDisk::new(1);
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let journal = Journal::create(handle, directory(), EMPTY, small(JournalMode::Inline)).expect("create");
-    for lengths in [&[100, 0, 300][..], &[50_000], &[10, 20_000], &[40_000], &[1, 2, 3], &[8000], &[600, 700]] {
+    let journal =
+        Journal::create(handle, directory(), EMPTY, small(JournalMode::Inline)).expect("create");
+    for lengths in [
+        &[100, 0, 300][..],
+        &[50_000],
+        &[10, 20_000],
+        &[40_000],
+        &[1, 2, 3],
+        &[8000],
+        &[600, 700],
+    ] {
         let (callback, outcome) = done();
-        journal.append(frames_after(end_of(&journal), 1, lengths), callback).expect("append");
+        journal
+            .append(frames_after(end_of(&journal), 1, lengths), callback)
+            .expect("append");
         outcome.recv().expect("the callback runs").expect("durable");
     }
-    let places = (0..13).map(|index| journal.position(LogIndex(index)).expect("written")).collect();
+    let places = (0..13)
+        .map(|index| journal.position(LogIndex(index)).expect("written"))
+        .collect();
     journal.close();
     (disk.crash(CrashChoice::KeepAll), places)
 }
@@ -35,7 +48,11 @@ fn run_survey(disk: &SimDisk) -> (Survey, Vec<u64>) {
     let (mut whole, mut later) = (Vec::new(), Vec::new());
     let before = disk.image_hash();
     let found = survey(&handle, directory(), &mut |frame, _, sound| {
-        if sound { whole.push(frame.log_id().index.0) } else { later.push(frame.log_id().index.0) }
+        if sound {
+            whole.push(frame.log_id().index.0)
+        } else {
+            later.push(frame.log_id().index.0)
+        }
     });
     let found = found.expect("the disk is fine");
     assert_eq!(disk.image_hash(), before, "a survey changes nothing");
@@ -45,19 +62,34 @@ fn run_survey(disk: &SimDisk) -> (Survey, Vec<u64>) {
 }
 
 fn place(position: JournalPosition) -> (PathBuf, u64) {
-    (segment_path(directory(), position.0 / SEGMENT_BYTES), position.0 % SEGMENT_BYTES)
+    (
+        segment_path(directory(), position.0 / SEGMENT_BYTES),
+        position.0 % SEGMENT_BYTES,
+    )
 }
 
 #[test]
 fn an_intact_journal_has_no_damage() {
     let (disk, _) = sample();
     let (found, _) = run_survey(&disk);
-    assert_eq!((found.frames, found.damage.len(), found.unfinished_bytes), (13, 0, 0));
+    assert_eq!(
+        (found.frames, found.damage.len(), found.unfinished_bytes),
+        (13, 0, 0)
+    );
     assert_eq!(found.attested, found.end, "it was closed");
     assert_eq!(found.last.map(|last| last.index.0), Some(12));
-    let frames: Vec<u64> = found.segments.iter().map(|segment| segment.frames).collect();
+    let frames: Vec<u64> = found
+        .segments
+        .iter()
+        .map(|segment| segment.frames)
+        .collect();
     assert_eq!((frames.len(), frames.iter().sum::<u64>()), (3, 13));
-    assert!(found.segments.iter().all(|segment| segment.header.is_ok() && segment.bytes == SEGMENT_BYTES));
+    assert!(
+        found
+            .segments
+            .iter()
+            .all(|segment| segment.header.is_ok() && segment.bytes == SEGMENT_BYTES)
+    );
 }
 
 #[test]
@@ -88,13 +120,20 @@ fn a_bad_header_costs_the_rest_of_its_group_and_a_bad_segment_header_no_frame() 
     let (disk, _) = sample();
     disk.flip_bit(&segment_path(directory(), 1), 20, 0);
     let (found, later) = run_survey(&disk);
-    assert_eq!((found.frames, found.damage.len(), found.first), (0, 1, None), "{found:?}");
+    assert_eq!(
+        (found.frames, found.damage.len(), found.first),
+        (0, 1, None),
+        "{found:?}"
+    );
     assert_eq!(later, (0..13).collect::<Vec<_>>());
 
     let (disk, places) = sample();
     disk.flip_bit(&segment_path(directory(), 2), 20, 0);
     let (found, later) = run_survey(&disk);
-    let first = places.iter().position(|place| place.0 / SEGMENT_BYTES == 2).expect("the segment has frames") as u64;
+    let first = places
+        .iter()
+        .position(|place| place.0 / SEGMENT_BYTES == 2)
+        .expect("the segment has frames") as u64;
     assert_eq!((found.frames, found.damage.len()), (first, 1), "{found:?}");
     assert_eq!(later, (first..13).collect::<Vec<_>>());
 }
@@ -110,9 +149,16 @@ fn a_lost_block_at_the_end_is_damage() {
     file.sync_data().expect("works");
     let (found, later) = run_survey(&disk);
     assert_eq!((found.damage.len(), later.len()), (1, 0), "{found:?}");
-    let lost = places.iter().position(|place| place.0 % SEGMENT_BYTES >= block && place.0 / SEGMENT_BYTES == 3);
+    let lost = places
+        .iter()
+        .position(|place| place.0 % SEGMENT_BYTES >= block && place.0 / SEGMENT_BYTES == 3);
     assert!(found.frames <= lost.expect("a frame was lost") as u64);
-    let opened = Journal::open(Arc::new(disk.clone()), directory(), small(JournalMode::Inline)).expect("open");
+    let opened = Journal::open(
+        Arc::new(disk.clone()),
+        directory(),
+        small(JournalMode::Inline),
+    )
+    .expect("open");
     assert!(opened.1.damage.is_some());
 }
 
@@ -126,8 +172,15 @@ fn a_segment_that_was_cut_short_is_damage_even_if_it_is_the_last() {
             file.set_len(length).expect("works");
             file.sync_data().expect("works");
             let (found, _) = run_survey(&disk);
-            assert!(!found.damage.is_empty() && (segment == 1) == (found.frames == 0), "{length}: {found:?}");
-            match Journal::open(Arc::new(disk.clone()), directory(), small(JournalMode::Inline)) {
+            assert!(
+                !found.damage.is_empty() && (segment == 1) == (found.frames == 0),
+                "{length}: {found:?}"
+            );
+            match Journal::open(
+                Arc::new(disk.clone()),
+                directory(),
+                small(JournalMode::Inline),
+            ) {
                 Ok((_, scan)) => assert!(scan.damage.is_some(), "{length}"),
                 Err(error) => assert_eq!(segment, 1, "{error}"),
             }
@@ -145,14 +198,21 @@ fn unreadable_bytes_are_damage() {
         disk.plan(Trouble::new(Fault::FailRead).after(read).times(2));
         let handle: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut frames = 0;
-        let found = survey(&handle, directory(), &mut |_, _, _| frames += 1).expect("files can be opened");
+        let found =
+            survey(&handle, directory(), &mut |_, _, _| frames += 1).expect("files can be opened");
         assert!(frames <= 13);
         if disk.faults_happened() > 0 {
             refused += 1;
-            let reported = found.damage.iter().any(|damage| damage.what.contains("cannot be read"));
+            let reported = found
+                .damage
+                .iter()
+                .any(|damage| damage.what.contains("cannot be read"));
             let of_header = found.segments.iter().any(|segment| segment.header.is_err());
             // After the end of the journal nothing is lost.
-            assert!(reported || of_header || frames == 13, "read {read}: {found:?}");
+            assert!(
+                reported || of_header || frames == 13,
+                "read {read}: {found:?}"
+            );
         }
     }
     assert!(refused > 5, "too few reads failed");

@@ -13,9 +13,9 @@ use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
 use crate::journal::format::{
-    FRAME_HEADER_BYTES, Frame, FrameHeader, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
-    SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, is_segment_size, segment_number,
-    segment_path, span,
+    FRAME_HEADER_BYTES, Frame, FrameHeader, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind,
+    LogEnd, SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low,
+    is_segment_size, segment_number, segment_path, span,
 };
 use crate::journal::state::Segment;
 
@@ -39,7 +39,11 @@ impl JournalDamage {
     /// Converts the damage to an error.
     #[must_use]
     pub fn error(&self) -> StorageError {
-        StorageError::corrupted(&self.file, self.offset, format!("{} (from frame {} on)", self.what, self.index))
+        StorageError::corrupted(
+            &self.file,
+            self.offset,
+            format!("{} (from frame {} on)", self.what, self.index),
+        )
     }
 }
 
@@ -104,21 +108,35 @@ pub(super) struct NoHeader {
 type WithHeader = (Arc<dyn DiskFile>, Result<SegmentHeader, NoHeader>);
 
 /// Opens a segment and checks its length against `expected`, or else against its header.
-pub(super) fn open_segment(disk: &dyn Disk, path: &Path, expected: Option<u64>) -> Result<WithHeader, StorageError> {
+pub(super) fn open_segment(
+    disk: &dyn Disk,
+    path: &Path,
+    expected: Option<u64>,
+) -> Result<WithHeader, StorageError> {
     let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; SEGMENT_HEADER_BYTES as usize];
     let got = file.read_at(&mut bytes, 0)?;
     let length = file.len()?;
     let header = SegmentHeader::decode(&bytes[..got]);
     let wanted = expected.or(header.as_ref().ok().map(|header| header.segment_bytes));
-    let damaged = |what| Err(NoHeader { what, is_fresh: false });
+    let damaged = |what| {
+        Err(NoHeader {
+            what,
+            is_fresh: false,
+        })
+    };
     let header = match (header, wanted) {
         (Ok(header), _) if !is_segment_size(header.segment_bytes) => {
             damaged(format!("segments of {} bytes", header.segment_bytes))
         }
-        (_, Some(wanted)) if length != wanted => damaged(format!("the segment has {length} of {wanted} bytes")),
+        (_, Some(wanted)) if length != wanted => {
+            damaged(format!("the segment has {length} of {wanted} bytes"))
+        }
         (Ok(header), _) => Ok(header),
-        (Err(what), _) => Err(NoHeader { what: what.into(), is_fresh: bytes[..got].iter().all(|byte| *byte == 0) }),
+        (Err(what), _) => Err(NoHeader {
+            what: what.into(),
+            is_fresh: bytes[..got].iter().all(|byte| *byte == 0),
+        }),
     };
     Ok((file, header))
 }
@@ -129,24 +147,44 @@ impl Walker {
     /// # Errors
     /// If there is no segment, or the first segment has a bad header.
     pub fn new(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
-        let mut numbers: Vec<u64> = disk.list_dir(directory)?.iter().filter_map(|name| segment_number(name)).collect();
+        let mut numbers: Vec<u64> = disk
+            .list_dir(directory)?
+            .iter()
+            .filter_map(|name| segment_number(name))
+            .collect();
         numbers.sort_unstable();
         let Some(first) = numbers.first().copied() else {
-            return Err(StorageError::with_kind(directory, "open", ErrorKind::NotFound, "no journal segment exists"));
+            return Err(StorageError::with_kind(
+                directory,
+                "open",
+                ErrorKind::NotFound,
+                "no journal segment exists",
+            ));
         };
         let path = segment_path(directory, first);
         let (file, header) = open_segment(&*disk, &path, None)?;
         let header = header.map_err(|bad| StorageError::corrupted(&path, 0, bad.what))?;
-        let geometry = Geometry { segment_bytes: header.segment_bytes };
+        let geometry = Geometry {
+            segment_bytes: header.segment_bytes,
+        };
         if header.number != first {
-            return Err(StorageError::corrupted(&path, 0, format!("it is segment {}", header.number)));
+            return Err(StorageError::corrupted(
+                &path,
+                0,
+                format!("it is segment {}", header.number),
+            ));
         }
         Ok(Self {
             disk,
             directory: directory.to_path_buf(),
             numbers,
             geometry,
-            segments: VecDeque::from([Segment::new(first, header.start, file.clone(), geometry.segment_bytes)]),
+            segments: VecDeque::from([Segment::new(
+                first,
+                header.start,
+                file.clone(),
+                geometry.segment_bytes,
+            )]),
             last: header.start,
             tail: (first, SEGMENT_HEADER_BYTES),
             attested: geometry.position(first, SEGMENT_HEADER_BYTES),
@@ -178,10 +216,14 @@ impl Walker {
             match self.frame_here(group)? {
                 Ok(frame) => return Ok(Some(self.step_over(frame, group))),
                 Err(what) => {
-                    let cut = self.block_here()?.filter(|block| self.is_next_cut(block, self.last));
+                    let cut = self
+                        .block_here()?
+                        .filter(|block| self.is_next_cut(block, self.last));
                     match cut {
                         Some(block) => self.step_over_cut(&block),
-                        None => self.end(&what, group.end_offset, group.end_offset - self.offset)?,
+                        None => {
+                            self.end(&what, group.end_offset, group.end_offset - self.offset)?
+                        }
                     }
                 }
             }
@@ -204,19 +246,31 @@ impl Walker {
     /// Describes damage at the current position.
     pub fn damage_here(&self, what: String) -> JournalDamage {
         let file = segment_path(&self.directory, self.segment);
-        JournalDamage { position: self.position(), file, offset: self.offset, index: self.last.next_index(), what }
+        JournalDamage {
+            position: self.position(),
+            file,
+            offset: self.offset,
+            index: self.last.next_index(),
+            what,
+        }
     }
 
     /// Where to resume searching after damage: (segment, offset) and (epoch, number of the previous group).
     pub fn resume_point(&self) -> ((u64, u64), (u64, u64)) {
         let whole = self.group.is_none();
-        let (offset, number) = if whole { (self.offset, self.number) } else { (self.group_start, self.number - 1) };
+        let (offset, number) = if whole {
+            (self.offset, self.number)
+        } else {
+            (self.group_start, self.number - 1)
+        };
         ((self.segment, offset), (self.epoch, number))
     }
 
     /// The highest attested position, counting an attest block at the end.
     pub fn attested_at_end(&mut self) -> Result<JournalPosition, StorageError> {
-        let block = self.block_here()?.filter(|block| block.kind == GroupKind::Attest && block.epoch == self.epoch);
+        let block = self
+            .block_here()?
+            .filter(|block| block.kind == GroupKind::Attest && block.epoch == self.epoch);
         Ok(block.map_or(self.attested, |block| self.attested.max(block.attested)))
     }
 
@@ -268,7 +322,12 @@ impl Walker {
     fn enter_group(&mut self, block: &GroupBlock) -> Result<(), StorageError> {
         let end_offset = self.offset + (block.end.0 - block.position.0);
         let (frames_left, chain_low, attested) = (block.frames, block.chain_low, block.attested);
-        let group = CurrentGroup { frames_left, end_offset, chain_low, attested };
+        let group = CurrentGroup {
+            frames_left,
+            end_offset,
+            chain_low,
+            attested,
+        };
         self.number = block.number;
         if let Some((bad_offset, what)) = self.bad_header(group)? {
             let bad = self.geometry.position(self.segment, bad_offset);
@@ -284,7 +343,10 @@ impl Walker {
 
     /// Checks the current group's frame headers, up to its last frame or a truncation block. Returns the offset and
     /// defect of the first bad header.
-    fn bad_header(&mut self, mut group: CurrentGroup) -> Result<Option<(u64, String)>, StorageError> {
+    fn bad_header(
+        &mut self,
+        mut group: CurrentGroup,
+    ) -> Result<Option<(u64, String)>, StorageError> {
         // A single header is checked together with its payload.
         if group.frames_left == 1 {
             return Ok(None);
@@ -294,12 +356,16 @@ impl Walker {
             match next_header(&mut self.headers, offset, last, group)? {
                 Ok(header) => {
                     offset += span(header.frame_bytes());
-                    last = LogEnd { previous: Some(header.log_id), chain: header.chain };
+                    last = LogEnd {
+                        previous: Some(header.log_id),
+                        chain: header.chain,
+                    };
                     group.frames_left -= 1;
                 }
                 Err(what) => {
                     let bytes = self.headers.bytes(offset, GROUP_BLOCK_BYTES as u64)?;
-                    let block = GroupBlock::decode(&bytes, self.geometry.position(self.segment, offset));
+                    let block =
+                        GroupBlock::decode(&bytes, self.geometry.position(self.segment, offset));
                     let cut = block.is_some_and(|block| self.is_next_cut(&block, last));
                     return Ok((!cut).then_some((offset, what)));
                 }
@@ -320,7 +386,10 @@ impl Walker {
     fn step_over(&mut self, frame: Frame, group: CurrentGroup) -> (Frame, JournalPosition) {
         let position = self.position();
         self.offset += span(frame.frame_bytes());
-        self.group = Some(CurrentGroup { frames_left: group.frames_left - 1, ..group });
+        self.group = Some(CurrentGroup {
+            frames_left: group.frames_left - 1,
+            ..group
+        });
         self.last = LogEnd::after(&frame);
         self.tail = (self.segment, self.offset);
         self.attested = group.attested;
@@ -334,8 +403,12 @@ impl Walker {
             Err(what) => return Ok(Err(what)),
         };
         let payload_at = self.offset + FRAME_HEADER_BYTES as u64;
-        let payload = self.window.bytes(payload_at, header.payload_bytes() as u64)?;
-        Ok(header.with_payload(payload).map_err(|error| error.to_string()))
+        let payload = self
+            .window
+            .bytes(payload_at, header.payload_bytes() as u64)?;
+        Ok(header
+            .with_payload(payload)
+            .map_err(|error| error.to_string()))
     }
 
     /// Enters the next segment if it continues the log, or ends the walk if that segment is damaged. Returns `false` in
@@ -347,10 +420,24 @@ impl Walker {
         }
         let path = segment_path(&self.directory, number);
         let (file, header) = open_segment(&*self.disk, &path, Some(self.geometry.segment_bytes))?;
-        if let Err(NoHeader { what, is_fresh: false }) = header {
-            let WitnessSearch { epoch, number, .. } = self.find_witness(self.offset, self.position())?;
-            let damage = Some(JournalDamage { file: path, offset: 0, ..self.damage_here(what) });
-            self.ending = Some(Ending { damage, unfinished_bytes: 0, epoch, number });
+        if let Err(NoHeader {
+            what,
+            is_fresh: false,
+        }) = header
+        {
+            let WitnessSearch { epoch, number, .. } =
+                self.find_witness(self.offset, self.position())?;
+            let damage = Some(JournalDamage {
+                file: path,
+                offset: 0,
+                ..self.damage_here(what)
+            });
+            self.ending = Some(Ending {
+                damage,
+                unfinished_bytes: 0,
+                epoch,
+                number,
+            });
             return Ok(true);
         }
         let expected = SegmentHeader {
@@ -363,7 +450,12 @@ impl Walker {
         if header != Ok(expected) {
             return Ok(false);
         }
-        self.segments.push_back(Segment::new(number, self.last, file.clone(), self.geometry.segment_bytes));
+        self.segments.push_back(Segment::new(
+            number,
+            self.last,
+            file.clone(),
+            self.geometry.segment_bytes,
+        ));
         self.window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
         self.headers = Window::new(file, self.geometry, HEADER_WINDOW_BYTES);
         self.segment = number;
@@ -372,12 +464,35 @@ impl Walker {
     }
 
     /// Ends the walk here: at damage if there is a witness, otherwise at an unfinished group.
-    fn end(&mut self, what: &str, search_from: u64, unfinished_bytes: u64) -> Result<(), StorageError> {
-        let WitnessSearch { witness, epoch, number } = self.find_witness(search_from, self.position())?;
-        let damage = witness.map(|GroupBlock { number, position, attested, .. }| {
-            self.damage_here(format!("{what}, though group {number} at {position} attests {attested}"))
+    fn end(
+        &mut self,
+        what: &str,
+        search_from: u64,
+        unfinished_bytes: u64,
+    ) -> Result<(), StorageError> {
+        let WitnessSearch {
+            witness,
+            epoch,
+            number,
+        } = self.find_witness(search_from, self.position())?;
+        let damage = witness.map(
+            |GroupBlock {
+                 number,
+                 position,
+                 attested,
+                 ..
+             }| {
+                self.damage_here(format!(
+                    "{what}, though group {number} at {position} attests {attested}"
+                ))
+            },
+        );
+        self.ending = Some(Ending {
+            damage,
+            unfinished_bytes,
+            epoch,
+            number,
         });
-        self.ending = Some(Ending { damage, unfinished_bytes, epoch, number });
         Ok(())
     }
 }
@@ -393,18 +508,35 @@ fn next_header(
         Ok(header) => header,
         Err(error) => return Ok(Err(error.to_string())),
     };
-    let (id, end, is_last) = (header.log_id, offset + span(header.frame_bytes()), group.frames_left == 1);
-    if !(if is_last { end == group.end_offset } else { end < group.end_offset }) {
-        return Ok(Err(format!("the lengths of frame {id} and of its group disagree")));
+    let (id, end, is_last) = (
+        header.log_id,
+        offset + span(header.frame_bytes()),
+        group.frames_left == 1,
+    );
+    if !(if is_last {
+        end == group.end_offset
+    } else {
+        end < group.end_offset
+    }) {
+        return Ok(Err(format!(
+            "the lengths of frame {id} and of its group disagree"
+        )));
     }
     if id.index != last.next_index() || last.previous.is_some_and(|last| last.term > id.term) {
-        return Ok(Err(format!("frame {id} does not follow {:?}", last.previous)));
+        return Ok(Err(format!(
+            "frame {id} does not follow {:?}",
+            last.previous
+        )));
     }
     if !header.follows(last.chain) {
-        return Ok(Err(format!("the chain value of frame {id} does not continue that of the frame before")));
+        return Ok(Err(format!(
+            "the chain value of frame {id} does not continue that of the frame before"
+        )));
     }
     if is_last && chain_low(header.chain) != group.chain_low {
-        return Ok(Err(format!("frame {id} is not the one that its group was written with")));
+        return Ok(Err(format!(
+            "frame {id} is not the one that its group was written with"
+        )));
     }
     Ok(Ok(header))
 }
@@ -420,21 +552,47 @@ pub(super) struct WitnessSearch {
 impl Walker {
     /// Searches for a block that attests more than `position`. Checks every unit from offset `search_from` of the
     /// current segment to the end of the last segment, and the segment headers.
-    fn find_witness(&self, search_from: u64, position: JournalPosition) -> Result<WitnessSearch, StorageError> {
-        let Self { disk, directory, .. } = self;
+    fn find_witness(
+        &self,
+        search_from: u64,
+        position: JournalPosition,
+    ) -> Result<WitnessSearch, StorageError> {
+        let Self {
+            disk, directory, ..
+        } = self;
         let (geometry, from) = (self.geometry, (self.segment, search_from));
-        let mut found = WitnessSearch { witness: None, epoch: self.epoch, number: self.number };
-        for segment in self.numbers.iter().copied().filter(|segment| *segment >= from.0) {
-            let mut window =
-                Window::new(disk.open(&segment_path(directory, segment), OpenMode::Read)?, geometry, WINDOW_BYTES);
+        let mut found = WitnessSearch {
+            witness: None,
+            epoch: self.epoch,
+            number: self.number,
+        };
+        for segment in self
+            .numbers
+            .iter()
+            .copied()
+            .filter(|segment| *segment >= from.0)
+        {
+            let mut window = Window::new(
+                disk.open(&segment_path(directory, segment), OpenMode::Read)?,
+                geometry,
+                WINDOW_BYTES,
+            );
             let mut offset = SECOND_ATTEST_OFFSET;
-            let begin = if segment == from.0 { from.1 } else { SEGMENT_HEADER_BYTES };
+            let begin = if segment == from.0 {
+                from.1
+            } else {
+                SEGMENT_HEADER_BYTES
+            };
             loop {
                 let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
                     // At `from`, a read error may hide an acknowledged group. Elsewhere it hides at most a witness, as bad
                     // bytes would.
                     Err(error) if error.is_unreadable() && (segment, offset) != from => {
-                        offset = if offset == SECOND_ATTEST_OFFSET { begin } else { next_block(offset) };
+                        offset = if offset == SECOND_ATTEST_OFFSET {
+                            begin
+                        } else {
+                            next_block(offset)
+                        };
                         continue;
                     }
                     read => read?,
@@ -451,7 +609,11 @@ impl Walker {
                     found.epoch = found.epoch.max(block.epoch);
                     found.number = found.number.max(block.number);
                 }
-                offset = if offset == SECOND_ATTEST_OFFSET { begin } else { offset + UNIT_BYTES };
+                offset = if offset == SECOND_ATTEST_OFFSET {
+                    begin
+                } else {
+                    offset + UNIT_BYTES
+                };
             }
         }
         Ok(found)
@@ -479,25 +641,38 @@ pub(super) struct Window {
 
 impl Window {
     pub fn new(file: Arc<dyn DiskFile>, geometry: Geometry, read_bytes: u64) -> Self {
-        Self { file, file_bytes: geometry.segment_bytes, read_bytes, start: 0, bytes: Bytes::new() }
+        Self {
+            file,
+            file_bytes: geometry.segment_bytes,
+            read_bytes,
+            start: 0,
+            bytes: Bytes::new(),
+        }
     }
 
     /// `length` bytes from `offset`; fewer if the file ends.
     pub fn bytes(&mut self, offset: u64, length: u64) -> Result<Bytes, StorageError> {
-        let covered = offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
+        let covered =
+            offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
         if !covered {
             let bytes = match self.read(offset, length.max(self.read_bytes)) {
                 // The bad sector may be in the read-ahead only. From now on, read just the requested blocks.
                 Err(error) if error.is_unreadable() => {
                     self.read_bytes = 0;
-                    self.read(offset, (offset + length).next_multiple_of(BLOCK_BYTES) - offset)?
+                    self.read(
+                        offset,
+                        (offset + length).next_multiple_of(BLOCK_BYTES) - offset,
+                    )?
                 }
                 read => read?,
             };
             (self.start, self.bytes) = (offset, bytes);
         }
         let from = usize::try_from(offset - self.start).expect("within the window");
-        let to = self.bytes.len().min(from + usize::try_from(length).expect("a frame fits memory"));
+        let to = self
+            .bytes
+            .len()
+            .min(from + usize::try_from(length).expect("a frame fits memory"));
         Ok(self.bytes.slice(from..to))
     }
 

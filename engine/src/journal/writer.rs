@@ -34,10 +34,13 @@ use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{
-    FRAME_HEADER_BYTES, Frame, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd, SECOND_ATTEST_OFFSET,
-    SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path, span,
+    FRAME_HEADER_BYTES, Frame, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
+    SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path,
+    span,
 };
-use crate::journal::state::{Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked};
+use crate::journal::state::{
+    Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked,
+};
 use crate::journal::{JournalOptions, spare};
 use crate::space::retry::Retrier;
 
@@ -113,11 +116,16 @@ fn step(shared: &Shared, writer: &mut SegmentWriter) -> bool {
         }
         state.take(writer.offset, shared.options.max_group_bytes)
     };
-    let Some((work, mut completions)) = taken else { return false };
+    let Some((work, mut completions)) = taken else {
+        return false;
+    };
     match perform(shared, writer, work) {
         Ok(()) => {
             completions.complete(Ok(()));
-            if shared.options.fail_points.is_set("journal.acknowledge_before_sync")
+            if shared
+                .options
+                .fail_points
+                .is_set("journal.acknowledge_before_sync")
                 && let Err(error) = writer.file.sync_data()
             {
                 shared.poison(&error, Completions::default());
@@ -154,8 +162,12 @@ fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<()
             shared.state.lock().finish();
         }
         Work::Truncate(target) => {
-            let written = writer.truncate(&*shared.disk, &shared.directory, &target, &shared.options)?;
-            let gone = shared.state.lock().finish_truncation(&target, written, writer.offset);
+            let written =
+                writer.truncate(&*shared.disk, &shared.directory, &target, &shared.options)?;
+            let gone = shared
+                .state
+                .lock()
+                .finish_truncation(&target, written, writer.offset);
             spare::retire_now(shared, &gone)?;
         }
         Work::Attest => {
@@ -213,7 +225,8 @@ pub(super) fn run(shared: &Shared) {
         }
         if !working || !state.unattested {
             shared.wake.wait(&mut state);
-        } else if shared.wake.wait_for(&mut state, IDLE).timed_out() && state.is_idle_since(groups) {
+        } else if shared.wake.wait_for(&mut state, IDLE).timed_out() && state.is_idle_since(groups)
+        {
             state.attest();
         }
     }
@@ -227,7 +240,8 @@ pub(super) fn run_spares(shared: &Shared) {
 }
 
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
-const _: () = assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES) && UNIT_BYTES <= BLOCK_BYTES);
+const _: () =
+    assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES) && UNIT_BYTES <= BLOCK_BYTES);
 
 /// The write position in the current segment.
 pub(super) struct SegmentWriter {
@@ -258,11 +272,27 @@ impl SegmentWriter {
         geometry: Geometry,
         end: &TruncationPoint,
     ) -> Result<Self, StorageError> {
-        let TruncationPoint { segment, offset, last } = *end;
+        let TruncationPoint {
+            segment,
+            offset,
+            last,
+        } = *end;
         let file = disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?;
         let attested = geometry.position(segment, offset);
         let (number, epoch, must_truncate, tail, retrier) = Default::default();
-        Ok(Self { geometry, segment, file, offset, number, epoch, attested, last, must_truncate, tail, retrier })
+        Ok(Self {
+            geometry,
+            segment,
+            file,
+            offset,
+            number,
+            epoch,
+            attested,
+            last,
+            must_truncate,
+            tail,
+            retrier,
+        })
     }
 
     /// The position up to which the journal is written and synced.
@@ -274,13 +304,34 @@ impl SegmentWriter {
     ///
     /// # Panics
     /// If the frames do not follow the last frame, or do not fit.
-    pub fn write_group(&mut self, shared: &Shared, frames: &[Frame], fresh: bool) -> Result<Written, StorageError> {
+    pub fn write_group(
+        &mut self,
+        shared: &Shared,
+        frames: &[Frame],
+        fresh: bool,
+    ) -> Result<Written, StorageError> {
         let first = frames.first().expect("a group has frames").log_id();
-        assert_eq!(first.index, self.last.next_index(), "frame {first} does not follow {:?}", self.last.previous);
-        assert!(frames[0].follows(self.last.chain), "frame {first} does not follow the chain of {:?}", self.last);
-        assert!(!self.must_truncate, "an append before the required truncation");
+        assert_eq!(
+            first.index,
+            self.last.next_index(),
+            "frame {first} does not follow {:?}",
+            self.last.previous
+        );
+        assert!(
+            frames[0].follows(self.last.chain),
+            "frame {first} does not follow the chain of {:?}",
+            self.last
+        );
+        assert!(
+            !self.must_truncate,
+            "an append before the required truncation"
+        );
         let attested = self.durable();
-        let segment = if fresh { Some(self.begin_segment(shared, frames)?) } else { None };
+        let segment = if fresh {
+            Some(self.begin_segment(shared, frames)?)
+        } else {
+            None
+        };
         let begin = self.offset;
         let mut end = begin + UNIT_BYTES;
         let mut positions = Vec::with_capacity(frames.len());
@@ -288,7 +339,10 @@ impl SegmentWriter {
             positions.push(self.geometry.position(self.segment, end));
             end += span(frame.frame_bytes());
         }
-        assert!(end <= self.geometry.limit(), "a group stays within its segment");
+        assert!(
+            end <= self.geometry.limit(),
+            "a group stays within its segment"
+        );
         let last = LogEnd::after(frames.last().expect("a group has frames"));
         let block = GroupBlock {
             attested,
@@ -307,14 +361,23 @@ impl SegmentWriter {
                 self.write_blocks(begin - before.len() as u64, &before, parts, end)?
             }
         };
-        if !shared.options.fail_points.is_set("journal.acknowledge_before_sync") {
+        if !shared
+            .options
+            .fail_points
+            .is_set("journal.acknowledge_before_sync")
+        {
             self.file.sync_data()?;
         }
         self.last = last;
         self.number = block.number;
         self.offset = end;
         self.attested = attested;
-        Ok(Written { positions, segment, bytes, end_offset: end })
+        Ok(Written {
+            positions,
+            segment,
+            bytes,
+            end_offset: end,
+        })
     }
 
     /// The header of a newly started segment.
@@ -330,37 +393,72 @@ impl SegmentWriter {
 
     /// Durably renames a spare to be the next segment. The header is written later, with the first group, for
     /// whose `frames` the segment is enlarged if necessary.
-    fn begin_segment(&mut self, shared: &Shared, frames: &[Frame]) -> Result<Segment, StorageError> {
+    fn begin_segment(
+        &mut self,
+        shared: &Shared,
+        frames: &[Frame],
+    ) -> Result<Segment, StorageError> {
         let spare = spare::take(shared)?;
-        let group_bytes = UNIT_BYTES + frames.iter().map(|frame| span(frame.frame_bytes())).sum::<u64>();
-        let needed = shared.state.lock().spares.rooms.holding(SEGMENT_HEADER_BYTES + group_bytes);
+        let group_bytes = UNIT_BYTES
+            + frames
+                .iter()
+                .map(|frame| span(frame.frame_bytes()))
+                .sum::<u64>();
+        let needed = shared
+            .state
+            .lock()
+            .spares
+            .rooms
+            .holding(SEGMENT_HEADER_BYTES + group_bytes);
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
         // Each step is retried separately, so a completed step is never repeated.
-        self.retrier.retry(|| shared.disk.rename(&spare.path, &path))?;
-        self.retrier.retry(|| shared.disk.sync_dir(&shared.directory))?;
-        self.file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
+        self.retrier
+            .retry(|| shared.disk.rename(&spare.path, &path))?;
+        self.retrier
+            .retry(|| shared.disk.sync_dir(&shared.directory))?;
+        self.file = self
+            .retrier
+            .retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
         if needed > spare.room {
-            self.retrier.retry(|| self.file.allocate(spare.room, needed - spare.room))?;
+            self.retrier
+                .retry(|| self.file.allocate(spare.room, needed - spare.room))?;
         }
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         self.tail = None;
-        let file = self.retrier.retry(|| shared.disk.open(&path, OpenMode::Read))?;
-        Ok(Segment::new(number, self.last, file, spare.room.max(needed)))
+        let file = self
+            .retrier
+            .retry(|| shared.disk.open(&path, OpenMode::Read))?;
+        Ok(Segment::new(
+            number,
+            self.last,
+            file,
+            spare.room.max(needed),
+        ))
     }
 
     /// Whether unattested groups exist and an attest block fits.
     pub fn can_attest(&self) -> bool {
-        !self.must_truncate && self.attested < self.durable() && self.offset + UNIT_BYTES <= self.geometry.segment_bytes
+        !self.must_truncate
+            && self.attested < self.durable()
+            && self.offset + UNIT_BYTES <= self.geometry.segment_bytes
     }
 
     /// Writes an attest block at the end. It is not synced, because losing it loses no frame.
     pub fn attest(&mut self) -> Result<(), StorageError> {
         let position = self.durable();
-        let (encoded, offset) = (self.next_block(GroupKind::Attest, position).encode(), self.offset);
+        let (encoded, offset) = (
+            self.next_block(GroupKind::Attest, position).encode(),
+            self.offset,
+        );
         let before = self.take_tail()?;
-        self.write_blocks(offset - before.len() as u64, &before, vec![&encoded], offset + UNIT_BYTES)?;
+        self.write_blocks(
+            offset - before.len() as u64,
+            &before,
+            vec![&encoded],
+            offset + UNIT_BYTES,
+        )?;
         self.tail = Some(before);
         self.attested = position;
         match self.attest_in_header(position) {
@@ -376,9 +474,13 @@ impl SegmentWriter {
         let mut header = vec![0; usize::try_from(SEGMENT_HEADER_BYTES).expect("a block")];
         self.file.read_exact_at(&mut header, 0)?;
         let at = usize::try_from(SECOND_ATTEST_OFFSET).expect("within a block");
-        let block = GroupBlock { attested, ..self.next_block(GroupKind::Attest, position) };
+        let block = GroupBlock {
+            attested,
+            ..self.next_block(GroupKind::Attest, position)
+        };
         header[at..at + GROUP_BLOCK_BYTES].copy_from_slice(&block.encode());
-        self.retrier.retry(|| self.file.write_at(&[IoSlice::new(&header)], 0))
+        self.retrier
+            .retry(|| self.file.write_at(&[IoSlice::new(&header)], 0))
     }
 
     fn next_block(&self, kind: GroupKind, position: JournalPosition) -> GroupBlock {
@@ -398,13 +500,29 @@ impl SegmentWriter {
 
     /// Writes `before` at the block-aligned `offset`, then `parts` up to `end`, then zeros to fill the last disk block.
     /// Returns the bytes written.
-    fn write_blocks(&mut self, offset: u64, before: &[u8], parts: Vec<&[u8]>, end: u64) -> Result<u64, StorageError> {
-        let full = end.next_multiple_of(BLOCK_BYTES).min(self.geometry.segment_bytes);
+    fn write_blocks(
+        &mut self,
+        offset: u64,
+        before: &[u8],
+        parts: Vec<&[u8]>,
+        end: u64,
+    ) -> Result<u64, StorageError> {
+        let full = end
+            .next_multiple_of(BLOCK_BYTES)
+            .min(self.geometry.segment_bytes);
         let zeros = &PADDING[..usize::try_from(full - end).expect("less than a block")];
-        let slices: Vec<IoSlice<'_>> = [before].into_iter().chain(parts).chain([zeros]).map(IoSlice::new).collect();
+        let slices: Vec<IoSlice<'_>> = [before]
+            .into_iter()
+            .chain(parts)
+            .chain([zeros])
+            .map(IoSlice::new)
+            .collect();
         self.retrier.retry(|| self.file.write_at(&slices, offset))?;
         let written = &slices[..slices.len() - 1];
-        self.tail = Some(last_bytes(written, usize::try_from(end % BLOCK_BYTES).expect("less than a block")));
+        self.tail = Some(last_bytes(
+            written,
+            usize::try_from(end % BLOCK_BYTES).expect("less than a block"),
+        ));
         Ok(full - offset)
     }
 }
@@ -458,17 +576,27 @@ impl SegmentWriter {
         if !self.must_truncate && self.last == target.last {
             return Ok(None);
         }
-        assert!(target.offset <= self.geometry.limit(), "the last unit of a segment is reserved for truncation");
+        assert!(
+            target.offset <= self.geometry.limit(),
+            "the last unit of a segment is reserved for truncation"
+        );
         let position = self.geometry.position(target.segment, target.offset);
-        let block = GroupBlock::new(GroupKind::Cut, (self.number + 1, self.epoch + 1), position, target.last);
+        let block = GroupBlock::new(
+            GroupKind::Cut,
+            (self.number + 1, self.epoch + 1),
+            position,
+            target.last,
+        );
         // An older segment needs a new handle. Its sync covers all dirty pages of that file.
         let path = segment_path(directory, target.segment);
         let file = if target.segment == self.segment {
             self.file.clone()
         } else {
-            self.retrier.retry(|| disk.open(&path, OpenMode::WriteBlocks))?
+            self.retrier
+                .retry(|| disk.open(&path, OpenMode::WriteBlocks))?
         };
-        self.retrier.retry(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
+        self.retrier
+            .retry(|| file.write_at(&[IoSlice::new(&block.encode())], target.offset))?;
         if !options.fail_points.is_set("journal.truncation_not_synced") {
             file.sync_data()?;
         }

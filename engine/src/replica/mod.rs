@@ -15,10 +15,13 @@ pub use {
     crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
     crate::engine::{CheckpointReport, Engine, EngineStatus, LogState, RecoveryReport, Vote},
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
-    crate::journal::{CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload},
+    crate::journal::{
+        CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload,
+    },
     crate::journal::{Done, JournalMode, JournalOptions, LogEnd},
     crate::space::{
-        DiskFull, Fitted, Footprint, LEAST_ORDINARY_FRAME_BYTES, Space, SpaceLevel, SpaceOptions, retry::Shortage,
+        DiskFull, Fitted, Footprint, LEAST_ORDINARY_FRAME_BYTES, Space, SpaceLevel, SpaceOptions,
+        retry::Shortage,
     },
     crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy},
     crate::store::record::{OperationKind, OperationView, ValueAt},

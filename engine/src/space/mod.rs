@@ -157,8 +157,11 @@ impl Space {
     /// The available bytes: free, plus the reserve, minus needed.
     #[must_use]
     pub fn room_bytes(&self) -> u64 {
-        let Some(free) = self.free_bytes else { return u64::MAX };
-        free.saturating_add(self.reserve_bytes).saturating_sub(self.needed_bytes)
+        let Some(free) = self.free_bytes else {
+            return u64::MAX;
+        };
+        free.saturating_add(self.reserve_bytes)
+            .saturating_sub(self.needed_bytes)
     }
 
     /// Sets the level. `frame_bytes` is the space that an ordinary frame may need.
@@ -170,7 +173,9 @@ impl Space {
             available if available < mark(options.high_bytes) => SpaceLevel::NoGrowth,
             _ => SpaceLevel::Normal,
         };
-        self.growth_bytes = self.room_bytes().saturating_sub(mark(options.high_bytes).max(frame_bytes));
+        self.growth_bytes = self
+            .room_bytes()
+            .saturating_sub(mark(options.high_bytes).max(frame_bytes));
         self
     }
 }
@@ -200,12 +205,18 @@ pub struct DiskFull {
 /// Explains a rejection although the file system reports free space.
 fn quota_hint(free: Option<u64>, needed: u64) -> &'static str {
     let has_some = free.is_some_and(|free| free > needed.saturating_mul(2));
-    if has_some { "; a quota, or a limit on the number of files, may leave less than that" } else { "" }
+    if has_some {
+        "; a quota, or a limit on the number of files, may leave less than that"
+    } else {
+        ""
+    }
 }
 
 fn still_admitted(level: SpaceLevel) -> &'static str {
     match level {
-        SpaceLevel::Normal | SpaceLevel::NoGrowth => "writes that need no additional pages are still accepted",
+        SpaceLevel::Normal | SpaceLevel::NoGrowth => {
+            "writes that need no additional pages are still accepted"
+        }
         SpaceLevel::DeletesOnly => "deletes and drops are still accepted",
         SpaceLevel::Full => "writes then resume automatically",
     }
@@ -222,7 +233,11 @@ pub struct Reserve {
 
 impl Reserve {
     /// Opens the directory's reserve and shrinks it to at most `wanted` bytes. [`Self::fill`] grows it.
-    pub(crate) fn open(disk: Arc<dyn Disk>, directory: &Path, wanted: u64) -> Result<Self, StorageError> {
+    pub(crate) fn open(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        wanted: u64,
+    ) -> Result<Self, StorageError> {
         let path = directory.join("reserve");
         let mut held = 0;
         let mut file = None;
@@ -239,7 +254,13 @@ impl Reserve {
                 file = Some(found);
             }
         }
-        Ok(Self { disk, path, wanted: AtomicU64::new(wanted), file: Mutex::new(file), held: AtomicU64::new(held) })
+        Ok(Self {
+            disk,
+            path,
+            wanted: AtomicU64::new(wanted),
+            file: Mutex::new(file),
+            held: AtomicU64::new(held),
+        })
     }
 
     /// The current size, in bytes.
@@ -263,7 +284,10 @@ impl Reserve {
     }
 
     /// Runs `call`, and retries it while the disk is full and the reserve can release space.
-    pub(crate) fn retry<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(crate) fn retry<T>(
+        &self,
+        mut call: impl FnMut() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
         loop {
             match call() {
                 Err(error) if self.release_for(&error, 0) => {}
@@ -276,7 +300,11 @@ impl Reserve {
     pub(crate) fn give(&self, bytes: u64) -> u64 {
         let given = self.shrink(bytes);
         if given > 0 {
-            tracing::warn!(given, left = self.held(), "the disk is full: the reserve is drawn on");
+            tracing::warn!(
+                given,
+                left = self.held(),
+                "the disk is full: the reserve is drawn on"
+            );
         }
         given
     }
@@ -313,7 +341,12 @@ impl Reserve {
     }
 
     /// Extends the file. On error, tries to restore its length.
-    fn grow(&self, file: &mut Option<Arc<dyn DiskFile>>, held: u64, piece: u64) -> Result<(), StorageError> {
+    fn grow(
+        &self,
+        file: &mut Option<Arc<dyn DiskFile>>,
+        held: u64,
+        piece: u64,
+    ) -> Result<(), StorageError> {
         let file = match file {
             Some(file) => file,
             none => none.insert(self.disk.open(&self.path, OpenMode::CreateNew)?),

@@ -52,9 +52,18 @@ impl Shortage {
     pub(crate) fn of(error: &StorageError) -> Option<Self> {
         match error {
             error if error.wants_space() => Some(Self::Space),
-            StorageError::Io { operation: "sync" | "sync directory", .. } => None,
-            StorageError::Io { kind: ErrorKind::ResourceBusy, .. } => Some(Self::OpenFiles),
-            StorageError::Io { kind: ErrorKind::OutOfMemory | ErrorKind::WouldBlock, .. } => Some(Self::Memory),
+            StorageError::Io {
+                operation: "sync" | "sync directory",
+                ..
+            } => None,
+            StorageError::Io {
+                kind: ErrorKind::ResourceBusy,
+                ..
+            } => Some(Self::OpenFiles),
+            StorageError::Io {
+                kind: ErrorKind::OutOfMemory | ErrorKind::WouldBlock,
+                ..
+            } => Some(Self::Memory),
             _ => None,
         }
     }
@@ -106,7 +115,10 @@ impl Retrier {
     }
 
     /// Runs `call` until it succeeds or fails permanently. Each attempt must repeat all of its writes: see above.
-    pub(crate) fn retry<T>(&self, mut call: impl FnMut() -> Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(crate) fn retry<T>(
+        &self,
+        mut call: impl FnMut() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
         let mut failed = false;
         loop {
             match call() {
@@ -125,7 +137,9 @@ impl Retrier {
     /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or pauses if that does
     /// not help.
     pub(crate) fn should_retry(&self, error: &StorageError, bytes: u64) -> bool {
-        let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else { return false };
+        let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else {
+            return false;
+        };
         if settings.reserve.release_for(error, bytes) {
             return true;
         }
@@ -143,7 +157,10 @@ impl Retrier {
     /// Records that a retry has succeeded.
     pub(crate) fn succeeded(&self) {
         if let Some(shortage) = self.waits_for.lock().take() {
-            tracing::warn!("the journal has waited for {}, and writes again", shortage.words());
+            tracing::warn!(
+                "the journal has waited for {}, and writes again",
+                shortage.words()
+            );
         }
     }
 }

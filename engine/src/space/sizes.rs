@@ -49,7 +49,10 @@ pub const LEAST_ORDINARY_FRAME_BYTES: u64 = MIB;
 /// to the load, and uses the others as they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-#[allow(clippy::struct_excessive_bools, reason = "one independent switch for each size")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "one independent switch for each size"
+)]
 pub struct Fitted {
     /// The checkpoint distance, while it has its default value. On by default.
     pub checkpoint: bool,
@@ -65,7 +68,13 @@ pub struct Fitted {
 
 impl Default for Fitted {
     fn default() -> Self {
-        Self { checkpoint: true, retention: true, reserve: false, low: false, high: false }
+        Self {
+            checkpoint: true,
+            retention: true,
+            reserve: false,
+            low: false,
+            high: false,
+        }
     }
 }
 
@@ -78,13 +87,19 @@ impl Fitted {
         if self.reserve {
             // It doubles, so that the file seldom changes.
             let for_load = (LEAST_RESERVE_BYTES + own_bytes).next_power_of_two();
-            space.reserve_bytes = limits.reserve_bytes.min(share(16, LEAST_RESERVE_BYTES)).min(for_load);
+            space.reserve_bytes = limits
+                .reserve_bytes
+                .min(share(16, LEAST_RESERVE_BYTES))
+                .min(for_load);
         }
         if self.low {
             space.low_bytes = limits.low_bytes.min(share(128, MIB));
         }
         if self.high {
-            space.high_bytes = limits.high_bytes.min(share(32, 2 * MIB)).max(space.low_bytes);
+            space.high_bytes = limits
+                .high_bytes
+                .min(share(32, 2 * MIB))
+                .max(space.low_bytes);
         }
         space
     }
@@ -123,7 +138,14 @@ impl Sizes {
     /// The sizes as the options give them.
     pub fn configured(space: SpaceOptions, checkpoint_bytes: u64, retention_bytes: u64) -> Self {
         let (segment_bytes, ordinary_frame_bytes) = (u64::MAX, u64::MAX);
-        Self { space, checkpoint_bytes, retention_bytes, segment_bytes, ordinary_frame_bytes, margin_bytes: 0 }
+        Self {
+            space,
+            checkpoint_bytes,
+            retention_bytes,
+            segment_bytes,
+            ordinary_frame_bytes,
+            margin_bytes: 0,
+        }
     }
 
     /// Fits the configured sizes to a disk.
@@ -144,7 +166,9 @@ impl Sizes {
             sizes.retention_bytes = self.retention_bytes.min(journal_share / 8);
         }
         if fitted.checkpoint {
-            sizes.checkpoint_bytes = self.checkpoint_bytes.min((journal_share / 12).max(LEAST_CHECKPOINT_BYTES));
+            sizes.checkpoint_bytes = self
+                .checkpoint_bytes
+                .min((journal_share / 12).max(LEAST_CHECKPOINT_BYTES));
             if usage.free.saturating_sub(space.high_bytes) < AMPLE_BYTES {
                 sizes.margin_bytes = MARGIN_BYTES.min(capacity / 8);
             }

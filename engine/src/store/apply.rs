@@ -105,7 +105,9 @@ pub enum ApplyError {
         found: u64,
     },
     /// The changed pages match, but the digest does not.
-    #[error("the state's digest after frame {log_id} is {found} and should be {expected}. {ADVICE}")]
+    #[error(
+        "the state's digest after frame {log_id} is {found} and should be {expected}. {ADVICE}"
+    )]
     DigestDiffers {
         /// The frame.
         log_id: LogId,
@@ -143,7 +145,10 @@ impl Store {
         let applied = self.apply_frame(frame)?;
         // Only one thread applies at a time, so `head` still has this frame's state.
         self.marks.note(frame.frame_bytes(), || {
-            (Mark::of(&self.head.lock().view.applied), self.journal.first_kept().next_index())
+            (
+                Mark::of(&self.head.lock().view.applied),
+                self.journal.first_kept().next_index(),
+            )
         });
         Ok(applied)
     }
@@ -159,7 +164,14 @@ impl Store {
                 Applied::Blank
             };
             let superblock = head.view.superblock;
-            self.publish(head, View { applied, superblock }, &[]);
+            self.publish(
+                head,
+                View {
+                    applied,
+                    superblock,
+                },
+                &[],
+            );
             return Ok(what);
         }
         if let Some(applied) = self.publish_staged(frame) {
@@ -182,14 +194,28 @@ impl Store {
         }
         let batch = head.staged.pop_front()?;
         let mut applied = advanced(&head.view, frame);
-        assert_eq!(batch.builds_on, applied.txn_id, "the head of the staged batches builds on the applied state");
+        assert_eq!(
+            batch.builds_on, applied.txn_id,
+            "the head of the staged batches builds on the applied state"
+        );
         applied.txn_id = batch.last_txn;
         applied.digest = batch.digest;
         applied.wall_time_micros = batch.superblock.wall_time_micros;
-        self.publish(head, View { applied, superblock: batch.superblock }, &batch.pages);
+        self.publish(
+            head,
+            View {
+                applied,
+                superblock: batch.superblock,
+            },
+            &batch.pages,
+        );
         Counters::add(&self.counters.published_records, 1);
         let (first_txn, last_txn) = (batch.first_txn, batch.last_txn);
-        Some(Applied::Record { first_txn, last_txn, how: Published::Staged(batch.id) })
+        Some(Applied::Record {
+            first_txn,
+            last_txn,
+            how: Published::Staged(batch.id),
+        })
     }
 
     /// Makes `view` the applied state, and prunes the versions of `pages` that no snapshot needs.
@@ -212,8 +238,14 @@ impl Store {
     /// If it has changed: two threads apply frames, or a batch was staged without the batch lock.
     fn relock_head(&self, before: &Arc<View>) -> MutexGuard<'_, Head> {
         let head = self.head.lock();
-        assert!(Arc::ptr_eq(&head.view, before), "two frames are applied concurrently");
-        assert!(head.staged.is_empty(), "something was staged while a record was decoded");
+        assert!(
+            Arc::ptr_eq(&head.view, before),
+            "two frames are applied concurrently"
+        );
+        assert!(
+            head.staged.is_empty(),
+            "something was staged while a record was decoded"
+        );
         head
     }
 
@@ -222,12 +254,19 @@ impl Store {
         let mut applied = advanced(before, frame);
         let log_id = frame.log_id();
         let bytes = frame.payload().bytes();
-        let record =
-            Record::decode_with(bytes, Listing::Pages).map_err(|source| ApplyError::Record { log_id, source })?;
+        let record = Record::decode_with(bytes, Listing::Pages)
+            .map_err(|source| ApplyError::Record { log_id, source })?;
         let superblock = before.superblock;
         if !applied.is_changed_by(&record.header, superblock.timeline) {
             Counters::add(&self.counters.void_records, 1);
-            self.publish(self.relock_head(before), View { applied, superblock }, &[]);
+            self.publish(
+                self.relock_head(before),
+                View {
+                    applied,
+                    superblock,
+                },
+                &[],
+            );
             return Ok(Applied::Void);
         }
         let decoded = self.decode_pages(log_id, &record, bytes, &applied, superblock.page_count)?;
@@ -242,9 +281,20 @@ impl Store {
         applied.wall_time_micros = record.header.wall_time_micros;
         let mut head = self.relock_head(before);
         head.allocator = None;
-        self.publish(head, View { applied, superblock: decoded.superblock }, &pages);
+        self.publish(
+            head,
+            View {
+                applied,
+                superblock: decoded.superblock,
+            },
+            &pages,
+        );
         Counters::add(&self.counters.decoded_records, 1);
-        Ok(Applied::Record { first_txn: record.header.first_txn, last_txn, how: Published::Decoded })
+        Ok(Applied::Record {
+            first_txn: record.header.first_txn,
+            last_txn,
+            how: Published::Decoded,
+        })
     }
 
     fn decode_pages(
@@ -256,9 +306,12 @@ impl Store {
         page_count: u32,
     ) -> Result<Decoded, ApplyError> {
         let mut digest = applied.digest;
-        let mut images = Vec::with_capacity(record.full.len() + record.diffs.len() + record.freed.len());
+        let mut images =
+            Vec::with_capacity(record.full.len() + record.diffs.len() + record.freed.len());
         let mut superblock = None;
-        record.check_freed(page_count).map_err(|source| ApplyError::Record { log_id, source })?;
+        record
+            .check_freed(page_count)
+            .map_err(|source| ApplyError::Record { log_id, source })?;
         for (first, count) in &record.freed {
             for number in (first.0..first.0 + count).map(PageNumber) {
                 let old = self.checksum_at(number, applied.txn_id)?;
@@ -267,9 +320,17 @@ impl Store {
             }
         }
         let mut finish = |number: PageNumber, page: Arc<Page>, old: u64, next: Option<&Page>| {
-            let (expected, found) = (page.checksum(), checksum::compute_before(number, &page, next));
+            let (expected, found) = (
+                page.checksum(),
+                checksum::compute_before(number, &page, next),
+            );
             if expected != found {
-                return Err(ApplyError::PageDiffers { log_id, page: number, expected, found });
+                return Err(ApplyError::PageDiffers {
+                    log_id,
+                    page: number,
+                    expected,
+                    found,
+                });
             }
             if number == PageNumber(0) {
                 superblock = Superblock::decode(&page).ok();
@@ -280,37 +341,83 @@ impl Store {
         };
         for (number, start) in &record.full {
             // Beyond the old end of the file there was nothing to replace.
-            let old = if number.0 < page_count { self.checksum_at(*number, applied.txn_id)? } else { 0 };
-            finish(*number, raw::shared_copy(image_at(bytes, *start)), old, None)?;
+            let old = if number.0 < page_count {
+                self.checksum_at(*number, applied.txn_id)?
+            } else {
+                0
+            };
+            finish(
+                *number,
+                raw::shared_copy(image_at(bytes, *start)),
+                old,
+                None,
+            )?;
         }
         // Looking up a few pages in a row lets their cache misses overlap.
-        let groups =
-            record.diffs.chunks(16).inspect(|group| group.iter().for_each(|diff| self.versions.prefetch(diff.page)));
-        let mut bases = groups.flatten().map(|diff| (diff, self.page_at(diff.page, applied.txn_id))).peekable();
+        let groups = record.diffs.chunks(16).inspect(|group| {
+            group
+                .iter()
+                .for_each(|diff| self.versions.prefetch(diff.page))
+        });
+        let mut bases = groups
+            .flatten()
+            .map(|diff| (diff, self.page_at(diff.page, applied.txn_id)))
+            .peekable();
         while let Some((diff, base)) = bases.next() {
             let base = base?;
             let mut page = raw::shared_copy(&base);
             diff.patch(bytes, Arc::get_mut(&mut page).expect("not shared yet"));
-            finish(diff.page, page, base.checksum(), bases.peek().and_then(|(_, next)| next.as_deref().ok()))?;
+            finish(
+                diff.page,
+                page,
+                base.checksum(),
+                bases.peek().and_then(|(_, next)| next.as_deref().ok()),
+            )?;
         }
         if digest != record.header.digest {
-            return Err(ApplyError::DigestDiffers { log_id, expected: record.header.digest, found: digest });
+            return Err(ApplyError::DigestDiffers {
+                log_id,
+                expected: record.header.digest,
+                found: digest,
+            });
         }
         let Some(superblock) = superblock else {
-            let source = RecordError { offset: 0, what: "it does not change the superblock" };
+            let source = RecordError {
+                offset: 0,
+                what: "it does not change the superblock",
+            };
             return Err(ApplyError::Record { log_id, source });
         };
-        record.check_superblock(&superblock).map_err(|source| ApplyError::Record { log_id, source })?;
-        Ok(Decoded { images, digest, superblock })
+        record
+            .check_superblock(&superblock)
+            .map_err(|source| ApplyError::Record { log_id, source })?;
+        Ok(Decoded {
+            images,
+            digest,
+            superblock,
+        })
     }
 }
 
 /// The applied state with its log position advanced over `frame`.
 fn advanced(view: &View, frame: &Frame) -> AppliedState {
     let end = view.applied.log_end();
-    assert_eq!(frame.log_id().index, end.next_index(), "a frame was skipped after {:?}", end.previous);
-    assert!(frame.follows(end.chain), "frame {} belongs to another history", frame.log_id());
-    AppliedState { log_id: Some(frame.log_id()), chain: frame.chain(), ..view.applied.clone() }
+    assert_eq!(
+        frame.log_id().index,
+        end.next_index(),
+        "a frame was skipped after {:?}",
+        end.previous
+    );
+    assert!(
+        frame.follows(end.chain),
+        "frame {} belongs to another history",
+        frame.log_id()
+    );
+    AppliedState {
+        log_id: Some(frame.log_id()),
+        chain: frame.chain(),
+        ..view.applied.clone()
+    }
 }
 
 /// Compares two payloads. The hash or the pointer usually decides, which avoids comparing megabytes.
@@ -321,7 +428,11 @@ fn same_payload(staged: &Payload, committed: &Payload) -> bool {
 
 /// The full page image at offset `start` of a validated record.
 pub(crate) fn image_at(bytes: &[u8], start: usize) -> &Page {
-    Page::from_ref(bytes[start..].first_chunk().expect("the record was checked to hold the image"))
+    Page::from_ref(
+        bytes[start..]
+            .first_chunk()
+            .expect("the record was checked to hold the image"),
+    )
 }
 
 /// Identifies a staged batch on this node. Not stable across restarts.
@@ -364,14 +475,23 @@ pub struct Head {
 
 impl Head {
     pub(crate) fn new(view: Arc<View>) -> Self {
-        Self { view, staged: VecDeque::new(), allocator: None, next_batch: BatchId(1) }
+        Self {
+            view,
+            staged: VecDeque::new(),
+            allocator: None,
+            next_batch: BatchId(1),
+        }
     }
 
     /// The txn id, superblock and digest that the next batch builds on.
     pub(crate) fn newest(&self) -> (TxnId, Superblock, Digest) {
         match self.staged.back() {
             Some(batch) => (batch.last_txn, batch.superblock, batch.digest),
-            None => (self.view.applied.txn_id, self.view.superblock, self.view.applied.digest),
+            None => (
+                self.view.applied.txn_id,
+                self.view.superblock,
+                self.view.applied.digest,
+            ),
         }
     }
 }
@@ -397,12 +517,18 @@ impl Store {
             if let Some(allocator) = &head.allocator {
                 return Ok(allocator.clone());
             }
-            assert!(head.staged.is_empty(), "staged batches leave their allocator");
+            assert!(
+                head.staged.is_empty(),
+                "staged batches leave their allocator"
+            );
             head.view.clone()
         };
         let allocator = self.load_allocator(&view)?;
         let mut head = self.head.lock();
-        assert!(head.staged.is_empty() && head.view.superblock == view.superblock, "the batch lock is held");
+        assert!(
+            head.staged.is_empty() && head.view.superblock == view.superblock,
+            "the batch lock is held"
+        );
         head.allocator = Some(allocator.clone());
         Ok(allocator)
     }

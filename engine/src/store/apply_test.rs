@@ -68,7 +68,10 @@ impl DiskInFront for GatedDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
         let inner = self.inner.open(path, mode)?;
         if path.file_name().is_some_and(|name| name == "data") {
-            return Ok(Arc::new(GatedFile { inner, gate: self.gate.clone() }));
+            return Ok(Arc::new(GatedFile {
+                inner,
+                gate: self.gate.clone(),
+            }));
         }
         Ok(inner)
     }
@@ -94,7 +97,10 @@ fn others_see_the_applied_state_while_a_record_is_decoded() {
     let leader_disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let leader = create(&leader_disk, Path::new("/leader"), 1);
     let gate = Arc::new(Gate::default());
-    let gated: Arc<dyn Disk> = Arc::new(GatedDisk { inner: SimDisk::new(2), gate: gate.clone() });
+    let gated: Arc<dyn Disk> = Arc::new(GatedDisk {
+        inner: SimDisk::new(2),
+        gate: gate.clone(),
+    });
     let follower = create(&gated, Path::new("/follower"), 2);
     let mut frames = Vec::new();
     frames.extend(commit(&leader, |batch| {
@@ -119,12 +125,21 @@ fn others_see_the_applied_state_while_a_record_is_decoded() {
     let (answer, answered) = mpsc::channel();
     let asking = std::thread::spawn({
         let follower = follower.clone();
-        move || answer.send((follower.status().decoded_records, follower.applied())).expect("waited for")
+        move || {
+            answer
+                .send((follower.status().decoded_records, follower.applied()))
+                .expect("waited for")
+        }
     });
-    let seen = answered.recv_timeout(Duration::from_secs(30)).expect("the state is available during I/O");
+    let seen = answered
+        .recv_timeout(Duration::from_secs(30))
+        .expect("the state is available during I/O");
     assert_eq!(seen, (1, before), "the record is not applied yet");
     drop(closed);
     asking.join().expect("no panic");
-    assert!(matches!(applying.join().expect("no panic"), Ok(Applied::Record { .. })));
+    assert!(matches!(
+        applying.join().expect("no panic"),
+        Ok(Applied::Record { .. })
+    ));
     assert_eq!(follower.applied().digest, leader.applied().digest);
 }

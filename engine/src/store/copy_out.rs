@@ -16,29 +16,49 @@ impl Store {
         until: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        self.journal.read(from, until, max_bytes).inspect_err(|error| self.note_damage(error))
+        self.journal
+            .read(from, until, max_bytes)
+            .inspect_err(|error| self.note_damage(error))
     }
 
     /// Registers the damaged frame that a journal error names, if any.
     pub(crate) fn note_damage(&self, error: &StorageError) {
         if let StorageError::DamagedFrame { log_id, .. } = error {
-            self.data.register().note(Damage::new(DamagedPart::Frame(*log_id), error, FoundBy::Read));
+            self.data.register().note(Damage::new(
+                DamagedPart::Frame(*log_id),
+                error,
+                FoundBy::Read,
+            ));
         }
     }
 
     /// Copies pages of the data file for a seeding or a backup. A damaged page is registered, and is an error. A page
     /// that a checkpoint may be writing is copied as it is: replay makes it whole.
-    pub(crate) fn copy_pages(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
+    pub(crate) fn copy_pages(
+        &self,
+        first: PageNumber,
+        buffer: &mut [u8],
+    ) -> Result<(), StorageError> {
         let was_read = match self.data.copy_raw(first, buffer) {
             Err(error) if !error.is_unreadable() => return Err(error),
             read => read.is_ok(),
         };
-        for (number, bytes) in (first.0..).map(PageNumber).zip(buffer.as_chunks_mut::<PAGE_BYTES>().0) {
+        for (number, bytes) in (first.0..)
+            .map(PageNumber)
+            .zip(buffer.as_chunks_mut::<PAGE_BYTES>().0)
+        {
             let page = Page::from_ref(bytes);
             // A zeroed page and a stale page both pass their own checksum.
-            let is_expected =
-                self.data.checksums().get(number).map_or(page.checksum() != 0, |known| known == page.checksum());
-            if !was_read || !is_expected || self.data.register().has_page(number) || !checksum::verify(number, page) {
+            let is_expected = self
+                .data
+                .checksums()
+                .get(number)
+                .map_or(page.checksum() != 0, |known| known == page.checksum());
+            if !was_read
+                || !is_expected
+                || self.data.register().has_page(number)
+                || !checksum::verify(number, page)
+            {
                 self.copy_suspect(number, bytes)?;
             }
         }
@@ -46,13 +66,20 @@ impl Store {
     }
 
     /// Reads one page again, with the scrub's steps against false alarms: see `engine/scrub/mod.rs`.
-    fn copy_suspect(&self, number: PageNumber, bytes: &mut [u8; PAGE_BYTES]) -> Result<(), StorageError> {
+    fn copy_suspect(
+        &self,
+        number: PageNumber,
+        bytes: &mut [u8; PAGE_BYTES],
+    ) -> Result<(), StorageError> {
         let reader = self.readers.open();
         if number.0 >= reader.state().superblock.page_count {
             return self.data.copy_raw(number, bytes);
         }
         let is_stable = self.versions.newest_at(number, reader.txn_id()).is_none();
-        let page = self.data.read_or_note(number, FoundBy::Read)?.unwrap_or_else(Page::zeroed);
+        let page = self
+            .data
+            .read_or_note(number, FoundBy::Read)?
+            .unwrap_or_else(Page::zeroed);
         if is_stable {
             self.data.retry_unreadable(number);
             self.data.compare(number, &page, FoundBy::Read);

@@ -52,7 +52,14 @@ impl Damage {
             Some((file, offset, what)) => (file.to_path_buf(), offset, what.to_owned()),
             None => (PathBuf::new(), 0, error.to_string()),
         };
-        Self { part, file, offset, what, found_by, found_at: SystemTime::now() }
+        Self {
+            part,
+            file,
+            offset,
+            what,
+            found_by,
+            found_at: SystemTime::now(),
+        }
     }
 }
 
@@ -114,7 +121,8 @@ impl Register {
     }
 
     pub(crate) fn has_page(&self, number: PageNumber) -> bool {
-        self.pages.load(Ordering::SeqCst) > 0 && self.list.lock().contains_key(&DamagedPart::Page(number))
+        self.pages.load(Ordering::SeqCst) > 0
+            && self.list.lock().contains_key(&DamagedPart::Page(number))
     }
 
     pub(crate) fn get(&self, part: DamagedPart) -> Option<Damage> {
@@ -137,8 +145,13 @@ impl Register {
 
     /// Unregisters the parts for which `keep` returns `false`.
     pub(crate) fn retain(&self, keep: impl Fn(&Damage) -> bool) {
-        let gone: Vec<DamagedPart> =
-            self.list.lock().values().filter(|damage| !keep(damage)).map(|damage| damage.part).collect();
+        let gone: Vec<DamagedPart> = self
+            .list
+            .lock()
+            .values()
+            .filter(|damage| !keep(damage))
+            .map(|damage| damage.part)
+            .collect();
         for part in gone {
             self.clear(part, "nothing needs it any more");
         }

@@ -109,15 +109,27 @@ fn zero_page() -> &'static Page {
 
 impl DataFile {
     /// Creates and syncs a data file that starts with `pages`.
-    pub(crate) fn create(disk: &dyn Disk, path: &Path, pages: &[Box<Page>]) -> Result<(), StorageError> {
+    pub(crate) fn create(
+        disk: &dyn Disk,
+        path: &Path,
+        pages: &[Box<Page>],
+    ) -> Result<(), StorageError> {
         let file = disk.open(path, OpenMode::CreateNew)?;
-        let parts: Vec<IoSlice<'_>> = pages.iter().map(|page| IoSlice::new(page.bytes())).collect();
+        let parts: Vec<IoSlice<'_>> = pages
+            .iter()
+            .map(|page| IoSlice::new(page.bytes()))
+            .collect();
         file.write_at(&parts, 0)?;
         file.sync_data()
     }
 
     /// Opens a data file and maps up to `map_bytes`, as the address space allows. Pages beyond the map use `pread`.
-    pub(crate) fn open(disk: &dyn Disk, path: &Path, mode: OpenMode, map_bytes: u64) -> Result<Self, StorageError> {
+    pub(crate) fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        mode: OpenMode,
+        map_bytes: u64,
+    ) -> Result<Self, StorageError> {
         let file = disk.open(path, mode)?;
         let map = file.map(map_bytes)?;
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
@@ -139,14 +151,18 @@ impl DataFile {
 
     /// Enables or disables periodic rechecks of mapped pages.
     pub(crate) fn rechecking(self, wanted: bool) -> Self {
-        Self { recheck: wanted.then(Recheck::new), ..self }
+        Self {
+            recheck: wanted.then(Recheck::new),
+            ..self
+        }
     }
 
     /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too short for that.
     pub(crate) fn expect_pages(&self, page_count: u32) -> Result<(), StorageError> {
         let (found, expected) = (self.bytes()?, offset_of(PageNumber(page_count)));
         if found < expected {
-            let what = format!("the file was cut short: its {page_count} pages need {expected} bytes");
+            let what =
+                format!("the file was cut short: its {page_count} pages need {expected} bytes");
             return Err(StorageError::corrupted(self.path(), found, what));
         }
         self.pages_at_open.store(page_count, Ordering::Relaxed);
@@ -165,8 +181,15 @@ impl DataFile {
             && eviction::seems_resident(|| map.is_resident(number))
         {
             let page = mapped_page(map, number);
-            let is_sound = || self.checksums.get(number) == Some(page.checksum()) && checksum::verify(number, page);
-            if self.recheck.as_ref().is_none_or(|recheck| recheck.passes(number, is_sound)) {
+            let is_sound = || {
+                self.checksums.get(number) == Some(page.checksum())
+                    && checksum::verify(number, page)
+            };
+            if self
+                .recheck
+                .as_ref()
+                .is_none_or(|recheck| recheck.passes(number, is_sound))
+            {
                 return Ok(PageRef::Mapped(page));
             }
         }
@@ -176,7 +199,9 @@ impl DataFile {
     /// The page in the map, if it was verified.
     pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         let map = self.map.as_ref()?;
-        self.verified.contains(number).then(|| mapped_page(map, number))
+        self.verified
+            .contains(number)
+            .then(|| mapped_page(map, number))
     }
 
     #[cold]
@@ -187,11 +212,17 @@ impl DataFile {
             return Err(damage);
         }
         let page = self.read_or_note(number, FoundBy::Read)?;
-        self.compare(number, page.as_deref().unwrap_or(zero_page()), FoundBy::Read);
+        self.compare(
+            number,
+            page.as_deref().unwrap_or(zero_page()),
+            FoundBy::Read,
+        );
         if let Some(damage) = self.damage_of(number) {
             return Err(damage);
         }
-        let Some(page) = page.filter(|page| page.checksum() != 0) else { return Ok(PageRef::Mapped(zero_page())) };
+        let Some(page) = page.filter(|page| page.checksum() != 0) else {
+            return Ok(PageRef::Mapped(zero_page()));
+        };
         // Without a map, as on a simulated disk, the flag only permits half pages.
         if self.map.is_none() || offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes {
             self.verified.insert(number);
@@ -226,15 +257,27 @@ impl DataFile {
     }
 
     /// Registers a page whose read, started at `began`, has failed.
-    pub(crate) fn note_unreadable(&self, number: PageNumber, error: &StorageError, began: Instant, found_by: FoundBy) {
+    pub(crate) fn note_unreadable(
+        &self,
+        number: PageNumber,
+        error: &StorageError,
+        began: Instant,
+        found_by: FoundBy,
+    ) {
         self.note(number, &error.to_string(), found_by);
         self.retry_later(number, began);
     }
 
     fn retry_later(&self, number: PageNumber, began: Instant) {
         let took = began.elapsed();
-        let pause = if took < SLOW_READ { Duration::ZERO } else { took * SLOW_READ_PAUSE };
-        self.unreadable.lock().insert(number, Instant::now() + pause);
+        let pause = if took < SLOW_READ {
+            Duration::ZERO
+        } else {
+            took * SLOW_READ_PAUSE
+        };
+        self.unreadable
+            .lock()
+            .insert(number, Instant::now() + pause);
     }
 
     /// Retries an unreadable page, on one thread at a time. Returns whether the page is now intact.
@@ -253,7 +296,8 @@ impl DataFile {
         }
         let is_sound = self.mismatch(number, &page).is_none();
         if is_sound {
-            self.register.clear(DamagedPart::Page(number), "the disk reads it again");
+            self.register
+                .clear(DamagedPart::Page(number), "the disk reads it again");
         }
         is_sound
     }
@@ -276,8 +320,11 @@ impl DataFile {
             return Some("it is all zeros, and is not a free page".to_owned());
         }
         let expected = self.checksums.get_or_adopt(number, found);
-        (expected != found)
-            .then(|| format!("its checksum is {found:016x} and should be {expected:016x}: it has old content"))
+        (expected != found).then(|| {
+            format!(
+                "its checksum is {found:016x} and should be {expected:016x}: it has old content"
+            )
+        })
     }
 
     /// Whether the file's own bitmap proves that a page is in use: see "Zeroed pages" above.
@@ -286,19 +333,27 @@ impl DataFile {
             return false;
         }
         let place = alloc::bitmap_page_of(number);
-        let Ok(Some(bitmap)) = self.read_unverified(place) else { return false };
+        let Ok(Some(bitmap)) = self.read_unverified(place) else {
+            return false;
+        };
         place == number || (checksum::verify(place, &bitmap) && alloc::is_set(&bitmap, number))
     }
 
     /// Registers a page as damaged.
     pub(crate) fn note(&self, number: PageNumber, what: &str, found_by: FoundBy) {
         let error = self.damaged_page(number, what.to_owned());
-        self.register.note(Damage::new(DamagedPart::Page(number), &error, found_by));
+        self.register
+            .note(Damage::new(DamagedPart::Page(number), &error, found_by));
         self.verified.remove(number);
     }
 
     fn damaged_page(&self, page: PageNumber, what: String) -> StorageError {
-        StorageError::DamagedPage { file: self.path(), offset: offset_of(page), page, what }
+        StorageError::DamagedPage {
+            file: self.path(),
+            offset: offset_of(page),
+            page,
+            what,
+        }
     }
 
     /// The error for a page that is in the register.
@@ -329,19 +384,24 @@ impl DataFile {
         for (number, checksum) in pages {
             self.checksums.set(*number, *checksum);
             if self.register.has_page(*number) {
-                self.register.clear(DamagedPart::Page(*number), "a checkpoint has rewritten it");
+                self.register
+                    .clear(DamagedPart::Page(*number), "a checkpoint has rewritten it");
             }
         }
     }
 
     /// Durably overwrites a damaged page with its correct content, and reads it back. See [`crate::engine::scrub`].
     pub(crate) fn repair(&self, number: PageNumber, page: &Page) -> Result<(), StorageError> {
-        self.file.write_at(&[IoSlice::new(page.bytes())], offset_of(number))?;
+        self.file
+            .write_at(&[IoSlice::new(page.bytes())], offset_of(number))?;
         self.file.sync_data()?;
         let mut found = Page::zeroed();
         self.read_from_disk(number, found.bytes_mut())?;
         if found.bytes() != page.bytes() {
-            return Err(self.damaged_page(number, "it was rewritten, but the disk lost the write".to_owned()));
+            return Err(self.damaged_page(
+                number,
+                "it was rewritten, but the disk lost the write".to_owned(),
+            ));
         }
         self.checksums.set(number, page.checksum());
         self.register.clear(DamagedPart::Page(number), "repaired");
@@ -349,14 +409,21 @@ impl DataFile {
     }
 
     /// Reads pages starting at `first`, bypassing the page cache. Bytes past the end of the file are zeros.
-    pub(crate) fn read_from_disk(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
+    pub(crate) fn read_from_disk(
+        &self,
+        first: PageNumber,
+        buffer: &mut [u8],
+    ) -> Result<(), StorageError> {
         let got = self.file.read_past_cache(buffer, offset_of(first))?;
         buffer[got..].fill(0);
         Ok(())
     }
 
     /// Reads a page without verifying it. Returns `None` past the end of the file.
-    pub(crate) fn read_unverified(&self, number: PageNumber) -> Result<Option<Box<Page>>, StorageError> {
+    pub(crate) fn read_unverified(
+        &self,
+        number: PageNumber,
+    ) -> Result<Option<Box<Page>>, StorageError> {
         let mut page = Page::zeroed();
         let got = self.file.read_at(page.bytes_mut(), offset_of(number))?;
         // A partial last page comes from an unfinished write. Its rest reads as zeros, and replay completes it.
@@ -391,7 +458,9 @@ impl DataFile {
 
     /// Makes the next write of a page whole, because the scrub could not verify it.
     pub(crate) fn note_unscrubbed(&self, number: PageNumber) {
-        self.unscrubbed.get_or_init(PageBits::default).insert(number);
+        self.unscrubbed
+            .get_or_init(PageBits::default)
+            .insert(number);
     }
 
     /// The page, or its first block if the file has the second: see "Half pages" above.
@@ -406,7 +475,10 @@ impl DataFile {
         let mut found = [0; PAGE_BYTES - BLOCK_BYTES as usize];
         let is_there = self.verified.contains(number)
             && self.map.as_ref().is_none_or(|map| map.is_resident(number))
-            && self.file.read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES).is_ok()
+            && self
+                .file
+                .read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES)
+                .is_ok()
             && found == second;
         if is_there { first } else { page.bytes() }
     }
@@ -415,7 +487,9 @@ impl DataFile {
     pub(crate) fn zero_run(&self, first: PageNumber, count: u32) -> Result<(), StorageError> {
         self.clear_verified(first.0..first.0 + count);
         if count >= PUNCH_FROM_PAGES {
-            return self.file.punch(offset_of(first), u64::from(count) * PAGE_BYTES as u64);
+            return self
+                .file
+                .punch(offset_of(first), u64::from(count) * PAGE_BYTES as u64);
         }
         let zeros: Vec<IoSlice<'_>> = (0..count).map(|_| IoSlice::new(&ZERO_BYTES)).collect();
         self.file.write_at(&zeros, offset_of(first))
@@ -426,7 +500,8 @@ impl DataFile {
         let length = u64::from(page_count) * PAGE_BYTES as u64;
         let old = self.file.len()?;
         if old > length {
-            let end = u32::try_from(old.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
+            let end =
+                u32::try_from(old.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
             self.clear_verified(page_count..end);
         }
         // Truncation blocks page faults on the file, so it is done in steps. A crash between steps leaves a file that
@@ -459,7 +534,11 @@ impl DataFile {
     }
 
     /// Reads unverified pages starting at `first`. Bytes past the end of the file are zeros.
-    pub(crate) fn copy_raw(&self, first: PageNumber, buffer: &mut [u8]) -> Result<(), StorageError> {
+    pub(crate) fn copy_raw(
+        &self,
+        first: PageNumber,
+        buffer: &mut [u8],
+    ) -> Result<(), StorageError> {
         let got = self.file.read_at(buffer, offset_of(first))?;
         buffer[got..].fill(0);
         Ok(())

@@ -14,7 +14,9 @@ struct MapCheckingFile {
 
 impl MapCheckingFile {
     fn assert_unmapped(&self, from: u64, to: u64) {
-        let Some(data) = self.data.get().and_then(Weak::upgrade) else { return };
+        let Some(data) = self.data.get().and_then(Weak::upgrade) else {
+            return;
+        };
         for number in from / PAGE_BYTES as u64..to.div_ceil(PAGE_BYTES as u64) {
             let number = PageNumber(u32::try_from(number).expect("small"));
             assert!(
@@ -30,7 +32,10 @@ impl FileInFront for MapCheckingFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.assert_unmapped(offset, offset + parts.iter().map(|part| part.len() as u64).sum::<u64>());
+        self.assert_unmapped(
+            offset,
+            offset + parts.iter().map(|part| part.len() as u64).sum::<u64>(),
+        );
         self.inner.write_at(parts, offset)
     }
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
@@ -57,7 +62,10 @@ fn file(path: &Path) -> Arc<DataFile> {
     DataFile::create(&disk, path, &pages).expect("created");
     let mut data = DataFile::open(&disk, path, OpenMode::Write, 1 << 30).expect("opens");
     let place = Arc::new(OnceLock::new());
-    data.file = Arc::new(MapCheckingFile { inner: data.file, data: place.clone() });
+    data.file = Arc::new(MapCheckingFile {
+        inner: data.file,
+        data: place.clone(),
+    });
     let data = Arc::new(data);
     place.set(Arc::downgrade(&data)).expect("once");
     for number in (0..PAGES).map(PageNumber) {
@@ -73,15 +81,25 @@ fn zeroed_truncated_and_free_pages_are_not_read_through_the_map() {
     let data = file(&home.path().join("data"));
     // A run that is written, one that is punched, and the end of the file.
     data.zero_run(PageNumber(5), 3).expect("written");
-    data.zero_run(PageNumber(20), PUNCH_FROM_PAGES).expect("punched");
+    data.zero_run(PageNumber(20), PUNCH_FROM_PAGES)
+        .expect("punched");
     data.set_page_count(90).expect("cut");
     let freed = (5..8).chain(20..20 + PUNCH_FROM_PAGES).chain(90..PAGES);
-    data.written(&freed.map(|number| (PageNumber(number), 0)).collect::<Vec<_>>());
-    let free = (5..8).chain(20..20 + PUNCH_FROM_PAGES).chain(90..PAGES + 10);
+    data.written(
+        &freed
+            .map(|number| (PageNumber(number), 0))
+            .collect::<Vec<_>>(),
+    );
+    let free = (5..8)
+        .chain(20..20 + PUNCH_FROM_PAGES)
+        .chain(90..PAGES + 10);
     for number in free.clone().map(PageNumber) {
         for _ in 0..2 {
             let page = data.read(number).expect("readable");
-            assert!(std::ptr::eq(&*page, zero_page()), "page {number} is read in the map");
+            assert!(
+                std::ptr::eq(&*page, zero_page()),
+                "page {number} is read in the map"
+            );
             assert!(!data.verified.contains(number));
         }
     }
@@ -100,16 +118,28 @@ fn the_second_block_is_skipped_only_if_it_is_verified_and_unchanged() {
     let disk = CountingDisk::new(Arc::new(RealDisk::new()));
     let data = DataFile::open(&disk, &path, OpenMode::Write, 1 << 30).expect("opens");
     // Replay reads a page without verifying it. Its cached bytes may never have reached the disk.
-    for (number, verify, changed, bytes) in [(1, true, 4_095, 4_096), (2, true, 4_096, 8_192), (3, false, 50, 8_192)] {
+    for (number, verify, changed, bytes) in [
+        (1, true, 4_095, 4_096),
+        (2, true, 4_096, 8_192),
+        (3, false, 50, 8_192),
+    ] {
         let number = PageNumber(number);
         if verify {
             data.read(number).expect("readable");
         }
-        let mut page = data.read_unverified(number).expect("readable").expect("within the file");
+        let mut page = data
+            .read_unverified(number)
+            .expect("readable")
+            .expect("within the file");
         page.bytes_mut()[changed] = 7;
         let before = disk.snapshot();
-        data.write_run(number, &[page.clone().into()], &|_| Ok(())).expect("written");
-        assert_eq!((disk.snapshot() - before).data.bytes, bytes, "page {number}");
+        data.write_run(number, &[page.clone().into()], &|_| Ok(()))
+            .expect("written");
+        assert_eq!(
+            (disk.snapshot() - before).data.bytes,
+            bytes,
+            "page {number}"
+        );
         assert_eq!(data.read_unverified(number).expect("readable"), Some(page));
     }
 }

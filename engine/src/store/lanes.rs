@@ -41,7 +41,10 @@ impl<T> Lanes<T> {
     }
 
     pub fn lock_all(&self) -> AllLanes<'_, T> {
-        AllLanes { lanes: self, guards: std::array::from_fn(|number| self.0[number].lock()) }
+        AllLanes {
+            lanes: self,
+            guards: std::array::from_fn(|number| self.0[number].lock()),
+        }
     }
 }
 

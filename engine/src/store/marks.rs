@@ -26,7 +26,11 @@ pub(crate) struct Mark {
 
 impl Mark {
     pub(crate) fn of(state: &AppliedState) -> Self {
-        Self { end: state.log_end(), txn_id: state.txn_id, digest: state.digest }
+        Self {
+            end: state.log_end(),
+            txn_id: state.txn_id,
+            digest: state.digest,
+        }
     }
 }
 
@@ -61,7 +65,12 @@ impl Marks {
     pub(crate) fn around(&self, txn_id: TxnId, first: LogIndex) -> (Option<Mark>, Option<Mark>) {
         let mut inner = self.0.lock();
         inner.by_next = inner.by_next.split_off(&first);
-        let before = inner.by_next.values().rev().find(|mark| mark.txn_id <= txn_id).copied();
+        let before = inner
+            .by_next
+            .values()
+            .rev()
+            .find(|mark| mark.txn_id <= txn_id)
+            .copied();
         (before, inner.by_next.values().next().copied())
     }
 }
@@ -71,8 +80,15 @@ mod tests {
     use super::*;
 
     fn mark(next: u64, txn_id: u64) -> Mark {
-        let end = LogEnd { previous: Some(calamus_disk::ids::LogId::new(1, next - 1)), chain: next };
-        Mark { end, txn_id: TxnId(txn_id), digest: Digest(0) }
+        let end = LogEnd {
+            previous: Some(calamus_disk::ids::LogId::new(1, next - 1)),
+            chain: next,
+        };
+        Mark {
+            end,
+            txn_id: TxnId(txn_id),
+            digest: Digest(0),
+        }
     }
 
     #[test]
@@ -104,7 +120,9 @@ mod tests {
     fn purged_marks_are_dropped_without_lookups() {
         let marks = Marks::default();
         for next in 1..=100_u64 {
-            marks.note(1 << 20, || (mark(next, next), LogIndex(next.saturating_sub(3))));
+            marks.note(1 << 20, || {
+                (mark(next, next), LogIndex(next.saturating_sub(3)))
+            });
         }
         assert_eq!(marks.0.lock().by_next.len(), 4);
     }

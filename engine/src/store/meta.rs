@@ -79,9 +79,16 @@ pub fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u128_le(state.digest.0);
     out.put_u64_le(state.chain);
     out.put_u64_le(state.wall_time_micros);
-    put_log_id(&mut out, state.membership.as_ref().map(|(log_id, _)| *log_id));
+    put_log_id(
+        &mut out,
+        state.membership.as_ref().map(|(log_id, _)| *log_id),
+    );
     if let Some((_, bytes)) = &state.membership {
-        assert!(bytes.len() <= MAX_MEMBERSHIP_BYTES, "a membership of {} bytes", bytes.len());
+        assert!(
+            bytes.len() <= MAX_MEMBERSHIP_BYTES,
+            "a membership of {} bytes",
+            bytes.len()
+        );
         out.put_u32_le(u32::try_from(bytes.len()).expect("bounded"));
         out.put_slice(bytes);
     }
@@ -94,20 +101,32 @@ pub fn decode_state(bytes: &[u8]) -> Result<AppliedState, &'static str> {
 }
 
 /// Runs `read` and checks that it consumes all of `bytes`.
-fn read_all<T>(bytes: &[u8], read: fn(&mut FieldReader<'_>) -> Result<T, RecordError>) -> Result<T, &'static str> {
+fn read_all<T>(
+    bytes: &[u8],
+    read: fn(&mut FieldReader<'_>) -> Result<T, RecordError>,
+) -> Result<T, &'static str> {
     let mut reader = FieldReader { bytes, at: 0 };
-    read(&mut reader).and_then(|value| reader.ensure_end().map(|()| value)).map_err(|error| error.what)
+    read(&mut reader)
+        .and_then(|value| reader.ensure_end().map(|()| value))
+        .map_err(|error| error.what)
 }
 
 fn read_counter(reader: &mut FieldReader<'_>) -> Result<u64, RecordError> {
     let number = reader.u64()?;
-    if number < NEVER_REACHED { Ok(number) } else { reader.fail("a term, an index or a txn id out of range") }
+    if number < NEVER_REACHED {
+        Ok(number)
+    } else {
+        reader.fail("a term, an index or a txn id out of range")
+    }
 }
 
 fn read_log_id(reader: &mut FieldReader<'_>) -> Result<Option<LogId>, RecordError> {
     match reader.u8()? {
         0 => Ok(None),
-        1 => Ok(Some(LogId::new(read_counter(reader)?, read_counter(reader)?))),
+        1 => Ok(Some(LogId::new(
+            read_counter(reader)?,
+            read_counter(reader)?,
+        ))),
         _ => reader.fail("a flag that is neither 0 nor 1"),
     }
 }
@@ -120,7 +139,14 @@ fn read_state(reader: &mut FieldReader<'_>) -> Result<AppliedState, RecordError>
         let length = reader.u32()? as usize;
         membership = Some((log_id, Bytes::copy_from_slice(reader.take(length)?)));
     }
-    Ok(AppliedState { log_id, txn_id, digest, chain, membership, wall_time_micros })
+    Ok(AppliedState {
+        log_id,
+        txn_id,
+        digest,
+        chain,
+        membership,
+        wall_time_micros,
+    })
 }
 
 impl NodeMeta {
@@ -133,12 +159,19 @@ impl NodeMeta {
         out.put_u64_le(self.generation.0);
         out.put_u128_le(self.identity.cluster_id.0);
         out.put_u64_le(self.identity.raft_id.0);
-        for text in [&self.identity.name, &self.identity.listen, &self.identity.advertise] {
+        for text in [
+            &self.identity.name,
+            &self.identity.listen,
+            &self.identity.advertise,
+        ] {
             out.put_u16_le(u16::try_from(text.len()).expect("names and addresses are short"));
             out.put_slice(text.as_bytes());
         }
         out.extend(encode_state(&self.checkpoint));
-        out.extend(encode_state(&AppliedState { membership: None, ..self.target.clone() }));
+        out.extend(encode_state(&AppliedState {
+            membership: None,
+            ..self.target.clone()
+        }));
         put_log_id(&mut out, self.purged);
         out.put_u64_le(self.segment_bytes);
         out
@@ -154,9 +187,26 @@ impl NodeMeta {
             let generation = Generation(reader.u64()?);
             let (cluster_id, raft_id) = (ClusterId(reader.u128()?), RaftId(reader.u64()?));
             let mut text = || reader.string("text that is not UTF-8");
-            let identity = NodeIdentity { cluster_id, raft_id, name: text()?, listen: text()?, advertise: text()? };
-            let (checkpoint, target, purged) = (read_state(reader)?, read_state(reader)?, read_log_id(reader)?);
-            Ok(Self { generation, identity, checkpoint, target, purged, segment_bytes: reader.u64()? })
+            let identity = NodeIdentity {
+                cluster_id,
+                raft_id,
+                name: text()?,
+                listen: text()?,
+                advertise: text()?,
+            };
+            let (checkpoint, target, purged) = (
+                read_state(reader)?,
+                read_state(reader)?,
+                read_log_id(reader)?,
+            );
+            Ok(Self {
+                generation,
+                identity,
+                checkpoint,
+                target,
+                purged,
+                segment_bytes: reader.u64()?,
+            })
         })
     }
 

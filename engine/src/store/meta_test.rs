@@ -13,7 +13,11 @@ fn example() -> NodeMeta {
         membership: Some((LogId::new(1, 3), Bytes::from_static(b"m"))),
         wall_time_micros: 9,
     };
-    let target = AppliedState { log_id: Some(LogId::new(2, 8)), txn_id: TxnId(6), ..AppliedState::default() };
+    let target = AppliedState {
+        log_id: Some(LogId::new(2, 8)),
+        txn_id: TxnId(6),
+        ..AppliedState::default()
+    };
     NodeMeta {
         generation: Generation(3),
         identity: NodeIdentity {
@@ -32,7 +36,11 @@ fn example() -> NodeMeta {
 
 #[test]
 fn golden_bytes() {
-    let hex: String = example().encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex: String = example()
+        .encode()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     let expected = [
         "0100000000000000",
         "0300000000000000",
@@ -67,7 +75,10 @@ fn round_trips_and_rejects_malformed_input() {
     assert_eq!(NodeMeta::decode(&bytes), Ok(meta.clone()));
     assert!(meta.checkpoint_running());
     for length in 0..bytes.len() {
-        assert!(NodeMeta::decode(&bytes[..length]).is_err(), "cut to {length}");
+        assert!(
+            NodeMeta::decode(&bytes[..length]).is_err(),
+            "cut to {length}"
+        );
     }
     let mut longer = bytes.clone();
     longer.push(0);
@@ -79,7 +90,10 @@ fn numbers_out_of_range_are_rejected() {
     let refused = |change: fn(&mut NodeMeta)| {
         let mut meta = example();
         change(&mut meta);
-        assert_eq!(NodeMeta::decode(&meta.encode()), Err("a term, an index or a txn id out of range"));
+        assert_eq!(
+            NodeMeta::decode(&meta.encode()),
+            Err("a term, an index or a txn id out of range")
+        );
     };
     refused(|meta| meta.checkpoint.log_id = Some(LogId::new(1, u64::MAX)));
     refused(|meta| meta.target.log_id = Some(LogId::new(u64::MAX, 1)));

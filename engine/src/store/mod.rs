@@ -184,7 +184,11 @@ impl Store {
         limits: StoreLimits,
         checkpointed: TxnId,
     ) -> Self {
-        let Home { generation, directory, lock } = home;
+        let Home {
+            generation,
+            directory,
+            lock,
+        } = home;
         let view = Arc::new(view);
         Self {
             generation,
@@ -214,7 +218,11 @@ impl Store {
     }
 
     /// The page as of `snapshot`. The caller must have registered the snapshot, or hold the batch lock.
-    pub(crate) fn page_at(&self, number: PageNumber, snapshot: TxnId) -> Result<PageRef<'_>, ReadError> {
+    pub(crate) fn page_at(
+        &self,
+        number: PageNumber,
+        snapshot: TxnId,
+    ) -> Result<PageRef<'_>, ReadError> {
         match self.versions.newest_at(number, snapshot) {
             Some(Image::Page(page)) => Ok(PageRef::Version(page)),
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
@@ -225,7 +233,11 @@ impl Store {
     /// The checksum of [`Self::page_at`], or 0 for a free page. Avoids reading the page if its checksum is known.
     ///
     /// Without a version, the checksum table is current, because a checkpoint updates it before dropping versions.
-    pub(crate) fn checksum_at(&self, number: PageNumber, snapshot: TxnId) -> Result<u64, ReadError> {
+    pub(crate) fn checksum_at(
+        &self,
+        number: PageNumber,
+        snapshot: TxnId,
+    ) -> Result<u64, ReadError> {
         if let Some(image) = self.versions.newest_at(number, snapshot) {
             return Ok(image.checksum());
         }
@@ -237,11 +249,18 @@ impl Store {
 
     /// The mapped page, if it is verified and has no versions. Never reads from disk.
     pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
-        if self.versions.has_any(number) { None } else { self.data.cached_page(number) }
+        if self.versions.has_any(number) {
+            None
+        } else {
+            self.data.cached_page(number)
+        }
     }
 
     fn load_allocator(&self, view: &View) -> Result<Allocator, ReadError> {
-        let source = SnapshotPages { store: self, snapshot: view.applied.txn_id };
+        let source = SnapshotPages {
+            store: self,
+            snapshot: view.applied.txn_id,
+        };
         Allocator::load(&source, view.superblock.page_count)
     }
 }
@@ -280,7 +299,10 @@ impl AppliedState {
     /// The position in the log after the last applied frame.
     #[must_use]
     pub fn log_end(&self) -> LogEnd {
-        LogEnd { previous: self.log_id, chain: self.chain }
+        LogEnd {
+            previous: self.log_id,
+            chain: self.chain,
+        }
     }
 
     /// Whether a record applies to this state on `timeline`; otherwise it is void. Applying, recovery, seeding and
@@ -301,19 +323,23 @@ pub struct View {
 
 impl Store {
     fn expiry_bytes(&self) -> usize {
-        self.limits.version_bytes.saturating_add(self.limits.version_bytes / 2)
+        self.limits
+            .version_bytes
+            .saturating_add(self.limits.version_bytes / 2)
     }
 
     /// Whether a batch may begin.
     pub(crate) fn has_memory(&self) -> bool {
         let bytes = self.versions.bytes();
         bytes <= self.limits.version_bytes
-            || (bytes <= self.expiry_bytes() && self.in_the_way().is_some_and(|reader| !reader.expired))
+            || (bytes <= self.expiry_bytes()
+                && self.in_the_way().is_some_and(|reader| !reader.expired))
     }
 
     /// The reader that blocks checkpoints, if any.
     pub(crate) fn in_the_way(&self) -> Option<ReaderInfo> {
-        self.readers.in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
+        self.readers
+            .in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
     }
 
     /// Expires blocking readers if versions use too much memory.
@@ -321,7 +347,10 @@ impl Store {
         if self.versions.bytes() <= self.expiry_bytes() {
             return;
         }
-        for reader in self.readers.expire_in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire))) {
+        for reader in self
+            .readers
+            .expire_in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
+        {
             tracing::warn!(
                 snapshot = reader.txn_id.0, age = ?reader.age, opened_at = %reader.place,
                 "expired a reader: it holds checkpoints back, and page versions exceed their bound"

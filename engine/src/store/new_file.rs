@@ -91,12 +91,22 @@ pub(crate) struct NewPages<S> {
 impl<S: PageSink> NewPages<S> {
     /// For a file of `page_count` pages that are all still unwritten.
     pub(crate) fn new(sink: S, page_count: u32) -> Self {
-        Self { page_count, sink, next: 0, count: 0, piece: Vec::new(), first: 0 }
+        Self {
+            page_count,
+            sink,
+            next: 0,
+            count: 0,
+            piece: Vec::new(),
+            first: 0,
+        }
     }
 
     /// For a file that already has all its pages.
     pub(crate) fn complete(sink: S, page_count: u32) -> Self {
-        Self { next: page_count, ..Self::new(sink, page_count) }
+        Self {
+            next: page_count,
+            ..Self::new(sink, page_count)
+        }
     }
 
     /// The number of pages received.
@@ -117,10 +127,15 @@ impl<S: PageSink> NewPages<S> {
     pub(crate) fn check(&self, first: PageNumber, bytes: &[u8]) -> Result<(), String> {
         let end = u64::from(first.0) + (bytes.len() / PAGE_BYTES) as u64;
         if bytes.is_empty() || !bytes.len().is_multiple_of(PAGE_BYTES) {
-            return Err(format!("{} bytes of pages from {first} on are not whole pages", bytes.len()));
+            return Err(format!(
+                "{} bytes of pages from {first} on are not whole pages",
+                bytes.len()
+            ));
         }
         if first.0 < self.next || end > u64::from(self.page_count) {
-            return Err(format!("pages from {first} on are out of order, or past the end"));
+            return Err(format!(
+                "pages from {first} on are out of order, or past the end"
+            ));
         }
         Ok(())
     }
@@ -130,7 +145,8 @@ impl<S: PageSink> NewPages<S> {
         let count = u32::try_from(bytes.len() / PAGE_BYTES).expect("a part of a chunk");
         let free = first.0 - self.next;
         let zeros = free as usize * PAGE_BYTES;
-        let joins = free < PUNCH_FROM_PAGES && self.piece.len() + zeros + bytes.len() <= PIECE_BYTES;
+        let joins =
+            free < PUNCH_FROM_PAGES && self.piece.len() + zeros + bytes.len() <= PIECE_BYTES;
         if self.piece.is_empty() || !joins || bytes.len() >= LONG_RUN_BYTES {
             self.flush()?;
             self.first = first.0;
@@ -151,7 +167,8 @@ impl<S: PageSink> NewPages<S> {
             return Ok(());
         }
         let piece = std::mem::take(&mut self.piece);
-        self.sink.write(piece.into(), offset_of(PageNumber(self.first)))
+        self.sink
+            .write(piece.into(), offset_of(PageNumber(self.first)))
     }
 
     /// Waits until all received pages are written.
@@ -187,7 +204,10 @@ pub(crate) fn verified_checksum(number: PageNumber, page: &Page) -> Result<u64, 
     if checksum::verify(number, page) {
         return Ok(page.checksum());
     }
-    Err(format!("page {number} does not match its checksum {:016x}", page.checksum()))
+    Err(format!(
+        "page {number} does not match its checksum {:016x}",
+        page.checksum()
+    ))
 }
 
 /// The digest of the first `page_count` pages. Calls `progress` with the bytes read since the previous call.
@@ -202,23 +222,34 @@ pub(crate) fn digest_of_file(
     std::thread::scope(|scope| {
         let reader = || {
             let (sender, next_block) = (sender.clone(), &next_block);
-            scope.spawn(move || digest_of_blocks(file, page_count, checksum_of, next_block, &sender))
+            scope
+                .spawn(move || digest_of_blocks(file, page_count, checksum_of, next_block, &sender))
         };
         let readers: Vec<_> = (0..READERS).map(|_| reader()).collect();
         drop(sender);
         let stopped = receiver.iter().any(|bytes| progress(bytes).is_break());
         // Closing the channel stops the remaining readers.
         drop(receiver);
-        let joined =
-            readers.into_iter().map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let joined = readers.into_iter().map(|reader| {
+            reader
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
         let digests: Vec<Result<Digest, (PageNumber, DigestError)>> = joined.collect();
         if stopped {
             return Err(DigestError::Stopped);
         }
         let (digests, wrong): (Vec<_>, Vec<_>) = digests.into_iter().partition(Result::is_ok);
-        match wrong.into_iter().filter_map(Result::err).min_by_key(|(number, _)| *number) {
+        match wrong
+            .into_iter()
+            .filter_map(Result::err)
+            .min_by_key(|(number, _)| *number)
+        {
             Some((_, error)) => Err(error),
-            None => Ok(digests.into_iter().flatten().fold(Digest::default(), Digest::and)),
+            None => Ok(digests
+                .into_iter()
+                .flatten()
+                .fold(Digest::default(), Digest::and)),
         }
     })
 }
@@ -234,8 +265,15 @@ fn digest_of_blocks(
     let mut digest = Digest::default();
     let mut buffer = vec![0; BLOCK_PAGES as usize * PAGE_BYTES];
     loop {
-        let first = next_block.fetch_add(1, Ordering::Relaxed).saturating_mul(BLOCK_PAGES);
-        let Some(first) = u32::try_from(first).ok().filter(|first| *first < page_count) else { return Ok(digest) };
+        let first = next_block
+            .fetch_add(1, Ordering::Relaxed)
+            .saturating_mul(BLOCK_PAGES);
+        let Some(first) = u32::try_from(first)
+            .ok()
+            .filter(|first| *first < page_count)
+        else {
+            return Ok(digest);
+        };
         let count = u64::from(page_count - first).min(BLOCK_PAGES);
         let block = &mut buffer[..count as usize * PAGE_BYTES];
         let stop = |number: u32, error: DigestError| {
@@ -274,9 +312,12 @@ mod tests {
         for seed in 0..50 {
             let mut random = StdRng::seed_from_u64(seed);
             let path = format!("/data-{seed}");
-            let file = disk.open(Path::new(&path), OpenMode::CreateNew).expect("created");
+            let file = disk
+                .open(Path::new(&path), OpenMode::CreateNew)
+                .expect("created");
             let page_count = 400;
-            file.set_len(u64::from(page_count) * PAGE_BYTES as u64).expect("works");
+            file.set_len(u64::from(page_count) * PAGE_BYTES as u64)
+                .expect("works");
             let mut pages = NewPages::new(WriteBehind::new(file.clone()), page_count);
             let mut model = vec![0; page_count as usize * PAGE_BYTES];
             let (mut next, mut count) = (0, 0);
@@ -286,7 +327,9 @@ mod tests {
                 if first + run > page_count {
                     break;
                 }
-                let bytes: Vec<u8> = (0..run as usize * PAGE_BYTES).map(|_| random.random()).collect();
+                let bytes: Vec<u8> = (0..run as usize * PAGE_BYTES)
+                    .map(|_| random.random())
+                    .collect();
                 let at = first as usize * PAGE_BYTES;
                 model[at..at + bytes.len()].copy_from_slice(&bytes);
                 pages.check(PageNumber(first), &bytes).expect("in order");
@@ -300,8 +343,14 @@ mod tests {
             file.read_exact_at(&mut found, 0).expect("readable");
             assert!(found == model, "seed {seed}");
             let page = [1; PAGE_BYTES];
-            assert!(next == 0 || pages.check(PageNumber(next - 1), &page).is_err(), "seed {seed}: out of order");
-            assert!(pages.check(PageNumber(page_count), &page).is_err(), "seed {seed}: past the end");
+            assert!(
+                next == 0 || pages.check(PageNumber(next - 1), &page).is_err(),
+                "seed {seed}: out of order"
+            );
+            assert!(
+                pages.check(PageNumber(page_count), &page).is_err(),
+                "seed {seed}: past the end"
+            );
         }
     }
 }

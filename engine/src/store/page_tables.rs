@@ -9,7 +9,10 @@ use calamus_disk::ids::{Digest, PageNumber};
 /// Entries per leaf, and leaves per branch.
 const WIDTH: usize = 1 << 10;
 const BRANCHES: usize = 1 << 12;
-const _: () = assert!(BRANCHES * WIDTH * WIDTH == 1 << u32::BITS, "every page number has an entry");
+const _: () = assert!(
+    BRANCHES * WIDTH * WIDTH == 1 << u32::BITS,
+    "every page number has an entry"
+);
 
 /// Special entries. Checksum 0 (a free page) is stored as `FREE`, so a real checksum of 1 is stored as `UNKNOWN`.
 const UNKNOWN: u64 = 0;
@@ -33,7 +36,9 @@ pub(crate) struct PageChecksums {
 
 impl Default for PageChecksums {
     fn default() -> Self {
-        Self { branches: (0..BRANCHES).map(|_| OnceLock::new()).collect() }
+        Self {
+            branches: (0..BRANCHES).map(|_| OnceLock::new()).collect(),
+        }
     }
 }
 
@@ -56,12 +61,17 @@ fn decode(entry: u64) -> Option<u64> {
 impl PageChecksums {
     fn place(number: PageNumber) -> (usize, usize, usize) {
         let number = number.0 as usize;
-        (number / (WIDTH * WIDTH), number / WIDTH % WIDTH, number % WIDTH)
+        (
+            number / (WIDTH * WIDTH),
+            number / WIDTH % WIDTH,
+            number % WIDTH,
+        )
     }
 
     fn entry(&self, number: PageNumber) -> &AtomicU64 {
         let (branch, leaf, place) = Self::place(number);
-        let branch = self.branches[branch].get_or_init(|| Box::new([const { OnceLock::new() }; WIDTH]));
+        let branch =
+            self.branches[branch].get_or_init(|| Box::new([const { OnceLock::new() }; WIDTH]));
         &branch[leaf].get_or_init(|| Box::new([const { AtomicU64::new(UNKNOWN) }; WIDTH]))[place]
     }
 
@@ -72,7 +82,8 @@ impl PageChecksums {
     }
 
     pub(crate) fn set(&self, number: PageNumber, checksum: u64) {
-        self.entry(number).store(encode(checksum), Ordering::Release);
+        self.entry(number)
+            .store(encode(checksum), Ordering::Release);
     }
 
     /// The expected checksum. If it was unknown, `found` becomes the expected checksum.
@@ -100,7 +111,10 @@ impl PageChecksums {
 
 const BITS_PER_CHUNK: usize = 1 << 16;
 const CHUNKS: usize = 1 << 16;
-const _: () = assert!(BITS_PER_CHUNK * CHUNKS == 1 << u32::BITS, "every page number has its bit");
+const _: () = assert!(
+    BITS_PER_CHUNK * CHUNKS == 1 << u32::BITS,
+    "every page number has its bit"
+);
 
 type Chunk = [AtomicU64; BITS_PER_CHUNK / 64];
 
@@ -111,27 +125,36 @@ pub struct PageBits {
 
 impl Default for PageBits {
     fn default() -> Self {
-        Self { chunks: (0..CHUNKS).map(|_| OnceLock::new()).collect() }
+        Self {
+            chunks: (0..CHUNKS).map(|_| OnceLock::new()).collect(),
+        }
     }
 }
 
 impl PageBits {
     fn place(number: PageNumber) -> (usize, usize, u64) {
         let number = number.0 as usize;
-        (number / BITS_PER_CHUNK, number % BITS_PER_CHUNK / 64, 1 << (number % 64))
+        (
+            number / BITS_PER_CHUNK,
+            number % BITS_PER_CHUNK / 64,
+            1 << (number % 64),
+        )
     }
 
     /// Whether the page is in the set.
     #[must_use]
     pub fn contains(&self, number: PageNumber) -> bool {
         let (chunk, word, mask) = Self::place(number);
-        self.chunks[chunk].get().is_some_and(|words| words[word].load(Ordering::Acquire) & mask != 0)
+        self.chunks[chunk]
+            .get()
+            .is_some_and(|words| words[word].load(Ordering::Acquire) & mask != 0)
     }
 
     /// Adds the page to the set.
     pub fn insert(&self, number: PageNumber) {
         let (chunk, word, mask) = Self::place(number);
-        let words = self.chunks[chunk].get_or_init(|| Box::new([const { AtomicU64::new(0) }; BITS_PER_CHUNK / 64]));
+        let words = self.chunks[chunk]
+            .get_or_init(|| Box::new([const { AtomicU64::new(0) }; BITS_PER_CHUNK / 64]));
         words[word].fetch_or(mask, Ordering::Release);
     }
 
@@ -161,13 +184,19 @@ pub(super) struct Recheck {
 
 impl Recheck {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect() }
+        Self {
+            began: Instant::now(),
+            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+        }
     }
 
     /// Whether the page has passed in this period, or passes `verify` now.
     pub(super) fn passes(&self, number: PageNumber, verify: impl FnOnce() -> bool) -> bool {
         let period = (self.began.elapsed().as_millis() / PERIOD_MILLIS + 1) as u64;
-        let (slot, stamp) = (&self.slots[number.0 as usize % SLOTS], period << 32 | u64::from(number.0));
+        let (slot, stamp) = (
+            &self.slots[number.0 as usize % SLOTS],
+            period << 32 | u64::from(number.0),
+        );
         if slot.load(Ordering::Relaxed) != stamp {
             if !verify() {
                 return false;
@@ -190,7 +219,10 @@ mod tests {
         assert_eq!(table.get_or_adopt(page, 77), 77);
         assert_eq!(table.get_or_adopt(page, 78), 77);
         table.set(page, 79);
-        assert_eq!((table.get(page), table.get_or_adopt(page, 77)), (Some(79), 79));
+        assert_eq!(
+            (table.get(page), table.get_or_adopt(page, 77)),
+            (Some(79), 79)
+        );
         assert_eq!(table.get_or_adopt(free, 0), 0);
         assert_eq!((table.get(free), table.get_or_adopt(free, 9)), (Some(0), 0));
         table.set(free, 1);
@@ -206,8 +238,9 @@ mod tests {
         assert_eq!(table.digest(4, 10).1, [PageNumber(2)]);
         table.set(PageNumber(2), 6);
         let expected = [(0, 5), (2, 6), (3, 7)].into_iter();
-        let expected =
-            expected.fold(Digest::default(), |sum, (page, checksum)| sum.replace(PageNumber(page), 0, checksum));
+        let expected = expected.fold(Digest::default(), |sum, (page, checksum)| {
+            sum.replace(PageNumber(page), 0, checksum)
+        });
         assert_eq!(table.digest(4, 10), (expected, Vec::new()));
     }
 }

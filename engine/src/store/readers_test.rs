@@ -23,9 +23,15 @@ impl ModelStore {
     fn assert_whole(&self, snapshot: &Registration<u64>) {
         let shown = **snapshot.state();
         assert_eq!(shown, snapshot.txn_id().0);
-        assert!(!self.dropped[shown as usize].load(Ordering::SeqCst), "snapshot {shown} is open, and was dropped");
+        assert!(
+            !self.dropped[shown as usize].load(Ordering::SeqCst),
+            "snapshot {shown} is open, and was dropped"
+        );
         let written = self.written.load(Ordering::SeqCst);
-        assert!(written <= shown, "snapshot {shown} is open, and the file has {written}");
+        assert!(
+            written <= shown,
+            "snapshot {shown} is open, and the file has {written}"
+        );
     }
 
     /// Publishes every state, and drops earlier states that are not in use.
@@ -45,7 +51,9 @@ impl ModelStore {
 
     fn checkpoint_all(&self) {
         while !self.ended.load(Ordering::SeqCst) {
-            let Some(target) = self.readers.open_for_checkpoint() else { panic!("no reader expires in this test") };
+            let Some(target) = self.readers.open_for_checkpoint() else {
+                panic!("no reader expires in this test")
+            };
             self.assert_whole(&target);
             self.written.fetch_max(target.txn_id().0, Ordering::SeqCst);
             std::thread::yield_now();
@@ -61,7 +69,10 @@ impl ModelStore {
                 break;
             }
             let snapshot = self.readers.open();
-            assert!(snapshot.txn_id().0 >= last, "a thread never sees an older state than before");
+            assert!(
+                snapshot.txn_id().0 >= last,
+                "a thread never sees an older state than before"
+            );
             last = snapshot.txn_id().0;
             self.assert_whole(&snapshot);
             if round.is_multiple_of(7) {

@@ -131,12 +131,20 @@ impl RecordWriter {
 
     #[inline]
     pub(crate) fn put_u16(&mut self, number: usize) {
-        self.put(&u16::try_from(number).expect("fits by construction").to_le_bytes());
+        self.put(
+            &u16::try_from(number)
+                .expect("fits by construction")
+                .to_le_bytes(),
+        );
     }
 
     #[inline]
     pub(crate) fn put_u32(&mut self, number: usize) {
-        self.put(&u32::try_from(number).expect("fits by construction").to_le_bytes());
+        self.put(
+            &u32::try_from(number)
+                .expect("fits by construction")
+                .to_le_bytes(),
+        );
     }
 
     /// Fills in the header. The result wastes at most a quarter of its length in capacity, because the frame cache
@@ -152,8 +160,17 @@ impl RecordWriter {
         fixed[40..48].copy_from_slice(&header.wall_time_micros.to_le_bytes());
         fixed[48..64].copy_from_slice(&header.digest.0.to_le_bytes());
         fixed[64..80].copy_from_slice(&header.base_digest.0.to_le_bytes());
-        let Counts { freed, full, diffs, names, operations } = counts;
-        for (place, count) in [freed, full, diffs, names, operations].into_iter().enumerate() {
+        let Counts {
+            freed,
+            full,
+            diffs,
+            names,
+            operations,
+        } = counts;
+        for (place, count) in [freed, full, diffs, names, operations]
+            .into_iter()
+            .enumerate()
+        {
             fixed[80 + place * 4..84 + place * 4].copy_from_slice(&count.to_le_bytes());
         }
         if self.bytes.capacity() > self.bytes.len() / 4 * 5 + 256 {
@@ -209,7 +226,10 @@ impl PageDiff {
     pub(crate) fn patch(&self, record: &[u8], page: &mut Page) {
         let mut rest = &record[self.encoded.clone()];
         while let Some((header, body)) = rest.split_at_checked(RANGE_HEADER_BYTES) {
-            let (offset, length) = (usize::from(u16_at(header, 0)), usize::from(u16_at(header, 2)));
+            let (offset, length) = (
+                usize::from(u16_at(header, 0)),
+                usize::from(u16_at(header, 2)),
+            );
             page.bytes_mut()[offset..offset + length].copy_from_slice(&body[..length]);
             rest = &body[length..];
         }
@@ -232,7 +252,10 @@ pub(super) struct FieldReader<'a> {
 
 impl<'a> FieldReader<'a> {
     pub fn fail<T>(&self, what: &'static str) -> Result<T, RecordError> {
-        Err(RecordError { offset: self.at, what })
+        Err(RecordError {
+            offset: self.at,
+            what,
+        })
     }
 
     pub fn ensure(&self, condition: bool, what: &'static str) -> Result<(), RecordError> {
@@ -244,7 +267,9 @@ impl<'a> FieldReader<'a> {
     }
 
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], RecordError> {
-        let Some(part) = self.bytes[self.at..].get(..count) else { return self.fail("it ends too early") };
+        let Some(part) = self.bytes[self.at..].get(..count) else {
+            return self.fail("it ends too early");
+        };
         self.at += count;
         Ok(part)
     }
@@ -278,7 +303,10 @@ impl<'a> FieldReader<'a> {
     /// A count of items of at least `item_bytes` each. Fails if the record is too short to hold them.
     fn count(&mut self, item_bytes: usize) -> Result<usize, RecordError> {
         let count = self.u32()? as usize;
-        self.ensure(count <= self.bytes.len() / item_bytes, "a count larger than the record")?;
+        self.ensure(
+            count <= self.bytes.len() / item_bytes,
+            "a count larger than the record",
+        )?;
         Ok(count)
     }
 }
@@ -288,7 +316,11 @@ impl Record {
     /// counts and the freed runs. The result is meaningless for a malformed record.
     #[must_use]
     pub fn pages_touched(bytes: &[u8]) -> u64 {
-        let count_at = |offset: usize| bytes.get(offset..offset + 4).map_or(0, |word| u64::from(u32_at(word, 0)));
+        let count_at = |offset: usize| {
+            bytes
+                .get(offset..offset + 4)
+                .map_or(0, |word| u64::from(u32_at(word, 0)))
+        };
         let [runs, full, diffs] = [80, 84, 88].map(count_at);
         let list = (RECORD_HEADER_BYTES..bytes.len()).step_by(8).zip(0..runs);
         list.map(|(run, _)| count_at(run + 4)).sum::<u64>() + full + diffs
@@ -317,7 +349,10 @@ impl Record {
             base_digest: Digest(reader.u128()?),
         };
         let follows = header.builds_on.0.checked_add(1) == Some(header.first_txn.0);
-        reader.ensure(follows && header.first_txn <= header.last_txn, "txn ids out of order")?;
+        reader.ensure(
+            follows && header.first_txn <= header.last_txn,
+            "txn ids out of order",
+        )?;
         reader.ensure(header.last_txn.0 < NEVER_REACHED, "a txn id out of range")?;
         Ok(header)
     }
@@ -341,10 +376,17 @@ impl Record {
         for _ in 0..full {
             numbers.push(PageNumber(reader.u32()?));
         }
-        reader.ensure(numbers.is_sorted_by(|a, b| a < b), "images out of page order")?;
+        reader.ensure(
+            numbers.is_sorted_by(|a, b| a < b),
+            "images out of page order",
+        )?;
         let start = reader.at;
         reader.take(full * PAGE_BYTES)?;
-        let full = numbers.into_iter().enumerate().map(|(i, number)| (number, start + i * PAGE_BYTES)).collect();
+        let full = numbers
+            .into_iter()
+            .enumerate()
+            .map(|(i, number)| (number, start + i * PAGE_BYTES))
+            .collect();
         let diffs = Self::read_diffs(&mut reader, diffs, details)?;
         let mut trees = Vec::with_capacity(names);
         for _ in 0..names {
@@ -355,12 +397,22 @@ impl Record {
             views.extend(OperationView::read(&mut reader, trees.len(), details)?);
         }
         reader.ensure_end()?;
-        let record = Self { header, freed, full, diffs, trees, operations: views };
+        let record = Self {
+            header,
+            freed,
+            full,
+            diffs,
+            trees,
+            operations: views,
+        };
         reader.ensure(!record.names_a_page_twice(), "a page that is named twice")?;
         Ok(record)
     }
 
-    fn read_freed(reader: &mut FieldReader<'_>, count: usize) -> Result<Vec<(PageNumber, u32)>, RecordError> {
+    fn read_freed(
+        reader: &mut FieldReader<'_>,
+        count: usize,
+    ) -> Result<Vec<(PageNumber, u32)>, RecordError> {
         let mut freed = Vec::with_capacity(count);
         let mut free_from = 0;
         for _ in 0..count {
@@ -368,7 +420,10 @@ impl Record {
             let Some(end) = first.checked_add(length).filter(|_| length > 0) else {
                 return reader.fail("a freed run out of range");
             };
-            reader.ensure(first >= free_from, "freed runs out of page order, or overlapping")?;
+            reader.ensure(
+                first >= free_from,
+                "freed runs out of page order, or overlapping",
+            )?;
             free_from = end;
             freed.push((PageNumber(first), length));
         }
@@ -379,18 +434,32 @@ impl Record {
     fn names_a_page_twice(&self) -> bool {
         let freed = |number: PageNumber| {
             let after = self.freed.partition_point(|(first, _)| *first <= number);
-            after.checked_sub(1).is_some_and(|run| number.0 - self.freed[run].0.0 < self.freed[run].1)
+            after
+                .checked_sub(1)
+                .is_some_and(|run| number.0 - self.freed[run].0.0 < self.freed[run].1)
         };
-        let imaged = |number: PageNumber| self.full.binary_search_by_key(&number, |(full, _)| *full).is_ok();
+        let imaged = |number: PageNumber| {
+            self.full
+                .binary_search_by_key(&number, |(full, _)| *full)
+                .is_ok()
+        };
         self.full.iter().any(|(number, _)| freed(*number))
-            || self.diffs.iter().any(|diff| freed(diff.page) || imaged(diff.page))
+            || self
+                .diffs
+                .iter()
+                .any(|diff| freed(diff.page) || imaged(diff.page))
     }
 
     /// Checks that all freed pages exist in a file of `page_count` pages. Call it before visiting them: an 8-byte run
     /// can claim four billion pages.
     pub(crate) fn check_freed(&self, page_count: u32) -> Result<(), RecordError> {
-        if self.freed.last().is_some_and(|(first, count)| u64::from(first.0) + u64::from(*count) > page_count.into()) {
-            return Err(RecordError { offset: RECORD_HEADER_BYTES, what: "a freed page past the end of the file" });
+        if self.freed.last().is_some_and(|(first, count)| {
+            u64::from(first.0) + u64::from(*count) > page_count.into()
+        }) {
+            return Err(RecordError {
+                offset: RECORD_HEADER_BYTES,
+                what: "a freed page past the end of the file",
+            });
         }
         Ok(())
     }
@@ -399,8 +468,11 @@ impl Record {
     pub(crate) fn check_superblock(&self, superblock: &Superblock) -> Result<(), RecordError> {
         let fail = |what| Err(RecordError { offset: 0, what });
         let header = &self.header;
-        if (superblock.txn_id, superblock.timeline, superblock.wall_time_micros)
-            != (header.last_txn, header.timeline, header.wall_time_micros)
+        if (
+            superblock.txn_id,
+            superblock.timeline,
+            superblock.wall_time_micros,
+        ) != (header.last_txn, header.timeline, header.wall_time_micros)
         {
             return fail("its superblock and its header name different transactions");
         }
@@ -412,11 +484,18 @@ impl Record {
         Ok(())
     }
 
-    fn read_diffs(reader: &mut FieldReader<'_>, count: usize, details: bool) -> Result<Vec<PageDiff>, RecordError> {
+    fn read_diffs(
+        reader: &mut FieldReader<'_>,
+        count: usize,
+        details: bool,
+    ) -> Result<Vec<PageDiff>, RecordError> {
         let mut diffs: Vec<PageDiff> = Vec::with_capacity(count);
         for _ in 0..count {
             let page = PageNumber(reader.u32()?);
-            reader.ensure(diffs.last().is_none_or(|last| last.page < page), "diffs out of page order")?;
+            reader.ensure(
+                diffs.last().is_none_or(|last| last.page < page),
+                "diffs out of page order",
+            )?;
             let range_count = reader.u16()?;
             reader.u16()?;
             let mut ranges = Vec::with_capacity(if details { range_count.into() } else { 0 });
@@ -430,7 +509,11 @@ impl Record {
                 reader.take(length)?;
                 ranges.extend(details.then_some((offset, start..start + length)));
             }
-            diffs.push(PageDiff { page, ranges, encoded: first..reader.at });
+            diffs.push(PageDiff {
+                page,
+                ranges,
+                encoded: first..reader.at,
+            });
         }
         Ok(diffs)
     }
@@ -464,7 +547,14 @@ pub enum OperationKind {
 
 impl OperationKind {
     pub(crate) fn only_frees(self) -> bool {
-        matches!(self, Self::Delete | Self::DeleteRange | Self::DropTree | Self::RemoveValue | Self::RemoveValues)
+        matches!(
+            self,
+            Self::Delete
+                | Self::DeleteRange
+                | Self::DropTree
+                | Self::RemoveValue
+                | Self::RemoveValues
+        )
     }
 }
 
@@ -539,7 +629,11 @@ pub(crate) fn write_operation(
 
 impl OperationView {
     /// Validates an operation, and returns it if it is `wanted`.
-    fn read(reader: &mut FieldReader<'_>, trees: usize, wanted: bool) -> Result<Option<Self>, RecordError> {
+    fn read(
+        reader: &mut FieldReader<'_>,
+        trees: usize,
+        wanted: bool,
+    ) -> Result<Option<Self>, RecordError> {
         let txn = reader.u32()?;
         let kind = match reader.u8()? {
             1 => OperationKind::Put,
@@ -556,7 +650,10 @@ impl OperationView {
         };
         let place = reader.u8()?;
         let tree = reader.u16()?;
-        reader.ensure(usize::from(tree) < trees, "an operation on a tree without a name")?;
+        reader.ensure(
+            usize::from(tree) < trees,
+            "an operation on a tree without a name",
+        )?;
         let length = usize::from(reader.u16()?);
         let key = reader.take(length)?;
         let value = match place {
@@ -570,7 +667,13 @@ impl OperationView {
             3 => ValueAt::Run(reader.u32()?, reader.u32()?),
             _ => return reader.fail("an unknown value location"),
         };
-        Ok(wanted.then(|| Self { txn, kind, tree, key: key.to_vec(), value }))
+        Ok(wanted.then(|| Self {
+            txn,
+            kind,
+            tree,
+            key: key.to_vec(),
+            value,
+        }))
     }
 }
 
@@ -590,7 +693,13 @@ mod tests {
             digest: Digest(0),
             base_digest: Digest(0),
         };
-        let counts = Counts { freed: 0, full: 0, diffs: 0, names: 0, operations: 0 };
+        let counts = Counts {
+            freed: 0,
+            full: 0,
+            diffs: 0,
+            names: 0,
+            operations: 0,
+        };
         for (asked, written) in [(0, 0), (1 << 20, 10), (5000, 4500), (100, 70_000)] {
             let mut writer = RecordWriter::new(asked);
             writer.put(&vec![7; written]);

@@ -19,7 +19,10 @@ const FREED_COUNT_OFFSET: usize = 80;
 /// A follower with one tree, and the leader's next record, which has freed runs, a full image and diffs.
 fn next_record() -> (Engine, Bytes) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let (leader, follower) = (create(&disk, Path::new("/leader"), 1), create(&disk, Path::new("/follower"), 2));
+    let (leader, follower) = (
+        create(&disk, Path::new("/leader"), 1),
+        create(&disk, Path::new("/follower"), 2),
+    );
     let first = commit(&leader, |batch| {
         batch.create_tree("t").expect("new");
         batch.put("t", b"a", &[1; 20_000]).expect("fits");
@@ -47,7 +50,13 @@ fn with_u32(bytes: &Bytes, offset: usize, number: u32) -> Vec<u8> {
 
 fn apply(engine: &Engine, bytes: Vec<u8>) -> Result<crate::store::Applied, ApplyError> {
     let log_id = calamus_disk::ids::LogId::new(1, 1);
-    let frame = Frame::encode(FrameKind::Record, log_id, None, engine.last_chain(), Payload::new(bytes.into()));
+    let frame = Frame::encode(
+        FrameKind::Record,
+        log_id,
+        None,
+        engine.last_chain(),
+        Payload::new(bytes.into()),
+    );
     append(engine, vec![frame.clone()]);
     engine.apply(&frame)
 }
@@ -63,7 +72,10 @@ fn no_page_is_named_twice() {
         let error = Record::decode(&bytes).expect_err(what);
         assert_eq!(error.what, what);
     };
-    refused(with_u32(&bytes, fulls, diff.0), "a page that is named twice");
+    refused(
+        with_u32(&bytes, fulls, diff.0),
+        "a page that is named twice",
+    );
     refused(with_u32(&bytes, fulls, run.0), "a page that is named twice");
     refused(with_u32(&bytes, runs, diff.0), "a page that is named twice");
     // The same run twice.
@@ -78,8 +90,15 @@ fn the_superblock_must_match_the_header() {
     let (follower, bytes) = next_record();
     let before = follower.applied();
     let last = Record::decode(&bytes).expect("sound").header.last_txn;
-    let error = apply(&follower, with_u32(&bytes, LAST_TXN_OFFSET, last.0 as u32 + 1)).expect_err("refused");
-    assert!(matches!(&error, ApplyError::Record { source, .. } if source.what.contains("superblock")), "{error}");
+    let error = apply(
+        &follower,
+        with_u32(&bytes, LAST_TXN_OFFSET, last.0 as u32 + 1),
+    )
+    .expect_err("refused");
+    assert!(
+        matches!(&error, ApplyError::Record { source, .. } if source.what.contains("superblock")),
+        "{error}"
+    );
     assert_eq!(follower.applied(), before);
     assert_eq!(follower.read().txn_id(), TxnId(1));
 }
@@ -93,7 +112,10 @@ fn no_page_past_the_end_is_freed() {
         let freed = Record::decode(&bytes).expect("sound").freed.len();
         let mut more = with_u32(&bytes, FREED_COUNT_OFFSET, freed as u32 + 1);
         let end = RECORD_HEADER_BYTES + 8 * freed;
-        more.splice(end..end, [1 << 20, count].into_iter().flat_map(u32::to_le_bytes));
+        more.splice(
+            end..end,
+            [1 << 20, count].into_iter().flat_map(u32::to_le_bytes),
+        );
         let error = apply(&follower, more).expect_err("refused");
         assert!(
             matches!(&error, ApplyError::Record { source, .. } if source.what.contains("a freed page past the end")),

@@ -116,10 +116,20 @@ impl SlotFile {
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096, or the payload does not fit.
-    pub fn create(disk: &dyn Disk, path: &Path, slot_bytes: u64, first_payload: &[u8]) -> Result<Self, StorageError> {
+    pub fn create(
+        disk: &dyn Disk,
+        path: &Path,
+        slot_bytes: u64,
+        first_payload: &[u8],
+    ) -> Result<Self, StorageError> {
         check_slot_size(slot_bytes);
         if disk.exists(path)? {
-            return Err(StorageError::with_kind(path, "create", ErrorKind::AlreadyExists, "the file already exists"));
+            return Err(StorageError::with_kind(
+                path,
+                "create",
+                ErrorKind::AlreadyExists,
+                "the file already exists",
+            ));
         }
         Self::replace(disk, path, slot_bytes, first_payload)
     }
@@ -131,7 +141,12 @@ impl SlotFile {
     ///
     /// # Panics
     /// As [`Self::create`].
-    pub fn replace(disk: &dyn Disk, path: &Path, slot_bytes: u64, first_payload: &[u8]) -> Result<Self, StorageError> {
+    pub fn replace(
+        disk: &dyn Disk,
+        path: &Path,
+        slot_bytes: u64,
+        first_payload: &[u8],
+    ) -> Result<Self, StorageError> {
         check_slot_size(slot_bytes);
         let temporary = path.with_added_extension("new");
         if disk.exists(&temporary)? {
@@ -139,16 +154,30 @@ impl SlotFile {
         }
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
         // Writing every part now means that later writes change no metadata, and that an invalid part is always damage.
-        let parts = (0..2 * parts_of(slot_bytes)).flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
+        let parts = (0..2 * parts_of(slot_bytes))
+            .flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
         let empty: Vec<u8> = parts.collect();
         file.write_at(&[IoSlice::new(&empty)], 0)?;
         let (mended, unfinished, failed) = (None, None, None);
-        let mut slots = Self { file, slot_bytes, sequence: 0, payload: Vec::new(), mended, unfinished, failed };
+        let mut slots = Self {
+            file,
+            slot_bytes,
+            sequence: 0,
+            payload: Vec::new(),
+            mended,
+            unfinished,
+            failed,
+        };
         slots.write(first_payload)?;
         disk.rename(&temporary, path)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         disk.sync_dir(parent.unwrap_or(Path::new(".")))?;
-        Ok(Self { file: disk.open(path, OpenMode::Write)?, ..slots })
+        Ok(Self {
+            file: disk.open(path, OpenMode::Write)?,
+            ..slots
+        })
     }
 
     /// Opens the file, makes its newest payload durable in both slots, and returns that payload. This repairs a damaged
@@ -159,12 +188,29 @@ impl SlotFile {
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
-    pub fn open(disk: &dyn Disk, path: &Path, slot_bytes: u64) -> Result<(Self, Vec<u8>), StorageError> {
+    pub fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        slot_bytes: u64,
+    ) -> Result<(Self, Vec<u8>), StorageError> {
         check_slot_size(slot_bytes);
         let file = disk.open(path, OpenMode::Write)?;
-        let Look { payload, damage, sequence, slot } = read_newest(&*file, slot_bytes)?;
+        let Look {
+            payload,
+            damage,
+            sequence,
+            slot,
+        } = read_newest(&*file, slot_bytes)?;
         let (mended, unfinished, failed) = (damage, None, None);
-        let slots = Self { file, slot_bytes, sequence, payload: payload.clone(), mended, unfinished, failed };
+        let slots = Self {
+            file,
+            slot_bytes,
+            sequence,
+            payload: payload.clone(),
+            mended,
+            unfinished,
+            failed,
+        };
         slots.put(slot, sequence, &payload)?;
         if slots.mended.is_some() {
             slots.repair(1 - slot)?;
@@ -207,7 +253,11 @@ impl SlotFile {
     /// When the payload does not fit.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), StorageError> {
         let capacity = room_bytes(self.slot_bytes);
-        assert!(payload.len() <= capacity, "a payload of {} bytes in a slot for {capacity}", payload.len());
+        assert!(
+            payload.len() <= capacity,
+            "a payload of {} bytes in a slot for {capacity}",
+            payload.len()
+        );
         self.check_failed()?;
         if let Some((sequence, unfinished)) = self.unfinished.take() {
             self.write_as(sequence, &unfinished)?;
@@ -215,11 +265,15 @@ impl SlotFile {
                 return Ok(());
             }
         }
-        self.write_as(self.sequence.checked_add(1).expect("sequences exhausted"), payload)
+        self.write_as(
+            self.sequence.checked_add(1).expect("sequences exhausted"),
+            payload,
+        )
     }
 
     fn write_as(&mut self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
-        self.put_both(sequence, payload).inspect_err(|error| self.record_failure(error, sequence, payload))?;
+        self.put_both(sequence, payload)
+            .inspect_err(|error| self.record_failure(error, sequence, payload))?;
         self.sequence = sequence;
         self.payload = payload.to_vec();
         Ok(())
@@ -245,15 +299,25 @@ impl SlotFile {
         }
         let mut found = Vec::new();
         for slot in [0, 1] {
-            let what = match Slot::read(&*self.file, slot, self.slot_bytes, true).or_else(Slot::unreadable)? {
-                Slot::Whole(sequence, payload) if sequence == self.sequence && payload == self.payload => continue,
-                Slot::Whole(sequence, _) => format!("it holds sequence {sequence} and should hold {}", self.sequence),
+            let what = match Slot::read(&*self.file, slot, self.slot_bytes, true)
+                .or_else(Slot::unreadable)?
+            {
+                Slot::Whole(sequence, payload)
+                    if sequence == self.sequence && payload == self.payload =>
+                {
+                    continue;
+                }
+                Slot::Whole(sequence, _) => format!(
+                    "it holds sequence {sequence} and should hold {}",
+                    self.sequence
+                ),
                 Slot::Torn => "its parts come from different writes".into(),
                 Slot::Damaged(what) => what,
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
             let (sequence, payload) = (self.sequence, self.payload.clone());
-            self.repair(slot).inspect_err(|error| self.record_failure(error, sequence, &payload))?;
+            self.repair(slot)
+                .inspect_err(|error| self.record_failure(error, sequence, &payload))?;
         }
         Ok(found)
     }
@@ -270,13 +334,18 @@ impl SlotFile {
     /// `Poisoned` after a failed write, or while a write that ran out of space is unfinished.
     pub fn check(&self) -> Result<(), StorageError> {
         if self.unfinished.is_some() {
-            return Err(StorageError::Poisoned(format!("{} is not written whole", self.path().display())));
+            return Err(StorageError::Poisoned(format!(
+                "{} is not written whole",
+                self.path().display()
+            )));
         }
         self.check_failed()
     }
 
     fn check_failed(&self) -> Result<(), StorageError> {
-        self.failed.as_ref().map_or(Ok(()), |error| Err(StorageError::Poisoned(error.to_string())))
+        self.failed.as_ref().map_or(Ok(()), |error| {
+            Err(StorageError::Poisoned(error.to_string()))
+        })
     }
 
     fn put_both(&self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
@@ -299,13 +368,15 @@ impl SlotFile {
         let mut bytes = encode(first, self.sequence, &self.payload);
         let unused = (first..first + parts_of(self.slot_bytes)).skip(bytes.len() / PART_BYTES);
         bytes.extend(unused.flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[])));
-        self.file.write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)?;
+        self.file
+            .write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)?;
         self.file.sync_data()
     }
 
     fn put_unsynced(&self, slot: u64, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
         let bytes = encode(first_part(slot, self.slot_bytes), sequence, payload);
-        self.file.write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)
+        self.file
+            .write_at(&[IoSlice::new(&bytes)], slot * self.slot_bytes)
     }
 
     /// The sequence number of the newest payload.
@@ -322,7 +393,8 @@ impl SlotFile {
 }
 
 fn check_slot_size(slot_bytes: u64) {
-    let valid = slot_bytes > 0 && slot_bytes.is_multiple_of(SLOT_UNIT_BYTES) && slot_bytes <= 1 << 20;
+    let valid =
+        slot_bytes > 0 && slot_bytes.is_multiple_of(SLOT_UNIT_BYTES) && slot_bytes <= 1 << 20;
     assert!(valid, "slots of {slot_bytes} bytes");
 }
 
@@ -352,17 +424,30 @@ enum Slot {
 }
 
 impl Slot {
-    fn read(file: &dyn DiskFile, slot: u64, slot_bytes: u64, past_cache: bool) -> Result<Self, StorageError> {
+    fn read(
+        file: &dyn DiskFile,
+        slot: u64,
+        slot_bytes: u64,
+        past_cache: bool,
+    ) -> Result<Self, StorageError> {
         let mut bytes = vec![0; usize::try_from(slot_bytes).expect("slots are small")];
         let offset = slot * slot_bytes;
-        let got = if past_cache { file.read_past_cache(&mut bytes, offset) } else { file.read_at(&mut bytes, offset) }?;
+        let got = if past_cache {
+            file.read_past_cache(&mut bytes, offset)
+        } else {
+            file.read_at(&mut bytes, offset)
+        }?;
         bytes.truncate(got);
         Ok(Self::of(&bytes, first_part(slot, slot_bytes)))
     }
 
     /// A slot that the disk cannot read is damaged; other errors stay errors.
     fn unreadable(error: StorageError) -> Result<Self, StorageError> {
-        if error.is_unreadable() { Ok(Self::Damaged(error.to_string())) } else { Err(error) }
+        if error.is_unreadable() {
+            Ok(Self::Damaged(error.to_string()))
+        } else {
+            Err(error)
+        }
     }
 
     fn of(bytes: &[u8], first_number: u16) -> Self {
@@ -385,7 +470,9 @@ impl Slot {
                     payload.extend_from_slice(&bytes[PART_HEADER_BYTES..PART_HEADER_BYTES + piece]);
                 }
                 Ok(_) => torn = true,
-                Err(what) => return Self::Damaged(format!("part {}: {what}", number - first_number)),
+                Err(what) => {
+                    return Self::Damaged(format!("part {}: {what}", number - first_number));
+                }
             }
         }
         if torn {
@@ -399,7 +486,11 @@ impl Slot {
 }
 
 fn damaged(file: &dyn DiskFile, slot: u64, slot_bytes: u64, what: &str) -> SlotDamage {
-    SlotDamage { file: file.path().to_path_buf(), offset: slot * slot_bytes, what: format!("slot {slot}: {what}") }
+    SlotDamage {
+        file: file.path().to_path_buf(),
+        offset: slot * slot_bytes,
+        what: format!("slot {slot}: {what}"),
+    }
 }
 
 /// Chooses the newest payload: see "Torn or damaged" above.
@@ -408,35 +499,57 @@ fn read_newest(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageErro
     let corrupted = |what: &str| Err(StorageError::corrupted(file.path(), 0, what));
     let slots = match [0, 1].map(|slot| Slot::read(file, slot, slot_bytes, false)) {
         [Err(error), Err(_)] => return Err(error),
-        [zero, one] => (zero.or_else(Slot::unreadable)?, one.or_else(Slot::unreadable)?),
+        [zero, one] => (
+            zero.or_else(Slot::unreadable)?,
+            one.or_else(Slot::unreadable)?,
+        ),
     };
     let (slot, sequence, payload, damage) = match slots {
         (Slot::Whole(zero, payload), Slot::Whole(one, other)) => {
             if zero == one && payload != other {
-                return corrupted(&format!("both slots have sequence {zero} but different payloads"));
+                return corrupted(&format!(
+                    "both slots have sequence {zero} but different payloads"
+                ));
             }
             let lost = |slot, has, newest: u64| {
                 let what = format!("it holds sequence {has} instead of {newest}: it lost a write");
                 (newest - has > 1).then(|| damaged(slot, &what)).flatten()
             };
-            if one > zero { (1, one, other, lost(0, zero, one)) } else { (0, zero, payload, lost(1, one, zero)) }
+            if one > zero {
+                (1, one, other, lost(0, zero, one))
+            } else {
+                (0, zero, payload, lost(1, one, zero))
+            }
         }
         (Slot::Whole(sequence, payload), Slot::Torn) => (0, sequence, payload, None),
         (Slot::Torn, Slot::Whole(sequence, payload)) => (1, sequence, payload, None),
-        (Slot::Whole(sequence, payload), Slot::Damaged(what)) => (0, sequence, payload, damaged(1, &what)),
-        (Slot::Damaged(what), Slot::Whole(sequence, payload)) => (1, sequence, payload, damaged(0, &what)),
+        (Slot::Whole(sequence, payload), Slot::Damaged(what)) => {
+            (0, sequence, payload, damaged(1, &what))
+        }
+        (Slot::Damaged(what), Slot::Whole(sequence, payload)) => {
+            (1, sequence, payload, damaged(0, &what))
+        }
         (zero, one) => {
             let words = |slot| match slot {
                 Slot::Damaged(what) => what,
                 _ => "its parts come from different writes".into(),
             };
-            return corrupted(&format!("both slots are bad: slot 0: {}; slot 1: {}", words(zero), words(one)));
+            return corrupted(&format!(
+                "both slots are bad: slot 0: {}; slot 1: {}",
+                words(zero),
+                words(one)
+            ));
         }
     };
     if sequence == 0 {
         return corrupted("no slot holds a payload that was ever written");
     }
-    Ok(Look { payload, damage, sequence, slot })
+    Ok(Look {
+        payload,
+        damage,
+        sequence,
+        slot,
+    })
 }
 
 const MAGIC: [u8; 4] = *b"CSLT";
@@ -457,7 +570,11 @@ struct PartHeader {
 }
 
 impl PartHeader {
-    const NEVER_WRITTEN: Self = Self { sequence: 0, payload_bytes: 0, payload_crc: 0 };
+    const NEVER_WRITTEN: Self = Self {
+        sequence: 0,
+        payload_bytes: 0,
+        payload_crc: 0,
+    };
 
     fn encode(&self, number: u16, payload: &[u8]) -> [u8; PART_BYTES] {
         let mut bytes = [0; PART_BYTES];
@@ -474,7 +591,9 @@ impl PartHeader {
     }
 
     fn decode(bytes: &[u8], number: u16) -> Result<Self, &'static str> {
-        let Some(bytes) = bytes.first_chunk::<PART_BYTES>() else { return Err("the file ends too early") };
+        let Some(bytes) = bytes.first_chunk::<PART_BYTES>() else {
+            return Err("the file ends too early");
+        };
         if bytes[0..4] != MAGIC {
             return Err("no slot magic");
         }
@@ -487,7 +606,11 @@ impl PartHeader {
         if u16_at(bytes, 6) != number {
             return Err("it belongs elsewhere");
         }
-        Ok(Self { sequence: u64_at(bytes, 8), payload_bytes: u32_at(bytes, 16), payload_crc: u32_at(bytes, 20) })
+        Ok(Self {
+            sequence: u64_at(bytes, 8),
+            payload_bytes: u32_at(bytes, 16),
+            payload_crc: u32_at(bytes, 20),
+        })
     }
 }
 
@@ -501,12 +624,18 @@ fn part_crc(bytes: &[u8; PART_BYTES]) -> u32 {
 /// Encodes a payload as one or more parts, numbered from `first_number`.
 fn encode(first_number: u16, sequence: u64, payload: &[u8]) -> Vec<u8> {
     let payload_bytes = u32::try_from(payload.len()).expect("slots are small");
-    let part = PartHeader { sequence, payload_bytes, payload_crc: crc32fast::hash(payload) };
+    let part = PartHeader {
+        sequence,
+        payload_bytes,
+        payload_crc: crc32fast::hash(payload),
+    };
     if payload.is_empty() {
         return part.encode(first_number, payload).to_vec();
     }
     let pieces = (first_number..).zip(payload.chunks(PART_PAYLOAD_BYTES));
-    pieces.flat_map(|(number, piece)| part.encode(number, piece)).collect()
+    pieces
+        .flat_map(|(number, piece)| part.encode(number, piece))
+        .collect()
 }
 
 /// A damaged part.
@@ -549,17 +678,30 @@ impl SlotsSurvey {
                 let mut bytes = [0; PART_BYTES];
                 let offset = slot_offset + u64::from(number) * PART_BYTES as u64;
                 let got = file.read_at(&mut bytes, offset)?;
-                if let Err(what) = PartHeader::decode(&bytes[..got], first_part(slot, slot_bytes) + number) {
+                if let Err(what) =
+                    PartHeader::decode(&bytes[..got], first_part(slot, slot_bytes) + number)
+                {
                     let what = format!("slot {slot}: part {number}: {what}");
-                    unsound.push(UnsoundPart { slot_offset, offset, what });
+                    unsound.push(UnsoundPart {
+                        slot_offset,
+                        offset,
+                        what,
+                    });
                 }
             }
         }
         let (end, slot_offset) = (file.len()?, 2 * slot_bytes);
         if end > slot_offset {
-            unsound.push(UnsoundPart { slot_offset, offset: slot_offset, what: format!("the file has {end} bytes") });
+            unsound.push(UnsoundPart {
+                slot_offset,
+                offset: slot_offset,
+                what: format!("the file has {end} bytes"),
+            });
         }
-        Ok(Self { newest: read_newest(&*file, slot_bytes), unsound })
+        Ok(Self {
+            newest: read_newest(&*file, slot_bytes),
+            unsound,
+        })
     }
 }
 
@@ -582,11 +724,19 @@ mod tests {
             assert_eq!(found.unsound.len(), 1, "byte {offset}");
             let part = &found.unsound[0];
             assert!(offset - part.offset < 512, "byte {offset}: {part:?}");
-            assert_eq!(part.slot_offset, offset / SLOT_BYTES * SLOT_BYTES, "byte {offset}: {part:?}");
+            assert_eq!(
+                part.slot_offset,
+                offset / SLOT_BYTES * SLOT_BYTES,
+                "byte {offset}: {part:?}"
+            );
             let newest = found.newest.expect("the other slot has it");
             assert_eq!(newest.payload, [7; 1000]);
             // The payload has three parts.
-            assert_eq!(newest.damage.is_some(), offset % SLOT_BYTES < 3 * 512, "byte {offset}");
+            assert_eq!(
+                newest.damage.is_some(),
+                offset % SLOT_BYTES < 3 * 512,
+                "byte {offset}"
+            );
             disk.flip_bit(path, offset, 3);
         }
     }

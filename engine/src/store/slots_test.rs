@@ -19,33 +19,40 @@ fn real() -> (tempfile::TempDir, Arc<dyn Disk>, std::path::PathBuf) {
 #[test]
 fn golden_bytes() {
     let (_folder, disk, path) = real();
-    SlotFile::create(&*disk, &path, SLOT_BYTES, b"first").expect("create").write(b"second one").expect("write");
+    SlotFile::create(&*disk, &path, SLOT_BYTES, b"first")
+        .expect("create")
+        .write(b"second one")
+        .expect("write");
     let bytes = std::fs::read(&path).expect("read");
     assert_eq!(bytes.len(), 8192);
     // Both slots hold the newest payload; their second parts were never written.
     let zero = [
-        0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x00, 0x00, 0x02, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x0a, 0x00,
-        0x00, 0x00, 0x28, 0x46, 0xc9, 0xb0, 0x7d, 0x4f, 0x96, 0x76, 0x73, 0x65, 0x63, 0x6f, 0x6e, 0x64, 0x20, 0x6f,
-        0x6e, 0x65, 0x00, 0x00,
+        0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x00, 0x00, 0x02, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+        0x00, 0x0a, 0x00, 0x00, 0x00, 0x28, 0x46, 0xc9, 0xb0, 0x7d, 0x4f, 0x96, 0x76, 0x73, 0x65,
+        0x63, 0x6f, 0x6e, 0x64, 0x20, 0x6f, 0x6e, 0x65, 0x00, 0x00,
     ];
     let one = [
-        0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x08, 0x00, 0x02, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x0a, 0x00,
-        0x00, 0x00, 0x28, 0x46, 0xc9, 0xb0, 0xbc, 0xb7, 0x5f, 0x42, 0x73, 0x65, 0x63, 0x6f, 0x6e, 0x64, 0x20, 0x6f,
-        0x6e, 0x65, 0x00, 0x00,
+        0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x08, 0x00, 0x02, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+        0x00, 0x0a, 0x00, 0x00, 0x00, 0x28, 0x46, 0xc9, 0xb0, 0xbc, 0xb7, 0x5f, 0x42, 0x73, 0x65,
+        0x63, 0x6f, 0x6e, 0x64, 0x20, 0x6f, 0x6e, 0x65, 0x00, 0x00,
     ];
     let never_written = [
         [
-            0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x01, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
-            0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0xe7, 0xe8, 0x12, 0xc5,
+            0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x01, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+            0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0xe7, 0xe8, 0x12, 0xc5,
         ],
         [
-            0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
-            0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x26, 0x10, 0xdb, 0xf1,
+            0x43, 0x53, 0x4c, 0x54, 0x03, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+            0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x26, 0x10, 0xdb, 0xf1,
         ],
     ];
     for (at, used, unused) in [(0, zero, never_written[0]), (4096, one, never_written[1])] {
         assert_eq!(bytes[at..at + used.len()], used, "slot at {at}");
-        assert!(bytes[at + used.len()..at + 512].iter().all(|byte| *byte == 0));
+        assert!(
+            bytes[at + used.len()..at + 512]
+                .iter()
+                .all(|byte| *byte == 0)
+        );
         assert_eq!(bytes[at + 512..at + 540], unused);
         assert!(bytes[at + 540..at + 1024].iter().all(|byte| *byte == 0));
     }
@@ -59,11 +66,18 @@ fn the_newest_payload_comes_back() {
         let (opened, payload) = SlotFile::open(&*disk, &path, SLOT_BYTES).expect("open");
         assert_eq!(opened.sequence(), 1 + u64::from(round));
         assert_eq!(payload, vec![round; usize::from(round)]);
-        slots.write(&vec![round + 1; usize::from(round) + 1]).expect("write");
+        slots
+            .write(&vec![round + 1; usize::from(round) + 1])
+            .expect("write");
     }
-    let error = SlotFile::create(&*disk, &path, SLOT_BYTES, b"").err().expect("it exists");
+    let error = SlotFile::create(&*disk, &path, SLOT_BYTES, b"")
+        .err()
+        .expect("it exists");
     assert!(error.to_string().contains("already"), "{error}");
-    assert_eq!(SlotFile::open(&*disk, &path, SLOT_BYTES).expect("open").1, [7; 7]);
+    assert_eq!(
+        SlotFile::open(&*disk, &path, SLOT_BYTES).expect("open").1,
+        [7; 7]
+    );
 }
 
 /// Flips bits of a file, and restores them when dropped.
@@ -71,14 +85,19 @@ struct Flipped<'a>(&'a SimDisk, Vec<u64>);
 
 impl<'a> Flipped<'a> {
     fn new(disk: &'a SimDisk, offsets: Vec<u64>) -> Self {
-        offsets.iter().for_each(|offset| disk.flip_bit(Path::new("/vote"), *offset, (offset % 8) as u8));
+        offsets
+            .iter()
+            .for_each(|offset| disk.flip_bit(Path::new("/vote"), *offset, (offset % 8) as u8));
         Self(disk, offsets)
     }
 }
 
 impl Drop for Flipped<'_> {
     fn drop(&mut self) {
-        self.1.iter().for_each(|offset| self.0.flip_bit(Path::new("/vote"), *offset, (offset % 8) as u8));
+        self.1.iter().for_each(|offset| {
+            self.0
+                .flip_bit(Path::new("/vote"), *offset, (offset % 8) as u8)
+        });
     }
 }
 
@@ -87,21 +106,37 @@ impl Drop for Flipped<'_> {
 fn a_flipped_bit_in_one_slot_loses_nothing() {
     let disk = SimDisk::new(1);
     let path = Path::new("/vote");
-    SlotFile::create(&disk, path, SLOT_BYTES, &[1; 900]).expect("create").write(&[2; 900]).expect("write");
+    SlotFile::create(&disk, path, SLOT_BYTES, &[1; 900])
+        .expect("create")
+        .write(&[2; 900])
+        .expect("write");
     for slot in 0..2 {
         for offset in slot * SLOT_BYTES..slot * SLOT_BYTES + 1024 {
             let flipped = Flipped::new(&disk, vec![offset]);
             let look = SlotFile::look(&disk, path, SLOT_BYTES).expect("the other one is whole");
             assert_eq!(look.payload, [2; 900]);
             let damage = look.damage.expect("named");
-            assert!(damage.what.contains(&format!("slot {slot}")), "byte {offset}: {damage:?}");
+            assert!(
+                damage.what.contains(&format!("slot {slot}")),
+                "byte {offset}: {damage:?}"
+            );
             drop(flipped);
         }
         let offset = slot * SLOT_BYTES + 700;
         disk.flip_bit(path, offset, 3);
-        let (slots, payload) = SlotFile::open(&disk, path, SLOT_BYTES).expect("the other one is whole");
-        assert_eq!((payload, slots.mended().map(|damage| damage.offset)), (vec![2; 900], Some(slot * SLOT_BYTES)));
-        assert_eq!(SlotFile::look(&disk, path, SLOT_BYTES).expect("look").damage, None, "mended");
+        let (slots, payload) =
+            SlotFile::open(&disk, path, SLOT_BYTES).expect("the other one is whole");
+        assert_eq!(
+            (payload, slots.mended().map(|damage| damage.offset)),
+            (vec![2; 900], Some(slot * SLOT_BYTES))
+        );
+        assert_eq!(
+            SlotFile::look(&disk, path, SLOT_BYTES)
+                .expect("look")
+                .damage,
+            None,
+            "mended"
+        );
     }
 }
 
@@ -110,13 +145,19 @@ fn a_flipped_bit_in_one_slot_loses_nothing() {
 fn a_flipped_bit_in_both_slots_is_damage() {
     let disk = SimDisk::new(1);
     let path = Path::new("/vote");
-    SlotFile::create(&disk, path, SLOT_BYTES, &[1; 900]).expect("create").write(&[2; 900]).expect("write");
+    SlotFile::create(&disk, path, SLOT_BYTES, &[1; 900])
+        .expect("create")
+        .write(&[2; 900])
+        .expect("write");
     for offset in (0..1024).step_by(7) {
         let _flipped = Flipped::new(&disk, vec![offset, SLOT_BYTES + 1023 - offset]);
         let operations = disk.operation_count();
         match SlotFile::open(&disk, path, SLOT_BYTES).err() {
             Some(StorageError::Corrupted { file, what, .. }) if file == path => {
-                assert!(what.contains("slot 0: part") && what.contains("slot 1: part"), "{what}");
+                assert!(
+                    what.contains("slot 0: part") && what.contains("slot 1: part"),
+                    "{what}"
+                );
             }
             other => panic!("expected damage, got {other:?}"),
         }
@@ -130,7 +171,11 @@ fn a_flipped_bit_in_both_slots_is_damage() {
 fn a_lost_or_misdirected_write_loses_nothing() {
     use calamus_disk::{Fault, Trouble};
     let path = Path::new("/vote");
-    for fault in [Fault::LostWrite, Fault::MisdirectedWrite(SLOT_BYTES), Fault::MisdirectedWrite(512)] {
+    for fault in [
+        Fault::LostWrite,
+        Fault::MisdirectedWrite(SLOT_BYTES),
+        Fault::MisdirectedWrite(512),
+    ] {
         for writes in 0..8 {
             let disk = SimDisk::new(1);
             let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, &[0; 900]).expect("create");
@@ -143,9 +188,18 @@ fn a_lost_or_misdirected_write_loses_nothing() {
             assert_eq!(disk.faults_happened(), 1);
             // Only a scrub detects a fault in the last write, because it knows the expected payload.
             let found = slots.scrub().expect("works");
-            assert_eq!(found.is_empty(), writes < 6, "{fault:?} of write {writes}: {found:?}");
+            assert_eq!(
+                found.is_empty(),
+                writes < 6,
+                "{fault:?} of write {writes}: {found:?}"
+            );
             assert!(slots.scrub().expect("works").is_empty(), "mended");
-            assert_eq!(SlotFile::look(&disk, path, SLOT_BYTES).expect("look").damage, None);
+            assert_eq!(
+                SlotFile::look(&disk, path, SLOT_BYTES)
+                    .expect("look")
+                    .damage,
+                None
+            );
         }
     }
 }
@@ -161,8 +215,16 @@ fn a_payload_of_one_part_is_synced_once() {
         disk.operation_count() - before
     };
     assert_eq!(operations(&[1; 484]), 3, "two writes and one sync");
-    assert_eq!(operations(&[2; 485]), 4, "each slot is synced before the other is written");
-    assert_eq!(operations(&[3; 3]), 4, "the payload before takes two parts, which could be torn in both slots");
+    assert_eq!(
+        operations(&[2; 485]),
+        4,
+        "each slot is synced before the other is written"
+    );
+    assert_eq!(
+        operations(&[3; 3]),
+        4,
+        "the payload before takes two parts, which could be torn in both slots"
+    );
     assert_eq!(operations(&[4; 3]), 3);
 }
 
@@ -177,7 +239,12 @@ fn a_scrub_mends_both_slots() {
     disk.flip_bit(path, SLOT_BYTES + 600, 1);
     assert_eq!(slots.scrub().expect("works").len(), 2);
     assert!(slots.scrub().expect("works").is_empty());
-    assert_eq!(SlotFile::open(&disk.crash(CrashChoice::LoseAll), path, SLOT_BYTES).expect("open").1, [1; 900]);
+    assert_eq!(
+        SlotFile::open(&disk.crash(CrashChoice::LoseAll), path, SLOT_BYTES)
+            .expect("open")
+            .1,
+        [1; 900]
+    );
 }
 
 /// Valid parts from two writes with the same sequence still make a torn slot.
@@ -192,11 +259,16 @@ fn parts_of_two_writes_with_one_sequence_are_not_combined() {
         for payload in [2, 3, 4] {
             let mut slots = SlotFile::open(&disk, path, SLOT_BYTES).expect("open").0;
             disk.crash_after(1);
-            slots.write(&[payload; 900]).expect_err("no power for the sync");
+            slots
+                .write(&[payload; 900])
+                .expect_err("no power for the sync");
             disk = disk.crash(CrashChoice::Seeded(seed + u64::from(payload)));
             let found = SlotFile::open(&disk, path, SLOT_BYTES).expect("open").1;
             let whole = found.len() == 900 && found.iter().all(|byte| *byte == found[0]);
-            assert!(whole && [1, 2, 3, payload].contains(&found[0]), "seed {seed}: {found:?}");
+            assert!(
+                whole && [1, 2, 3, payload].contains(&found[0]),
+                "seed {seed}: {found:?}"
+            );
         }
     }
 }
@@ -205,29 +277,51 @@ fn parts_of_two_writes_with_one_sequence_are_not_combined() {
 fn a_short_file_is_damage() {
     let (_folder, disk, path) = real();
     drop(SlotFile::create(&*disk, &path, SLOT_BYTES, b"x").expect("create"));
-    let cut = |length| disk.open(&path, OpenMode::Write).expect("open").set_len(length).expect("cut");
+    let cut = |length| {
+        disk.open(&path, OpenMode::Write)
+            .expect("open")
+            .set_len(length)
+            .expect("cut")
+    };
     cut(4500);
     let (slots, payload) = SlotFile::open(&*disk, &path, SLOT_BYTES).expect("one slot is there");
     assert_eq!(payload, b"x");
-    assert!(slots.mended().expect("named").what.contains("slot 1: part 0: the file ends too early"));
+    assert!(
+        slots
+            .mended()
+            .expect("named")
+            .what
+            .contains("slot 1: part 0: the file ends too early")
+    );
     cut(300);
-    let error = SlotFile::open(&*disk, &path, SLOT_BYTES).err().expect("both are gone");
-    assert!(error.to_string().contains("the file ends too early"), "{error}");
+    let error = SlotFile::open(&*disk, &path, SLOT_BYTES)
+        .err()
+        .expect("both are gone");
+    assert!(
+        error.to_string().contains("the file ends too early"),
+        "{error}"
+    );
 }
 
 /// Kills the process at every operation, with and without a failed sync. The payload that the next process reads must
 /// survive a power cut.
 #[test]
 fn kills_and_then_a_power_cut() {
-    let payloads: Vec<Vec<u8>> = (1..6_u8).map(|round| vec![round; 700 * usize::from(round)]).collect();
+    let payloads: Vec<Vec<u8>> = (1..6_u8)
+        .map(|round| vec![round; 700 * usize::from(round)])
+        .collect();
     let (path, root) = (Path::new("/vote"), Path::new("/"));
     let mut opened = 0;
     for boundary in 0..30 {
         for failed_sync in [false, true] {
             let disk = SimDisk::new(7);
             disk.crash_after(boundary);
-            let outcome = SlotFile::create(&disk, path, SLOT_BYTES, &payloads[0])
-                .and_then(|mut slots| payloads[1..].iter().try_for_each(|payload| slots.write(payload)));
+            let outcome =
+                SlotFile::create(&disk, path, SLOT_BYTES, &payloads[0]).and_then(|mut slots| {
+                    payloads[1..]
+                        .iter()
+                        .try_for_each(|payload| slots.write(payload))
+                });
             let next = disk.kill();
             if !next.exists(path).expect("the power is on") {
                 assert!(outcome.is_err());
@@ -235,15 +329,24 @@ fn kills_and_then_a_power_cut() {
             }
             if failed_sync {
                 next.fail_next_sync();
-                next.open(path, OpenMode::Write).expect("it exists").sync_data().expect_err("injected failure");
+                next.open(path, OpenMode::Write)
+                    .expect("it exists")
+                    .sync_data()
+                    .expect_err("injected failure");
             }
             next.sync_dir(root).expect("sync");
             let payload = SlotFile::open(&next, path, SLOT_BYTES).expect("open").1;
-            for choice in
-                [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..5).map(CrashChoice::Seeded))
+            for choice in [CrashChoice::LoseAll, CrashChoice::KeepAll]
+                .into_iter()
+                .chain((0..5).map(CrashChoice::Seeded))
             {
-                let after = SlotFile::open(&next.crash(choice), path, SLOT_BYTES).expect("open").1;
-                assert_eq!(after, payload, "boundary {boundary}, failed: {failed_sync}, {choice:?}");
+                let after = SlotFile::open(&next.crash(choice), path, SLOT_BYTES)
+                    .expect("open")
+                    .1;
+                assert_eq!(
+                    after, payload,
+                    "boundary {boundary}, failed: {failed_sync}, {choice:?}"
+                );
             }
             opened += 1;
         }
@@ -265,9 +368,17 @@ fn opening_risks_no_older_payload() {
         next.crash_after(boundary);
         let opened = SlotFile::open(&next, path, SLOT_BYTES).is_ok();
         assert_eq!(opened, boundary == 4);
-        for choice in [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..50).map(CrashChoice::Seeded)) {
-            let found = SlotFile::open(&next.crash(choice), path, SLOT_BYTES).expect("open").1;
-            assert!(found == [3; 2000] || (!opened && found == [2; 2000]), "boundary {boundary}, {choice:?}");
+        for choice in [CrashChoice::LoseAll, CrashChoice::KeepAll]
+            .into_iter()
+            .chain((0..50).map(CrashChoice::Seeded))
+        {
+            let found = SlotFile::open(&next.crash(choice), path, SLOT_BYTES)
+                .expect("open")
+                .1;
+            assert!(
+                found == [3; 2000] || (!opened && found == [2; 2000]),
+                "boundary {boundary}, {choice:?}"
+            );
         }
     }
 }
@@ -276,19 +387,44 @@ fn opening_risks_no_older_payload() {
 fn reading_changes_nothing() {
     let path = Path::new("/vote");
     let disk = SimDisk::new(7);
-    SlotFile::create(&disk, path, SLOT_BYTES, b"one").expect("create").write(b"two").expect("write");
+    SlotFile::create(&disk, path, SLOT_BYTES, b"one")
+        .expect("create")
+        .write(b"two")
+        .expect("write");
     let operations = disk.operation_count();
-    assert_eq!(SlotFile::read(&disk, path, SLOT_BYTES).expect("read"), b"two");
+    assert_eq!(
+        SlotFile::read(&disk, path, SLOT_BYTES).expect("read"),
+        b"two"
+    );
     assert_eq!(disk.operation_count(), operations);
 }
 
 /// After a power cut at any operation, the file holds the last acknowledged payload or the payload in flight.
 #[test]
 fn power_cuts() {
-    power_cuts_of(&(1..6_u8).map(|round| vec![round; 700 * usize::from(round)]).collect::<Vec<_>>(), 24);
+    power_cuts_of(
+        &(1..6_u8)
+            .map(|round| vec![round; 700 * usize::from(round)])
+            .collect::<Vec<_>>(),
+        24,
+    );
     // Single-part payloads, then payloads that grow to several parts and shrink again.
-    power_cuts_of(&(1..6_u8).map(|round| vec![round; 90 * usize::from(round)]).collect::<Vec<_>>(), 19);
-    power_cuts_of(&[vec![1; 9], vec![2; 1900], vec![3; 484], vec![4; 484], vec![5; 485]], 22);
+    power_cuts_of(
+        &(1..6_u8)
+            .map(|round| vec![round; 90 * usize::from(round)])
+            .collect::<Vec<_>>(),
+        19,
+    );
+    power_cuts_of(
+        &[
+            vec![1; 9],
+            vec![2; 1900],
+            vec![3; 484],
+            vec![4; 484],
+            vec![5; 485],
+        ],
+        22,
+    );
 }
 
 fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
@@ -297,15 +433,18 @@ fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
         disk.crash_after(boundary);
         let path = Path::new("/vote");
         let mut acknowledged = None;
-        let outcome = SlotFile::create(&disk, path, SLOT_BYTES, &payloads[0]).and_then(|mut slots| {
-            acknowledged = Some(0);
-            for (round, payload) in payloads.iter().enumerate().skip(1) {
-                slots.write(payload)?;
-                acknowledged = Some(round);
-            }
-            Ok(())
-        });
-        let choices = [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..20).map(CrashChoice::Seeded));
+        let outcome =
+            SlotFile::create(&disk, path, SLOT_BYTES, &payloads[0]).and_then(|mut slots| {
+                acknowledged = Some(0);
+                for (round, payload) in payloads.iter().enumerate().skip(1) {
+                    slots.write(payload)?;
+                    acknowledged = Some(round);
+                }
+                Ok(())
+            });
+        let choices = [CrashChoice::LoseAll, CrashChoice::KeepAll]
+            .into_iter()
+            .chain((0..20).map(CrashChoice::Seeded));
         for choice in choices {
             let after = disk.crash(choice);
             let found = SlotFile::open(&after, path, SLOT_BYTES);
@@ -321,11 +460,19 @@ fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
                     let in_flight = payloads.get(last + 1).is_some_and(|next| *next == payload);
                     assert!(payload == payloads[last] || in_flight, "{context}");
                     slots.write(b"another").expect("write");
-                    assert_eq!(SlotFile::open(&after, path, SLOT_BYTES).expect("open").1, b"another", "{context}");
+                    assert_eq!(
+                        SlotFile::open(&after, path, SLOT_BYTES).expect("open").1,
+                        b"another",
+                        "{context}"
+                    );
                 }
             }
         }
-        assert_eq!(outcome.is_ok(), boundary >= operations, "boundary {boundary}");
+        assert_eq!(
+            outcome.is_ok(),
+            boundary >= operations,
+            "boundary {boundary}"
+        );
     }
 }
 
@@ -336,10 +483,16 @@ fn a_payload_that_found_no_space_is_finished_before_the_next_one() {
     for (first, second, third) in [(10, 20, 30), (900, 900, 900), (10, 900, 10), (900, 10, 900)] {
         for turn in 0..16 {
             let disk = SimDisk::new(turn);
-            let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, &vec![1; first]).expect("create");
-            let left =
-                |seed| SlotFile::open(&disk.crash(CrashChoice::Seeded(seed)), path, SLOT_BYTES).expect("opens").1;
-            let is_one_of = |payloads: &[Vec<u8>]| (0..20).for_each(|seed| assert!(payloads.contains(&left(seed))));
+            let mut slots =
+                SlotFile::create(&disk, path, SLOT_BYTES, &vec![1; first]).expect("create");
+            let left = |seed| {
+                SlotFile::open(&disk.crash(CrashChoice::Seeded(seed)), path, SLOT_BYTES)
+                    .expect("opens")
+                    .1
+            };
+            let is_one_of = |payloads: &[Vec<u8>]| {
+                (0..20).for_each(|seed| assert!(payloads.contains(&left(seed))))
+            };
             let [first, second, third] = [vec![1; first], vec![2; second], vec![3; third]];
             disk.plan(Trouble::new(Fault::NoSpace).after(turn % 4));
             disk.plan(Trouble::new(Fault::NoSpace).after(turn / 4));

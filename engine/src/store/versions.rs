@@ -89,7 +89,9 @@ impl Hasher for PageHasher {
     }
 
     fn write_u32(&mut self, number: u32) {
-        self.0 = (self.0 ^ u64::from(number)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
+        self.0 = (self.0 ^ u64::from(number))
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(26);
     }
 }
 
@@ -106,7 +108,11 @@ pub struct VersionTable {
 impl Default for VersionTable {
     fn default() -> Self {
         let shards = std::array::from_fn(|_| RwLock::default());
-        Self { present: PageBits::default(), shards, bytes: AtomicUsize::new(0) }
+        Self {
+            present: PageBits::default(),
+            shards,
+            bytes: AtomicUsize::new(0),
+        }
     }
 }
 
@@ -129,13 +135,26 @@ impl VersionTable {
         }
         let shard = self.shard(number).read();
         let versions = shard.get(&number)?;
-        versions.iter().rev().find(|version| version.txn_id <= snapshot).map(|version| version.image.clone())
+        versions
+            .iter()
+            .rev()
+            .find(|version| version.txn_id <= snapshot)
+            .map(|version| version.image.clone())
     }
 
     /// Starts to load the newest version into the CPU cache. A lookup would wait for its reference count.
     pub(crate) fn prefetch(&self, number: PageNumber) {
         let shard = self.shard(number).read();
-        if let Some([.., Version { image: Image::Page(page), .. }]) = shard.get(&number).map(SmallVec::as_slice) {
+        if let Some(
+            [
+                ..,
+                Version {
+                    image: Image::Page(page),
+                    ..
+                },
+            ],
+        ) = shard.get(&number).map(SmallVec::as_slice)
+        {
             crate::tree::raw::prefetch_addresses(page);
         }
     }
@@ -149,7 +168,11 @@ impl VersionTable {
         let mut shard = self.shard(number).write();
         let versions = shard.entry(number).or_default();
         if let Some(last) = versions.last() {
-            assert!(last.txn_id < txn_id, "page {number} has version {} and gets {txn_id}", last.txn_id);
+            assert!(
+                last.txn_id < txn_id,
+                "page {number} has version {} and gets {txn_id}",
+                last.txn_id
+            );
         }
         versions.push(Version { txn_id, image });
         self.present.insert(number);
@@ -158,7 +181,9 @@ impl VersionTable {
     /// Drops the versions for which `gone(txn id, next version's txn id)` is true.
     fn drop_if(&self, number: PageNumber, mut gone: impl FnMut(TxnId, Option<TxnId>) -> bool) {
         let mut shard = self.shard(number).write();
-        let Some(versions) = shard.get_mut(&number) else { return };
+        let Some(versions) = shard.get_mut(&number) else {
+            return;
+        };
         let (mut kept, mut freed) = (0, 0);
         for place in 0..versions.len() {
             // Compacts in place. Entries after `place` have not moved yet.
@@ -196,7 +221,9 @@ impl VersionTable {
             Some(next) if next <= applied => {
                 // Seen by snapshots in version..next.
                 let first = snapshots.partition_point(|snapshot| *snapshot < version);
-                snapshots.get(first).is_none_or(|snapshot| *snapshot >= next)
+                snapshots
+                    .get(first)
+                    .is_none_or(|snapshot| *snapshot >= next)
             }
             _ => false,
         });
@@ -206,7 +233,12 @@ impl VersionTable {
     #[must_use]
     pub fn all_of(&self, number: PageNumber) -> Vec<Image> {
         let shard = self.shard(number).read();
-        shard.get(&number).into_iter().flatten().map(|version| version.image.clone()).collect()
+        shard
+            .get(&number)
+            .into_iter()
+            .flatten()
+            .map(|version| version.image.clone())
+            .collect()
     }
 
     /// The newest version at or below `snapshot` of every page that has one, in page order.
@@ -215,7 +247,11 @@ impl VersionTable {
         let mut found = Vec::new();
         for shard in &self.shards {
             for (number, versions) in shard.read().iter() {
-                if let Some(version) = versions.iter().rev().find(|version| version.txn_id <= snapshot) {
+                if let Some(version) = versions
+                    .iter()
+                    .rev()
+                    .find(|version| version.txn_id <= snapshot)
+                {
                     found.push((*number, version.image.clone()));
                 }
             }
@@ -344,17 +380,35 @@ impl<S> LaneReaders<S> {
     ) -> Registration<S> {
         let place = Location::caller();
         let number = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(ReaderSlot { expired: Arc::default(), reader: None });
+            self.slots.push(ReaderSlot {
+                expired: Arc::default(),
+                reader: None,
+            });
             self.slots.len() - 1
         });
         let slot = &mut self.slots[number];
         slot.expired.store(false, Ordering::Release);
-        slot.reader = Some(OpenReader { published: published.clone(), opened: Instant::now(), place, checkpointer });
-        Registration { lane: lane.clone(), slot: number, published, expired: slot.expired.clone() }
+        slot.reader = Some(OpenReader {
+            published: published.clone(),
+            opened: Instant::now(),
+            place,
+            checkpointer,
+        });
+        Registration {
+            lane: lane.clone(),
+            slot: number,
+            published,
+            expired: slot.expired.clone(),
+        }
     }
 
     fn readers(&self) -> impl Iterator<Item = ReaderRef<'_, S>> {
-        self.slots.iter().filter_map(|slot| Some(ReaderRef { expired: &slot.expired, reader: slot.reader.as_ref()? }))
+        self.slots.iter().filter_map(|slot| {
+            Some(ReaderRef {
+                expired: &slot.expired,
+                reader: slot.reader.as_ref()?,
+            })
+        })
     }
 }
 
@@ -379,20 +433,41 @@ impl<S> ReaderRef<'_, S> {
 
     fn info(&self) -> ReaderInfo {
         let OpenReader { opened, place, .. } = self.reader;
-        ReaderInfo { txn_id: self.txn_id(), age: opened.elapsed(), place, expired: !self.is_live() }
+        ReaderInfo {
+            txn_id: self.txn_id(),
+            age: opened.elapsed(),
+            place,
+            expired: !self.is_live(),
+        }
     }
 }
 
 /// Every reader but the checkpointer.
-fn readers<'a, S>(lanes: &'a AllLanes<'_, LaneReaders<S>>) -> impl Iterator<Item = ReaderRef<'a, S>> {
-    lanes.iter().flat_map(LaneReaders::readers).filter(|entry| !entry.reader.checkpointer)
+fn readers<'a, S>(
+    lanes: &'a AllLanes<'_, LaneReaders<S>>,
+) -> impl Iterator<Item = ReaderRef<'a, S>> {
+    lanes
+        .iter()
+        .flat_map(LaneReaders::readers)
+        .filter(|entry| !entry.reader.checkpointer)
 }
 
 impl<S> Readers<S> {
     /// A registry whose first snapshots show `state`.
     pub fn new(txn_id: TxnId, state: Arc<S>) -> Self {
-        let newest = Mutex::new(Arc::new(Publication { txn_id, publication: 0, state }));
-        Self { lanes: Lanes::new(|| LaneReaders { published: None, slots: Vec::new(), free: Vec::new() }), newest }
+        let newest = Mutex::new(Arc::new(Publication {
+            txn_id,
+            publication: 0,
+            state,
+        }));
+        Self {
+            lanes: Lanes::new(|| LaneReaders {
+                published: None,
+                slots: Vec::new(),
+                free: Vec::new(),
+            }),
+            newest,
+        }
     }
 
     /// Publishes `state` to new readers. Returns the unexpired snapshots in use, ascending.
@@ -403,13 +478,24 @@ impl<S> Readers<S> {
         let mut lanes = self.lanes.lock_all();
         {
             let mut newest = self.newest.lock();
-            assert!(txn_id >= newest.txn_id, "the applied txn id goes back from {} to {txn_id}", newest.txn_id);
-            *newest = Arc::new(Publication { txn_id, publication: newest.publication + 1, state });
+            assert!(
+                txn_id >= newest.txn_id,
+                "the applied txn id goes back from {} to {txn_id}",
+                newest.txn_id
+            );
+            *newest = Arc::new(Publication {
+                txn_id,
+                publication: newest.publication + 1,
+                state,
+            });
         }
         for local in lanes.iter_mut() {
             local.published = None;
         }
-        let live = lanes.iter().flat_map(LaneReaders::readers).filter(ReaderRef::is_live);
+        let live = lanes
+            .iter()
+            .flat_map(LaneReaders::readers)
+            .filter(ReaderRef::is_live);
         let mut snapshots: Vec<TxnId> = live.map(|entry| entry.txn_id()).collect();
         drop(lanes);
         snapshots.sort_unstable();
@@ -441,7 +527,9 @@ impl<S> Readers<S> {
 
     /// The newest snapshot that a checkpoint may write.
     fn reachable(&self, lanes: &AllLanes<'_, LaneReaders<S>>) -> Option<Arc<Publication<S>>> {
-        let Some(oldest) = readers(lanes).min_by_key(ReaderRef::order) else { return Some(self.newest.lock().clone()) };
+        let Some(oldest) = readers(lanes).min_by_key(ReaderRef::order) else {
+            return Some(self.newest.lock().clone());
+        };
         let live = readers(lanes).any(|entry| entry.txn_id() == oldest.txn_id() && entry.is_live());
         live.then(|| oldest.reader.published.clone())
     }
@@ -460,13 +548,19 @@ impl<S> Readers<S> {
 
     /// Where [`Self::open_for_checkpoint`] would register.
     pub fn checkpoint_snapshot(&self) -> Option<Arc<S>> {
-        self.reachable(&self.lanes.lock_all()).map(|published| published.state.clone())
+        self.reachable(&self.lanes.lock_all())
+            .map(|published| published.state.clone())
     }
 
     /// The readers that block checkpoints, oldest first.
-    fn blockers<'a>(&self, lanes: &'a AllLanes<'_, LaneReaders<S>>, checkpointed: TxnId) -> Vec<ReaderRef<'a, S>> {
+    fn blockers<'a>(
+        &self,
+        lanes: &'a AllLanes<'_, LaneReaders<S>>,
+        checkpointed: TxnId,
+    ) -> Vec<ReaderRef<'a, S>> {
         let newest = self.newest.lock().txn_id;
-        let held_back = |entry: &ReaderRef<'_, S>| entry.txn_id() <= checkpointed && entry.txn_id() < newest;
+        let held_back =
+            |entry: &ReaderRef<'_, S>| entry.txn_id() <= checkpointed && entry.txn_id() < newest;
         let mut blockers: Vec<_> = readers(lanes).filter(held_back).collect();
         blockers.sort_unstable_by_key(ReaderRef::order);
         blockers
@@ -477,21 +571,29 @@ impl<S> Readers<S> {
     pub fn in_the_way(&self, checkpointed: TxnId) -> Option<ReaderInfo> {
         let lanes = self.lanes.lock_all();
         let blockers = self.blockers(&lanes, checkpointed);
-        blockers.iter().find(|entry| entry.is_live()).or(blockers.first()).map(ReaderRef::info)
+        blockers
+            .iter()
+            .find(|entry| entry.is_live())
+            .or(blockers.first())
+            .map(ReaderRef::info)
     }
 
     /// Expires all readers that block checkpoints, and returns the newly expired readers.
     pub fn expire_in_the_way(&self, checkpointed: TxnId) -> Vec<ReaderInfo> {
         let lanes = self.lanes.lock_all();
         let blockers = self.blockers(&lanes, checkpointed);
-        let live = blockers.iter().filter(|entry| !entry.expired.swap(true, Ordering::AcqRel));
+        let live = blockers
+            .iter()
+            .filter(|entry| !entry.expired.swap(true, Ordering::AcqRel));
         live.map(ReaderRef::info).collect()
     }
 
     /// The oldest reader.
     pub fn oldest(&self) -> Option<ReaderInfo> {
         let lanes = self.lanes.lock_all();
-        readers(&lanes).min_by_key(ReaderRef::order).map(|entry| entry.info())
+        readers(&lanes)
+            .min_by_key(ReaderRef::order)
+            .map(|entry| entry.info())
     }
 
     /// How many readers are open.

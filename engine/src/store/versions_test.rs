@@ -26,8 +26,18 @@ fn a_snapshot_sees_the_newest_version_not_above_it() {
     assert_eq!(mark(table.newest_at(P, TxnId(9))), None);
     table.push(P, TxnId(3), image(3));
     table.push(P, TxnId(7), image(7));
-    for (snapshot, seen) in [(2, None), (3, Some(3)), (6, Some(3)), (7, Some(7)), (100, Some(7))] {
-        assert_eq!(mark(table.newest_at(P, TxnId(snapshot))), seen, "snapshot {snapshot}");
+    for (snapshot, seen) in [
+        (2, None),
+        (3, Some(3)),
+        (6, Some(3)),
+        (7, Some(7)),
+        (100, Some(7)),
+    ] {
+        assert_eq!(
+            mark(table.newest_at(P, TxnId(snapshot))),
+            seen,
+            "snapshot {snapshot}"
+        );
     }
 }
 
@@ -35,7 +45,10 @@ fn a_snapshot_sees_the_newest_version_not_above_it() {
 fn pruning_keeps_visible_and_staged_versions() {
     // Every set of snapshots over versions 2, 4, 6 with 4 applied and 6 staged.
     for bits in 0_u32..128 {
-        let snapshots: Vec<TxnId> = (0..5_u32).filter(|n| bits >> n & 1 == 1).map(|n| TxnId(u64::from(n))).collect();
+        let snapshots: Vec<TxnId> = (0..5_u32)
+            .filter(|n| bits >> n & 1 == 1)
+            .map(|n| TxnId(u64::from(n)))
+            .collect();
         let table = VersionTable::default();
         for txn in [2_u8, 4, 6] {
             table.push(P, TxnId(u64::from(txn)), image(txn));
@@ -48,10 +61,20 @@ fn pruning_keeps_visible_and_staged_versions() {
                 4 | 5 => Some(4),
                 _ => Some(6),
             };
-            assert_eq!(mark(table.newest_at(P, snapshot)), expected, "{snapshots:?}");
+            assert_eq!(
+                mark(table.newest_at(P, snapshot)),
+                expected,
+                "{snapshots:?}"
+            );
         }
-        let needs_two = snapshots.iter().any(|snapshot| (2..4).contains(&snapshot.0));
-        assert_eq!(mark(table.newest_at(P, TxnId(3))).is_some(), needs_two, "{snapshots:?}");
+        let needs_two = snapshots
+            .iter()
+            .any(|snapshot| (2..4).contains(&snapshot.0));
+        assert_eq!(
+            mark(table.newest_at(P, TxnId(3))).is_some(),
+            needs_two,
+            "{snapshots:?}"
+        );
     }
 }
 
@@ -75,14 +98,28 @@ fn the_checkpointer_goes_no_further_than_the_oldest_reader() {
     let young = readers.open();
     let snapshots = readers.publish(TxnId(3), Arc::new(3));
     assert_eq!(snapshots, [TxnId(1), TxnId(2)]);
-    let goes_to = || readers.open_for_checkpoint().map(|registration| **registration.state());
+    let goes_to = || {
+        readers
+            .open_for_checkpoint()
+            .map(|registration| **registration.state())
+    };
     assert_eq!(goes_to(), Some(1));
-    assert!(readers.in_the_way(TxnId(0)).is_none(), "a checkpoint may still go to its snapshot");
+    assert!(
+        readers.in_the_way(TxnId(0)).is_none(),
+        "a checkpoint may still go to its snapshot"
+    );
     assert!(readers.expire_in_the_way(TxnId(0)).is_empty());
     let holder = readers.in_the_way(TxnId(1)).expect("the old one");
-    assert_eq!((holder.txn_id, holder.expired, holder.place.file()), (TxnId(1), false, file!()));
+    assert_eq!(
+        (holder.txn_id, holder.expired, holder.place.file()),
+        (TxnId(1), false, file!())
+    );
     assert_eq!(readers.expire_in_the_way(TxnId(1)).len(), 1);
-    assert!(readers.in_the_way(TxnId(1)).is_some_and(|holder| holder.expired));
+    assert!(
+        readers
+            .in_the_way(TxnId(1))
+            .is_some_and(|holder| holder.expired)
+    );
     assert!(old.is_expired() && !young.is_expired());
     // Expired, but it may still hold a slice of the map; and its versions are gone.
     assert_eq!(goes_to(), None);

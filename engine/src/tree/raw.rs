@@ -42,7 +42,9 @@ pub(crate) fn prefetch_line(page: &Page, line: usize) {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: every x86-64 processor has this instruction, and it has no observable effect.
     unsafe {
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(std::ptr::from_ref(byte).cast::<i8>());
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(
+            std::ptr::from_ref(byte).cast::<i8>(),
+        );
     }
     #[cfg(not(target_arch = "x86_64"))]
     std::hint::black_box(byte);
@@ -52,7 +54,9 @@ pub(crate) fn prefetch_line(page: &Page, line: usize) {
 /// in a virtual machine takes longer than the load itself.
 #[inline]
 pub(crate) fn prefetch_addresses(page: &Page) {
-    [0, PAGE_BYTES / 2, PAGE_BYTES - 1].into_iter().for_each(|byte| prefetch_line(page, byte / CACHE_LINE_BYTES));
+    [0, PAGE_BYTES / 2, PAGE_BYTES - 1]
+        .into_iter()
+        .for_each(|byte| prefetch_line(page, byte / CACHE_LINE_BYTES));
 }
 
 /// The XXH3-64 of bytes 8.. of `page`, by the fastest code that the processor runs. Prefetches `next`.

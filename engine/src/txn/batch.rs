@@ -98,7 +98,10 @@ impl Batch {
 
     /// Leaves the txn ids up to `last` unused. No transaction may follow in this batch.
     pub(crate) fn skip_txn_ids(&mut self, last: TxnId) {
-        assert!(self.open.is_none() && !self.is_empty(), "ids are skipped after the last transaction");
+        assert!(
+            self.open.is_none() && !self.is_empty(),
+            "ids are skipped after the last transaction"
+        );
         self.last_txn = self.last_txn.max(last);
     }
 
@@ -151,7 +154,11 @@ impl Batch {
     /// Fails if [`Self::record_bytes_bound`] exceeds the record limit.
     pub fn check_record_bound(&self) -> Result<(), BatchError> {
         let (bytes, limit) = (self.record_bytes_bound(), self.record_limit);
-        if bytes > limit { Err(BatchError::TooLarge { bytes, limit }) } else { Ok(()) }
+        if bytes > limit {
+            Err(BatchError::TooLarge { bytes, limit })
+        } else {
+            Ok(())
+        }
     }
 
     /// The memory that the changed pages use, in bytes.
@@ -193,7 +200,9 @@ impl Batch {
     /// [`BatchError::EndedWithin`] if user code tried to end the transaction, which is still open.
     pub(crate) fn take_back(&mut self) -> Result<(), BatchError> {
         self.lent = false;
-        self.misused.take().map_or(Ok(()), |method| Err(BatchError::EndedWithin(method)))
+        self.misused
+            .take()
+            .map_or(Ok(()), |method| Err(BatchError::EndedWithin(method)))
     }
 
     /// Returns whether the batch is lent, and if so records the first misuse.
@@ -215,7 +224,12 @@ impl Batch {
         assert!(self.open.is_none(), "a transaction is open");
         let begin = self.mark(false);
         let pages_in_use = self.pages.in_use();
-        self.open = Some(OpenTxn { begin, savepoints: Vec::new(), changed: false, pages_in_use });
+        self.open = Some(OpenTxn {
+            begin,
+            savepoints: Vec::new(),
+            changed: false,
+            pages_in_use,
+        });
         self.last_txn.next()
     }
 
@@ -299,7 +313,11 @@ impl Batch {
         let changed = self.open.as_ref().expect("a transaction is open").changed;
         let mark = self.mark(changed);
         let savepoint = Savepoint(NEXT.fetch_add(1, Ordering::Relaxed));
-        self.open.as_mut().expect("a transaction is open").savepoints.push((savepoint, mark));
+        self.open
+            .as_mut()
+            .expect("a transaction is open")
+            .savepoints
+            .push((savepoint, mark));
         savepoint
     }
 
@@ -312,7 +330,10 @@ impl Batch {
     /// If no transaction is open.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), BatchError> {
         let mut open = self.open.take().expect("a transaction is open");
-        let place = open.savepoints.iter().rposition(|(other, _)| *other == savepoint);
+        let place = open
+            .savepoints
+            .iter()
+            .rposition(|(other, _)| *other == savepoint);
         if let Some(place) = place {
             open.savepoints.truncate(place + 1);
             let mark = &open.savepoints[place].1;
@@ -341,7 +362,11 @@ impl Batch {
         self.puts.truncate(&self.operations, mark.operations);
         self.operations.truncate(mark.operations);
         // The values that were saved after the mark are in the tree again.
-        for place in self.kept.drain(mark.kept..).filter(|place| *place < mark.operations) {
+        for place in self
+            .kept
+            .drain(mark.kept..)
+            .filter(|place| *place < mark.operations)
+        {
             self.operations[place].value = PendingValue::InTree(None);
             self.puts.put_back(&self.operations, place);
         }

@@ -21,9 +21,22 @@ use crate::tree::page::PAGE_BYTES;
 /// An engine whose journal segments hold the largest possible record.
 fn engine() -> Engine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let journal = JournalOptions { segment_bytes: 18 << 20, ..options().journal };
-    let options = EngineOptions { journal, ..options() };
-    Engine::create(disk, Path::new("/node"), &identity(1), DatabaseId(9), options).expect("a new directory")
+    let journal = JournalOptions {
+        segment_bytes: 18 << 20,
+        ..options().journal
+    };
+    let options = EngineOptions {
+        journal,
+        ..options()
+    };
+    Engine::create(
+        disk,
+        Path::new("/node"),
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .expect("a new directory")
 }
 
 fn create_trees(batch: &mut Batch, count: usize) -> Result<(), BatchError> {
@@ -41,12 +54,20 @@ fn tree_names_are_limited_per_batch() {
     // The rollback has released the names.
     batch.begin_txn();
     create_trees(&mut batch, MAX_NAMES).expect("exactly the limit");
-    assert!(matches!(batch.put("one more", b"k", b"v"), Err(BatchError::NoSuchTree(_))));
-    batch.put("7", b"k", b"v").expect("the name is already in the table");
+    assert!(matches!(
+        batch.put("one more", b"k", b"v"),
+        Err(BatchError::NoSuchTree(_))
+    ));
+    batch
+        .put("7", b"k", b"v")
+        .expect("the name is already in the table");
     batch.commit_txn();
     let staged = batch.seal(1).expect("it fits").expect("changed something");
     let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
-    assert_eq!((record.trees.len(), record.operations.len()), (MAX_NAMES, MAX_NAMES + 1));
+    assert_eq!(
+        (record.trees.len(), record.operations.len()),
+        (MAX_NAMES, MAX_NAMES + 1)
+    );
 }
 
 /// An engine with a staged tree of `count` [`small_key`]s, about one per leaf. Long values fill the rest of each leaf.
@@ -59,7 +80,13 @@ fn engine_with_leaves(count: usize) -> Engine {
         for number in first..count.min(first + 250) {
             batch.put("t", &small_key(number), &[0; 8]).expect("fits");
             for filler in b'a'..b'e' {
-                batch.put("t", &[&small_key(number)[..], &[filler]].concat(), &[filler; 1900]).expect("fits");
+                batch
+                    .put(
+                        "t",
+                        &[&small_key(number)[..], &[filler]].concat(),
+                        &[filler; 1900],
+                    )
+                    .expect("fits");
             }
         }
         batch.commit_txn();
@@ -80,16 +107,27 @@ fn small_operations_stop_at_the_memory_limit() {
     batch.limit_record(record_bytes);
     for round in 0..2 {
         batch.begin_txn();
-        let error = (0..3_000).try_for_each(|number| batch.delete("t", &small_key(number)).map(drop));
+        let error =
+            (0..3_000).try_for_each(|number| batch.delete("t", &small_key(number)).map(drop));
         let error = error.expect_err("3,000 pages are 24 MiB");
         assert!(matches!(error, BatchError::TooManyPages(_)), "{error}");
         // The bitmap changes in addition to the tree.
         let limit = PAGES_PER_RECORD * record_bytes + 4 * PAGE_BYTES;
-        assert!((limit / 2..=limit).contains(&batch.memory_bytes()), "{} of {limit}", batch.memory_bytes());
+        assert!(
+            (limit / 2..=limit).contains(&batch.memory_bytes()),
+            "{} of {limit}",
+            batch.memory_bytes()
+        );
         batch.rollback_txn();
-        assert!(batch.memory_bytes() <= 100 * PAGE_BYTES, "round {round}: {}", batch.memory_bytes());
+        assert!(
+            batch.memory_bytes() <= 100 * PAGE_BYTES,
+            "round {round}: {}",
+            batch.memory_bytes()
+        );
         batch.begin_txn();
-        batch.put("t", &small_key(7), &[round; 8]).expect("the rollback released the memory");
+        batch
+            .put("t", &small_key(7), &[round; 8])
+            .expect("the rollback released the memory");
         batch.commit_txn();
     }
 }
@@ -109,11 +147,18 @@ fn the_undo_log_counts_towards_memory() {
     touch(&mut batch, &[2; 8]).expect("for values of the same length, only the cells are kept");
     assert!((200 * 8..200 * 100).contains(&(batch.memory_bytes() - before)));
     batch.rollback_txn();
-    let error = touch(&mut batch, &[3; 9]).expect_err("each page is kept as it was, and copied again");
+    let error =
+        touch(&mut batch, &[3; 9]).expect_err("each page is kept as it was, and copied again");
     assert!(matches!(error, BatchError::TooManyPages(_)), "{error}");
     batch.rollback_txn();
     assert_eq!(
-        batch.get("t", &small_key(0)).expect("readable").expect("exists").value.to_vec().expect("8 bytes"),
+        batch
+            .get("t", &small_key(0))
+            .expect("readable")
+            .expect("exists")
+            .value
+            .to_vec()
+            .expect("8 bytes"),
         [1; 8]
     );
 }
@@ -138,7 +183,11 @@ fn rewriting_a_cell_keeps_the_undo_log_bounded() {
         for byte in 2..=u8::MAX {
             batch.put("t", b"k", &[byte; 100]).expect("fits");
         }
-        assert!(batch.memory_bytes() < before + 2 * PAGE_BYTES, "from {before} to {}", batch.memory_bytes());
+        assert!(
+            batch.memory_bytes() < before + 2 * PAGE_BYTES,
+            "from {before} to {}",
+            batch.memory_bytes()
+        );
         batch.rollback_txn();
         assert_eq!(batch.memory_bytes(), before);
         let entry = batch.get("t", b"k").expect("readable").expect("exists");
@@ -164,10 +213,24 @@ fn many_pages_that_change_a_little_fit_a_record() {
         batch.put("t", &small_key(number), &[7; 8]).expect("fits");
     }
     batch.commit_txn();
-    assert!(batch.memory_bytes() > 2_000 * PAGE_BYTES, "{}", batch.memory_bytes());
-    assert!(batch.check_record_bound().is_err(), "the bound exceeds the frame");
-    let staged = batch.seal(1).expect("and yet it fits").expect("changed something");
-    assert!(staged.payload.bytes().len() < 1 << 20, "{}", staged.payload.bytes().len());
+    assert!(
+        batch.memory_bytes() > 2_000 * PAGE_BYTES,
+        "{}",
+        batch.memory_bytes()
+    );
+    assert!(
+        batch.check_record_bound().is_err(),
+        "the bound exceeds the frame"
+    );
+    let staged = batch
+        .seal(1)
+        .expect("and yet it fits")
+        .expect("changed something");
+    assert!(
+        staged.payload.bytes().len() < 1 << 20,
+        "{}",
+        staged.payload.bytes().len()
+    );
 }
 
 #[test]
@@ -185,7 +248,10 @@ fn a_freed_run_counts_once() {
     batch.drop_tree("t").expect("works");
     batch.commit_txn();
     let grown = batch.record_bytes_bound() - before;
-    assert!(grown < 4 * PAGE_BYTES, "1,027 pages in a run, and the bitmap: {grown}");
+    assert!(
+        grown < 4 * PAGE_BYTES,
+        "1,027 pages in a run, and the bitmap: {grown}"
+    );
     let staged = batch.seal(1).expect("fits").expect("changed something");
     let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     assert!(
@@ -207,7 +273,9 @@ fn range_cost_does_not_grow_with_the_batch() {
         let key = small_key(number);
         batch.put("t", &key, &key).expect("fits");
         if number % 1_000 != 0 {
-            let deleted = batch.delete_range("t", Bound::Included(&key), Bound::Included(&key)).expect("works");
+            let deleted = batch
+                .delete_range("t", Bound::Included(&key), Bound::Included(&key))
+                .expect("works");
             assert_eq!(deleted, 1);
         }
     }
@@ -215,7 +283,11 @@ fn range_cost_does_not_grow_with_the_batch() {
     let staged = batch.seal(1).expect("fits").expect("changed something");
     let record = crate::store::record::Record::decode(staged.payload.bytes()).expect("a record");
     let in_place = |operation: &&OperationView| matches!(operation.value, ValueAt::Span(..));
-    assert_eq!(record.operations.iter().filter(in_place).count(), 60, "puts that are still in the tree");
+    assert_eq!(
+        record.operations.iter().filter(in_place).count(),
+        60,
+        "puts that are still in the tree"
+    );
     for operation in &record.operations {
         if operation.kind == OperationKind::Put && !in_place(&operation) {
             assert_eq!(operation.value, ValueAt::Inline(operation.key.clone()));
@@ -231,18 +303,34 @@ fn the_bound_holds_after_a_rollback() {
     batch.begin_txn();
     batch.create_tree("t").expect("new");
     for number in 0..100 {
-        batch.put("t", &small_key(number), &vec![1; 20_000]).expect("fits");
+        batch
+            .put("t", &small_key(number), &vec![1; 20_000])
+            .expect("fits");
     }
     batch.commit_txn();
     batch.begin_txn();
     batch.put("t", b"other", &[3; 5_000]).expect("fits");
-    batch.delete_range("t", Bound::Unbounded, Bound::Unbounded).expect("works");
+    batch
+        .delete_range("t", Bound::Unbounded, Bound::Unbounded)
+        .expect("works");
     batch.rollback_txn();
     // The values are only in the pages again.
     let bound = batch.record_bytes_bound();
-    let bytes = batch.seal(1).expect("fits").expect("changed something").payload.bytes().len();
-    assert!((2_000_000..3_000_000).contains(&bytes) && bytes <= bound, "{bytes}, at most {bound}");
-    assert!(bound < bytes + bytes / 2, "{bound} for {bytes}: undone changes are not counted");
+    let bytes = batch
+        .seal(1)
+        .expect("fits")
+        .expect("changed something")
+        .payload
+        .bytes()
+        .len();
+    assert!(
+        (2_000_000..3_000_000).contains(&bytes) && bytes <= bound,
+        "{bytes}, at most {bound}"
+    );
+    assert!(
+        bound < bytes + bytes / 2,
+        "{bound} for {bytes}: undone changes are not counted"
+    );
 }
 
 /// The bound includes the changes that sealing makes to the tree of trees.
@@ -257,13 +345,23 @@ fn the_bound_includes_the_tree_of_trees() {
             match round {
                 0 => assert!(batch.create_tree(&name).expect("works")),
                 1 => drop(batch.put(&name, b"k", b"v").expect("works")),
-                _ => assert!(batch.rename_tree(&name, &format!("{number:0150}")).expect("works")),
+                _ => assert!(
+                    batch
+                        .rename_tree(&name, &format!("{number:0150}"))
+                        .expect("works")
+                ),
             }
         }
         batch.commit_txn();
         let bound = batch.record_bytes_bound();
         // The bound for a thousand leaves and renamed trees exceeds a frame.
-        let bytes = batch.seal(1).expect("fits").expect("changed something").payload.bytes().len();
+        let bytes = batch
+            .seal(1)
+            .expect("fits")
+            .expect("changed something")
+            .payload
+            .bytes()
+            .len();
         assert!(bytes <= bound, "round {round}: {bytes}, at most {bound}");
     }
 }
@@ -276,21 +374,38 @@ fn a_bound_longer_than_a_key_is_rejected() {
     batch.create_tree("t").expect("new");
     batch.put("t", b"k", b"v").expect("fits");
     let long = vec![b'x'; 70_000];
-    for (start, end) in [(Bound::Unbounded, Bound::Excluded(&long[..])), (Bound::Included(&long[..]), Bound::Unbounded)]
-    {
+    for (start, end) in [
+        (Bound::Unbounded, Bound::Excluded(&long[..])),
+        (Bound::Included(&long[..]), Bound::Unbounded),
+    ] {
         let refused = batch.delete_range("t", start, end);
-        assert!(matches!(refused, Err(BatchError::KeyLength(70_000))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(BatchError::KeyLength(70_000))),
+            "{refused:?}"
+        );
     }
-    assert_eq!(batch.delete_range("t", Bound::Included(&[]), Bound::Unbounded).expect("an empty bound is valid"), 1);
+    assert_eq!(
+        batch
+            .delete_range("t", Bound::Included(&[]), Bound::Unbounded)
+            .expect("an empty bound is valid"),
+        1
+    );
 }
 
 /// A leader that only reads must not read all bitmaps again for each batch.
 #[test]
 fn an_empty_batch_keeps_the_cached_allocator() {
     let engine = engine();
-    assert_eq!(engine.status().free_pages, None, "nothing was executed here yet");
+    assert_eq!(
+        engine.status().free_pages,
+        None,
+        "nothing was executed here yet"
+    );
     drop(engine.begin_batch().expect("memory"));
-    assert!(engine.status().free_pages.is_some(), "it is kept for the next batch");
+    assert!(
+        engine.status().free_pages.is_some(),
+        "it is kept for the next batch"
+    );
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
     batch.create_tree("t").expect("new");
@@ -298,7 +413,11 @@ fn an_empty_batch_keeps_the_cached_allocator() {
     batch.commit_txn();
     batch.seal(1).expect("fits").expect("changed something");
     engine.drop_staged();
-    assert_eq!(engine.status().free_pages, None, "the allocator is dropped with the staged state");
+    assert_eq!(
+        engine.status().free_pages,
+        None,
+        "the allocator is dropped with the staged state"
+    );
 }
 
 /// A tree that would free more pages than a batch may is refused before its pages are read.
@@ -310,7 +429,13 @@ fn dropping_too_large_a_tree_fails_before_any_read() {
     batch.create_tree("t").expect("new");
     // The root page does not exist.
     let (root, height) = (Some(PageNumber(u32::MAX)), 4);
-    let huge = TreeState { root, height, entries: 1, pages: MAX_FREED_PAGES + 1, ..TreeState::default() };
+    let huge = TreeState {
+        root,
+        height,
+        entries: 1,
+        pages: MAX_FREED_PAGES + 1,
+        ..TreeState::default()
+    };
     *batch.trees.open(&batch.pages, "t").expect("a name") = Some(huge);
     let error = batch.drop_tree("t").expect_err("too large");
     assert!(matches!(&error, BatchError::TooManyPages(_)), "{error}");
@@ -326,11 +451,18 @@ fn seal_rejects_a_record_larger_than_a_segment() {
     batch.begin_txn();
     batch.create_tree("t").expect("new");
     for key in 0..4_u8 {
-        batch.put("t", &[key], &[key; 300_000]).expect("fits the batch");
+        batch
+            .put("t", &[key], &[key; 300_000])
+            .expect("fits the batch");
     }
     batch.commit_txn();
     let limit = (1 << 20) - 4096 - 64 - 64 - FRAME_HEADER_BYTES;
     let refused = batch.seal(1).map(drop);
-    assert!(matches!(refused, Err(BatchError::TooLarge { bytes, limit: found }) if bytes > limit && found == limit));
-    assert!(commit(&engine, |batch| drop(batch.create_tree("t"))).is_some(), "the next batch works");
+    assert!(
+        matches!(refused, Err(BatchError::TooLarge { bytes, limit: found }) if bytes > limit && found == limit)
+    );
+    assert!(
+        commit(&engine, |batch| drop(batch.create_tree("t"))).is_some(),
+        "the next batch works"
+    );
 }

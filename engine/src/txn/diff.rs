@@ -53,7 +53,8 @@ pub(super) fn append_ranges(
         }
         for (index, bits) in changes.iter().enumerate().filter(|(_, bits)| **bits != 0) {
             let word = start + index * 8;
-            let range = word + bits.trailing_zeros() as usize / 8..word + 8 - bits.leading_zeros() as usize / 8;
+            let range = word + bits.trailing_zeros() as usize / 8
+                ..word + 8 - bits.leading_zeros() as usize / 8;
             if !join_last(&mut ranges[first..], &range) {
                 ranges.push(range);
             }
@@ -83,7 +84,12 @@ fn changed_bits(old: &Page, new: &Page, start: usize) -> [u64; CACHE_LINE_BYTES 
 /// Extends the last range over `next`, which starts no earlier, if they are close. Returns whether it did.
 #[inline]
 fn join_last(ranges: &mut [Range<usize>], next: &Range<usize>) -> bool {
-    let Some(last) = ranges.last_mut().filter(|last| next.start <= last.end + JOIN_BYTES) else { return false };
+    let Some(last) = ranges
+        .last_mut()
+        .filter(|last| next.start <= last.end + JOIN_BYTES)
+    else {
+        return false;
+    };
     last.end = last.end.max(next.end);
     true
 }

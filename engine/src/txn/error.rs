@@ -37,13 +37,17 @@ pub enum BatchError {
     )]
     ManyValues(String),
     /// The operation is for trees with many values under a key.
-    #[error("the tree {0:?} has one value under each key; use `put`, or a tree from `create_multi_tree`")]
+    #[error(
+        "the tree {0:?} has one value under each key; use `put`, or a tree from `create_multi_tree`"
+    )]
     OneValue(String),
     /// A tree's name is empty or too long.
     #[error("a tree name of {0} bytes: names have 1 to {MAX_NAME_BYTES} bytes")]
     NameLength(usize),
     /// The record would not fit a frame.
-    #[error("the changes take {bytes} bytes in the journal and at most {limit} fit one frame; split the transaction")]
+    #[error(
+        "the changes take {bytes} bytes in the journal and at most {limit} fit one frame; split the transaction"
+    )]
     TooLarge {
         /// The size of the record.
         bytes: usize,
@@ -51,13 +55,17 @@ pub enum BatchError {
         limit: usize,
     },
     /// The batch changes or frees too many pages. The text names the limit.
-    #[error("the transaction is too large: {0}; split it, and delete large ranges and trees in parts")]
+    #[error(
+        "the transaction is too large: {0}; split it, and delete large ranges and trees in parts"
+    )]
     TooManyPages(String),
     /// The batch uses more trees than a record can name.
     #[error("the transactions of one batch name more than {MAX_NAMES} trees; split them")]
     TooManyTrees,
     /// The savepoint is no longer valid.
-    #[error("there is no such savepoint: it belongs to another transaction, or an earlier savepoint was restored")]
+    #[error(
+        "there is no such savepoint: it belongs to another transaction, or an earlier savepoint was restored"
+    )]
     NoSuchSavepoint,
     /// A transaction of a [`Database`](crate::Database) called a method that begins or ends transactions.
     #[error(
@@ -70,7 +78,9 @@ pub enum BatchError {
     #[error(transparent)]
     DiskFull(#[from] DiskFull),
     /// Memory for page versions ran out, and checkpoints did not free it in time.
-    #[error("no memory for further writes: page versions take {bytes} bytes and the disk does not keep up; try again")]
+    #[error(
+        "no memory for further writes: page versions take {bytes} bytes and the disk does not keep up; try again"
+    )]
     NoMemory {
         /// The memory that page versions use.
         bytes: usize,
@@ -92,7 +102,10 @@ impl BatchError {
     /// Whether the batch reached a size limit. The transaction may succeed in a batch of its own.
     #[must_use]
     pub fn is_of_size(&self) -> bool {
-        matches!(self, Self::TooLarge { .. } | Self::TooManyPages(_) | Self::TooManyTrees)
+        matches!(
+            self,
+            Self::TooLarge { .. } | Self::TooManyPages(_) | Self::TooManyTrees
+        )
     }
 
     /// The error for an operation that does not support trees of this `kind`.

@@ -28,7 +28,12 @@ pub struct WriteCursor<'b> {
 
 impl<'b> WriteCursor<'b> {
     pub(super) fn new(batch: &'b mut Batch, tree: &str) -> Self {
-        Self { batch, tree: tree.to_owned(), state: CursorState::Unpositioned, key: Vec::new() }
+        Self {
+            batch,
+            tree: tree.to_owned(),
+            state: CursorState::Unpositioned,
+            key: Vec::new(),
+        }
     }
 
     /// Runs `walk` on a new read cursor, and adopts its position.
@@ -71,7 +76,10 @@ impl<'b> WriteCursor<'b> {
     }
 
     /// Moves to the next entry, and returns whether it exists.
-    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "items borrow from the cursor"
+    )]
     pub fn next(&mut self) -> Result<bool, BatchError> {
         match self.state {
             CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
@@ -101,7 +109,8 @@ impl<'b> WriteCursor<'b> {
 
     /// The current entry. `None` if it was deleted, or the cursor is not at a key.
     pub fn entry(&self) -> Result<Option<Entry<'_>>, BatchError> {
-        self.key().map_or(Ok(None), |key| self.batch.get(&self.tree, key))
+        self.key()
+            .map_or(Ok(None), |key| self.batch.get(&self.tree, key))
     }
 
     /// Deletes the current entry, if any, and returns its version.
@@ -117,7 +126,10 @@ impl<'b> WriteCursor<'b> {
     /// # Panics
     /// If the cursor is not at a key.
     pub fn put(&mut self, value: &[u8]) -> Result<Option<TxnId>, BatchError> {
-        assert!(self.state == CursorState::AtEntry, "the cursor is not at a key");
+        assert!(
+            self.state == CursorState::AtEntry,
+            "the cursor is not at a key"
+        );
         self.batch.put(&self.tree, &self.key, value)
     }
 
@@ -166,7 +178,8 @@ impl Reserved<'_> {
                 let capacity = PAGE_BYTES - PAGE_HEADER_BYTES;
                 let (index, within) = (self.filled / capacity, self.filled % capacity);
                 let end = capacity.min(self.length - index * capacity);
-                let page = PageNumber(first.0 + u32::try_from(index).expect("a value is at most 8 MiB"));
+                let page =
+                    PageNumber(first.0 + u32::try_from(index).expect("a value is at most 8 MiB"));
                 (page, PAGE_HEADER_BYTES + within..PAGE_HEADER_BYTES + end)
             }
         };
@@ -178,7 +191,11 @@ impl Reserved<'_> {
     /// # Panics
     /// If that exceeds [`Self::remaining`].
     pub fn advance(&mut self, bytes: usize) {
-        assert!(bytes <= self.remaining(), "{bytes} bytes of a value with {} to be filled", self.remaining());
+        assert!(
+            bytes <= self.remaining(),
+            "{bytes} bytes of a value with {} to be filled",
+            self.remaining()
+        );
         self.filled += bytes;
     }
 }

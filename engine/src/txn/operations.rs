@@ -68,7 +68,10 @@ impl PutIndex {
 
     fn insert(&mut self, operations: &[Pending], place: usize) {
         let operation = &operations[place];
-        self.places.insert_unique(hash_of(operation), place, |place| hash_of(&operations[*place]));
+        self.places
+            .insert_unique(hash_of(operation), place, |place| {
+                hash_of(&operations[*place])
+            });
         if let Some(ordered) = &mut self.ordered {
             let before = ordered.insert((operation.tree, operation.key.to_vec()), place);
             assert!(before.is_none(), "two operations share a value");
@@ -76,8 +79,13 @@ impl PutIndex {
     }
 
     fn remove(&mut self, operations: &[Pending], tree: u16, key: &[u8]) -> Option<usize> {
-        let of_key = |place: &usize| operations[*place].tree == tree && *operations[*place].key == *key;
-        let (place, _) = self.places.find_entry(hash(tree, key), of_key).ok()?.remove();
+        let of_key =
+            |place: &usize| operations[*place].tree == tree && *operations[*place].key == *key;
+        let (place, _) = self
+            .places
+            .find_entry(hash(tree, key), of_key)
+            .ok()?
+            .remove();
         if let Some(ordered) = &mut self.ordered {
             ordered.remove(&(tree, key.to_vec()));
         }
@@ -121,7 +129,10 @@ impl PutIndex {
         }
         let ordered = self.ordered.get_or_insert_with(|| {
             let key_of = |place: &usize| (operations[*place].tree, operations[*place].key.to_vec());
-            self.places.iter().map(|place| (key_of(place), *place)).collect()
+            self.places
+                .iter()
+                .map(|place| (key_of(place), *place))
+                .collect()
         });
         let from = match start {
             Bound::Unbounded => Bound::Included((tree, Vec::new())),
@@ -132,10 +143,18 @@ impl PutIndex {
             Bound::Unbounded => Bound::Excluded((tree + 1, Vec::new())),
             bound => bound.map(|key| (tree, key.to_vec())),
         };
-        let inside: Vec<(u16, Vec<u8>)> = ordered.range((from, to)).map(|(key, _)| key.clone()).collect();
-        let taken = inside.iter().map(|key| ordered.remove(key).expect("just found")).collect::<Vec<_>>();
+        let inside: Vec<(u16, Vec<u8>)> = ordered
+            .range((from, to))
+            .map(|(key, _)| key.clone())
+            .collect();
+        let taken = inside
+            .iter()
+            .map(|key| ordered.remove(key).expect("just found"))
+            .collect::<Vec<_>>();
         for place in &taken {
-            let entry = self.places.find_entry(hash_of(&operations[*place]), |other| other == place);
+            let entry = self
+                .places
+                .find_entry(hash_of(&operations[*place]), |other| other == place);
             entry.expect("both indexes have the same entries").remove();
         }
         taken
@@ -147,14 +166,23 @@ mod tests {
     use super::*;
 
     fn put(tree: u16, key: &[u8]) -> Pending {
-        Pending { txn: 0, kind: OperationKind::Put, tree, key: key.into(), value: PendingValue::InTree(None) }
+        Pending {
+            txn: 0,
+            kind: OperationKind::Put,
+            tree,
+            key: key.into(),
+            value: PendingValue::InTree(None),
+        }
     }
 
     #[test]
     fn take_range_removes_only_the_range() {
         let (tree, other) = (3, 4);
         let (a, b, c) = (&b"a"[..], &b"b"[..], &b"c"[..]);
-        let operations: Vec<Pending> = [a, c, b].iter().flat_map(|key| [put(tree, key), put(other, key)]).collect();
+        let operations: Vec<Pending> = [a, c, b]
+            .iter()
+            .flat_map(|key| [put(tree, key), put(other, key)])
+            .collect();
         let filled = |ordered: bool| {
             let mut places = PutIndex::default();
             if ordered {
@@ -180,25 +208,38 @@ mod tests {
                 assert_eq!(places.take(&operations, tree, a), None);
                 assert_eq!(places.take(&operations, other, c), Some(3));
                 assert_eq!(places.take(&operations, other, c), None);
-                assert_eq!(places.take_range(&operations, other, Bound::Unbounded, Bound::Unbounded), [1, 5]);
+                assert_eq!(
+                    places.take_range(&operations, other, Bound::Unbounded, Bound::Unbounded),
+                    [1, 5]
+                );
             }
         }
     }
     #[test]
     fn truncate_forgets_indexed_and_unindexed_puts() {
-        let operations: Vec<Pending> = [b"a", b"b", b"c", b"d"].iter().map(|key| put(1, *key)).collect();
+        let operations: Vec<Pending> = [b"a", b"b", b"c", b"d"]
+            .iter()
+            .map(|key| put(1, *key))
+            .collect();
         for indexed in 0..=operations.len() {
             for length in 0..=operations.len() {
                 let mut places = PutIndex::default();
                 assert_eq!(places.take(&operations[..indexed], 1, b"z"), None);
-                let taken = (indexed > 0).then(|| places.take(&operations[..indexed], 1, b"a")).flatten();
+                let taken = (indexed > 0)
+                    .then(|| places.take(&operations[..indexed], 1, b"a"))
+                    .flatten();
                 assert_eq!(taken, (indexed > 0).then_some(0));
                 places.truncate(&operations, length);
                 if taken.is_some() && length > 0 {
                     places.put_back(&operations, 0);
                 }
-                let rest = places.take_range(&operations[..length], 1, Bound::Unbounded, Bound::Unbounded);
-                assert_eq!(rest, (0..length).collect::<Vec<_>>(), "{indexed} indexed, {length} left");
+                let rest =
+                    places.take_range(&operations[..length], 1, Bound::Unbounded, Bound::Unbounded);
+                assert_eq!(
+                    rest,
+                    (0..length).collect::<Vec<_>>(),
+                    "{indexed} indexed, {length} left"
+                );
             }
         }
     }

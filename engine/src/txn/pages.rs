@@ -114,7 +114,11 @@ impl Copies {
 
     /// The original of a dirty page.
     pub(super) fn base_of_dirty(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
-        match self.dirty.get(&number).and_then(|dirty| dirty.base.as_deref()) {
+        match self
+            .dirty
+            .get(&number)
+            .and_then(|dirty| dirty.base.as_deref())
+        {
             Some(page) => Ok(PageRef::Mapped(page)),
             None => self.base(number),
         }
@@ -126,12 +130,23 @@ impl Copies {
         let next = next.map(|number| (number, &self.dirty[&number]));
         if let Some((number, dirty)) = next
             && !dirty.fresh
-            && let Some(base) = dirty.base.as_deref().or_else(|| self.store.cached_page(number))
+            && let Some(base) = dirty
+                .base
+                .as_deref()
+                .or_else(|| self.store.cached_page(number))
         {
             // The processor itself follows a longer run.
-            dirty.written.iter().take(16).for_each(|line| raw::prefetch_line(base, line));
+            dirty
+                .written
+                .iter()
+                .take(16)
+                .for_each(|line| raw::prefetch_line(base, line));
         }
-        let new = checksum::compute_before(number, &self.dirty[&number].page, next.map(|(_, dirty)| &*dirty.page));
+        let new = checksum::compute_before(
+            number,
+            &self.dirty[&number].page,
+            next.map(|(_, dirty)| &*dirty.page),
+        );
         let page = Arc::make_mut(&mut self.dirty.get_mut(&number).expect("a dirty page").page);
         let old = page.checksum();
         page.bytes_mut()[..8].copy_from_slice(&new.to_le_bytes());
@@ -140,7 +155,9 @@ impl Copies {
 
     /// Saves the current state of a page in the undo log, once per epoch.
     fn save(&mut self, number: PageNumber) {
-        let Some(undo_epoch) = self.undo_epoch else { return };
+        let Some(undo_epoch) = self.undo_epoch else {
+            return;
+        };
         match self.dirty.get_mut(&number) {
             Some(dirty) if dirty.saved_in == undo_epoch => {}
             Some(dirty) => {
@@ -161,7 +178,17 @@ impl Copies {
         };
         self.save(number);
         let (written, saved_in) = (Lines::CHECKSUM, self.last_epoch);
-        self.dirty.insert(number, Dirty { page, fresh: false, reallocated: false, base, written, saved_in });
+        self.dirty.insert(
+            number,
+            Dirty {
+                page,
+                fresh: false,
+                reallocated: false,
+                base,
+                written,
+                saved_in,
+            },
+        );
         Ok(())
     }
 
@@ -170,7 +197,10 @@ impl Copies {
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
         dirty.written.insert(&part);
         let bytes = &mut Arc::make_mut(&mut dirty.page).bytes_mut()[part.clone()];
-        if self.undo_epoch.is_some_and(|undo_epoch| dirty.saved_in != undo_epoch) {
+        if self
+            .undo_epoch
+            .is_some_and(|undo_epoch| dirty.saved_in != undo_epoch)
+        {
             self.saved_parts.extend_from_slice(bytes);
             self.undo.push(Undo::Part(number, part));
         }
@@ -186,7 +216,14 @@ impl Copies {
         let page = Page::shared_zeroed();
         self.dirty.insert(
             number,
-            Dirty { page, fresh: true, reallocated, base: None, written: Lines::ALL, saved_in: self.last_epoch },
+            Dirty {
+                page,
+                fresh: true,
+                reallocated,
+                base: None,
+                written: Lines::ALL,
+                saved_in: self.last_epoch,
+            },
         );
     }
 
@@ -194,14 +231,30 @@ impl Copies {
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.save(number);
         let (checksum, fresh, reallocated, base) = match self.dirty.get(&number) {
-            Some(dirty) => (dirty.page.checksum(), dirty.fresh, dirty.reallocated, dirty.base.clone()),
+            Some(dirty) => (
+                dirty.page.checksum(),
+                dirty.fresh,
+                dirty.reallocated,
+                dirty.base.clone(),
+            ),
             None => (self.base(number)?.checksum(), false, false, None),
         };
         let mut page = Page::shared_zeroed();
-        let bytes = Arc::get_mut(&mut page).expect("a new page is not shared").bytes_mut();
+        let bytes = Arc::get_mut(&mut page)
+            .expect("a new page is not shared")
+            .bytes_mut();
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-        self.dirty
-            .insert(number, Dirty { page, fresh, reallocated, base, written: Lines::ALL, saved_in: self.last_epoch });
+        self.dirty.insert(
+            number,
+            Dirty {
+                page,
+                fresh,
+                reallocated,
+                base,
+                written: Lines::ALL,
+                saved_in: self.last_epoch,
+            },
+        );
         let dirty = self.dirty.get_mut(&number).expect("just inserted");
         Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
     }
@@ -210,7 +263,9 @@ impl Copies {
         self.has_freed = true;
         let was_in_base = if self.dirty.contains_key(&number) {
             self.save(number);
-            self.dirty.remove(&number).is_some_and(|dirty| !dirty.fresh || dirty.reallocated)
+            self.dirty
+                .remove(&number)
+                .is_some_and(|dirty| !dirty.fresh || dirty.reallocated)
         } else {
             true
         };
@@ -227,9 +282,10 @@ impl Copies {
 
     /// Whether writing to the page needs a new copy.
     fn needs_copy(&self, number: PageNumber) -> bool {
-        self.dirty
-            .get(&number)
-            .is_none_or(|dirty| self.undo_epoch.is_some_and(|undo_epoch| dirty.saved_in != undo_epoch))
+        self.dirty.get(&number).is_none_or(|dirty| {
+            self.undo_epoch
+                .is_some_and(|undo_epoch| dirty.saved_in != undo_epoch)
+        })
     }
 
     /// Starts an epoch at position `marked` of the undo log.
@@ -249,15 +305,22 @@ impl Copies {
                 Undo::Page(number, None) => drop(self.dirty.remove(&number)),
                 Undo::Part(number, part) => {
                     let page = &mut self.dirty.get_mut(&number).expect("a dirty page").page;
-                    let saved = self.saved_parts.drain(self.saved_parts.len() - part.len()..);
+                    let saved = self
+                        .saved_parts
+                        .drain(self.saved_parts.len() - part.len()..);
                     Arc::make_mut(page).bytes_mut()[part].copy_from_slice(saved.as_slice());
                 }
                 Undo::Freed(first, count) => {
                     for number in first.0..first.0 + count {
-                        assert!(self.freed.remove(PageNumber(number)), "page {number} was freed");
+                        assert!(
+                            self.freed.remove(PageNumber(number)),
+                            "page {number} was freed"
+                        );
                     }
                 }
-                Undo::Unfreed(number) => assert!(self.freed.insert(number), "page {number} was reallocated"),
+                Undo::Unfreed(number) => {
+                    assert!(self.freed.insert(number), "page {number} was reallocated")
+                }
             }
         }
         self.begin_epoch(mark);
@@ -285,7 +348,11 @@ impl BitmapPages for Copies {
         } else {
             self.copy(number)?;
         }
-        Ok(self.dirty.get_mut(&number).expect("a dirty page").page_mut())
+        Ok(self
+            .dirty
+            .get_mut(&number)
+            .expect("a dirty page")
+            .page_mut())
     }
 
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
@@ -296,7 +363,12 @@ impl BitmapPages for Copies {
 }
 
 impl BatchPages {
-    pub(super) fn new(store: Arc<Store>, snapshot: TxnId, allocator: Allocator, page_count: u32) -> Self {
+    pub(super) fn new(
+        store: Arc<Store>,
+        snapshot: TxnId,
+        allocator: Allocator,
+        page_count: u32,
+    ) -> Self {
         let copies = Copies {
             store,
             snapshot,
@@ -310,7 +382,14 @@ impl BatchPages {
             undo_epoch: None,
             last_epoch: 0,
         };
-        Self { copies, allocator, page_count, base_page_count: page_count, mutations: 0, memory_limit: usize::MAX }
+        Self {
+            copies,
+            allocator,
+            page_count,
+            base_page_count: page_count,
+            mutations: 0,
+            memory_limit: usize::MAX,
+        }
     }
 
     /// Sets the memory limit for page copies.
@@ -331,7 +410,9 @@ impl BatchPages {
     /// Fails if freeing `pages` more pages would exceed the limit.
     pub(super) fn may_free(&self, pages: u64) -> Result<(), ReadError> {
         if self.copies.freed.pages().saturating_add(pages) > MAX_FREED_PAGES {
-            return Err(ReadError::NoRoom(format!("it frees more than {MAX_FREED_PAGES} pages")));
+            return Err(ReadError::NoRoom(format!(
+                "it frees more than {MAX_FREED_PAGES} pages"
+            )));
         }
         Ok(())
     }
@@ -339,7 +420,10 @@ impl BatchPages {
     fn check_memory(&self, pages: usize) -> Result<(), ReadError> {
         let limit = self.memory_limit;
         if self.memory_bytes() + pages * PAGE_BYTES > limit {
-            return Err(ReadError::NoRoom(format!("it changes more than {} pages, {limit} bytes", limit / PAGE_BYTES)));
+            return Err(ReadError::NoRoom(format!(
+                "it changes more than {} pages, {limit} bytes",
+                limit / PAGE_BYTES
+            )));
         }
         Ok(())
     }
@@ -348,7 +432,11 @@ impl BatchPages {
     pub(super) fn mark(&mut self) -> PagesMark {
         let undo = self.copies.undo.len();
         self.copies.begin_epoch(undo);
-        PagesMark { undo, allocator: self.allocator.clone(), page_count: self.page_count }
+        PagesMark {
+            undo,
+            allocator: self.allocator.clone(),
+            page_count: self.page_count,
+        }
     }
 
     /// Undoes the changes since the mark, which stays valid.
@@ -362,14 +450,22 @@ impl BatchPages {
     pub(super) fn forget_marks(&mut self) {
         self.copies.undo.clear();
         self.copies.saved_parts.clear();
-        (self.copies.saved, self.copies.marked, self.copies.undo_epoch) = (0, 0, None);
+        (
+            self.copies.saved,
+            self.copies.marked,
+            self.copies.undo_epoch,
+        ) = (0, 0, None);
     }
 
     /// Truncates the free tail of the file, and frees the bitmaps of the groups that disappear.
     pub(super) fn trim_tail(&mut self) -> Result<(), ReadError> {
         let before = self.page_count;
-        self.allocator.trim_tail(&mut self.copies, &mut self.page_count)?;
-        for number in (self.page_count..before).map(PageNumber).filter(|number| alloc::is_bitmap_page(*number)) {
+        self.allocator
+            .trim_tail(&mut self.copies, &mut self.page_count)?;
+        for number in (self.page_count..before)
+            .map(PageNumber)
+            .filter(|number| alloc::is_bitmap_page(*number))
+        {
             self.copies.remove(number);
         }
         Ok(())
@@ -395,7 +491,12 @@ impl PageStore for BatchPages {
             self.check_memory(1)?;
             return BitmapPages::page_mut(&mut self.copies, number);
         }
-        Ok(self.copies.dirty.get_mut(&number).expect("copied for this transaction").page_mut())
+        Ok(self
+            .copies
+            .dirty
+            .get_mut(&number)
+            .expect("copied for this transaction")
+            .page_mut())
     }
 
     fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> Result<&mut [u8], ReadError> {
@@ -427,7 +528,9 @@ impl PageStore for BatchPages {
 
     fn allocate(&mut self, count: u32) -> Result<PageNumber, ReadError> {
         self.check_memory(count as usize)?;
-        let first = self.allocator.allocate(&mut self.copies, &mut self.page_count, count)?;
+        let first = self
+            .allocator
+            .allocate(&mut self.copies, &mut self.page_count, count)?;
         for number in first.0..first.0 + count {
             self.copies.insert_fresh(PageNumber(number));
         }
@@ -436,7 +539,8 @@ impl PageStore for BatchPages {
 
     fn free(&mut self, first: PageNumber, count: u32) -> Result<(), ReadError> {
         self.may_free(u64::from(count))?;
-        self.allocator.free(&mut self.copies, &mut self.page_count, first, count)?;
+        self.allocator
+            .free(&mut self.copies, &mut self.page_count, first, count)?;
         for number in first.0..first.0 + count {
             self.copies.remove(PageNumber(number));
         }
@@ -471,17 +575,25 @@ impl FreedPages {
 
     /// The runs, ascending: first page and count.
     pub(super) fn runs(&self) -> impl Iterator<Item = (PageNumber, u32)> + '_ {
-        self.runs.iter().map(|(first, end)| (PageNumber(*first), end - first))
+        self.runs
+            .iter()
+            .map(|(first, end)| (PageNumber(*first), end - first))
     }
 
     /// The pages, ascending.
     pub(super) fn iter(&self) -> impl Iterator<Item = PageNumber> + '_ {
-        self.runs.iter().flat_map(|(first, end)| (*first..*end).map(PageNumber))
+        self.runs
+            .iter()
+            .flat_map(|(first, end)| (*first..*end).map(PageNumber))
     }
 
     /// The run that a page lies in.
     fn run_of(&self, number: u32) -> Option<(u32, u32)> {
-        self.runs.range(..=number).next_back().map(|(first, end)| (*first, *end)).filter(|(_, end)| number < *end)
+        self.runs
+            .range(..=number)
+            .next_back()
+            .map(|(first, end)| (*first, *end))
+            .filter(|(_, end)| number < *end)
     }
 
     /// Adds a page. Returns `false` if it was already in the set.
@@ -490,7 +602,10 @@ impl FreedPages {
         if self.run_of(number).is_some() {
             return false;
         }
-        let first = number.checked_sub(1).and_then(|before| self.run_of(before)).map_or(number, |(first, _)| first);
+        let first = number
+            .checked_sub(1)
+            .and_then(|before| self.run_of(before))
+            .map_or(number, |(first, _)| first);
         let end = self.runs.remove(&(number + 1)).unwrap_or(number + 1);
         self.runs.insert(first, end);
         self.pages += 1;
@@ -500,7 +615,9 @@ impl FreedPages {
     /// Removes a page. Returns `false` if it was not in the set.
     pub(super) fn remove(&mut self, number: PageNumber) -> bool {
         let PageNumber(number) = number;
-        let Some((first, end)) = self.run_of(number) else { return false };
+        let Some((first, end)) = self.run_of(number) else {
+            return false;
+        };
         self.runs.remove(&first);
         if first < number {
             self.runs.insert(first, number);

@@ -22,11 +22,17 @@ fn key(random: &mut SmallRng) -> Vec<u8> {
 
 /// Most values are short; some need overflow pages.
 fn value(random: &mut SmallRng) -> Vec<u8> {
-    let length = [random.random_range(0..60), 3000, 9000, 60_000][random.random_range(0..40_usize).saturating_sub(36)];
+    let length = [random.random_range(0..60), 3000, 9000, 60_000]
+        [random.random_range(0..40_usize).saturating_sub(36)];
     vec![random.random(); length]
 }
 
-fn put_some(engine: &Engine, map: &mut PartModel, random: &mut SmallRng, count: usize) -> Option<Frame> {
+fn put_some(
+    engine: &Engine,
+    map: &mut PartModel,
+    random: &mut SmallRng,
+    count: usize,
+) -> Option<Frame> {
     commit(engine, |txn| {
         txn.create_tree("t").expect("works");
         for _ in 0..count {
@@ -48,7 +54,10 @@ fn a_range_is_deleted_in_parts_between_other_writes() {
     for seed in 0..6 {
         let mut random = SmallRng::seed_from_u64(seed);
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
-        let (engine, follower) = (create(&disk, Path::new("/n1"), 1), create(&disk, Path::new("/n2"), 2));
+        let (engine, follower) = (
+            create(&disk, Path::new("/n1"), 1),
+            create(&disk, Path::new("/n2"), 2),
+        );
         let mut map = PartModel::new();
         for _ in 0..4 {
             follow(&follower, put_some(&engine, &mut map, &mut random, 100));
@@ -56,28 +65,50 @@ fn a_range_is_deleted_in_parts_between_other_writes() {
         engine.checkpoint().expect("works");
         let (one, other) = (key(&mut random), key(&mut random));
         let (start, end) = (one.clone().min(other.clone()), one.max(other));
-        let (keys, pages) = ([3, 9, 100, u64::MAX][random.random_range(0..4)], [3, 9, 40][random.random_range(0..3)]);
+        let (keys, pages) = (
+            [3, 9, 100, u64::MAX][random.random_range(0..4)],
+            [3, 9, 40][random.random_range(0..3)],
+        );
         let mut rest = Some(start);
         while let Some(from) = rest {
             let (mut deleted, mut next) = (0, None);
             let frame = commit(&engine, |txn| {
-                let part = txn.delete_range_part("t", Bound::Included(&from), Bound::Excluded(&end), keys, pages);
+                let part = txn.delete_range_part(
+                    "t",
+                    Bound::Included(&from),
+                    Bound::Excluded(&end),
+                    keys,
+                    pages,
+                );
                 (deleted, next) = part.expect("works");
             });
             follow(&follower, frame);
             let to = next.clone().unwrap_or_else(|| end.clone());
-            let gone: Vec<Vec<u8>> = map.range(from..to.clone()).map(|(key, _)| key.clone()).collect();
+            let gone: Vec<Vec<u8>> = map
+                .range(from..to.clone())
+                .map(|(key, _)| key.clone())
+                .collect();
             assert_eq!(deleted, gone.len() as u64, "seed {seed}");
-            assert!(deleted <= keys && (deleted > 0 || next.is_none()), "seed {seed}: {deleted}, and more");
+            assert!(
+                deleted <= keys && (deleted > 0 || next.is_none()),
+                "seed {seed}: {deleted}, and more"
+            );
             gone.iter().for_each(|key| drop(map.remove(key)));
-            assert!(next.is_none() || map.contains_key(&to), "seed {seed}: the next part begins at a key");
+            assert!(
+                next.is_none() || map.contains_key(&to),
+                "seed {seed}: the next part begins at a key"
+            );
             assert!(contents(&engine, "t") == map, "seed {seed}");
             follow(&follower, put_some(&engine, &mut map, &mut random, 3));
             rest = next;
         }
         check(&engine);
         check(&follower);
-        assert_eq!(engine.applied().digest, follower.applied().digest, "seed {seed}");
+        assert_eq!(
+            engine.applied().digest,
+            follower.applied().digest,
+            "seed {seed}"
+        );
     }
 }
 
@@ -94,8 +125,9 @@ fn a_part_is_bounded_by_the_pages_of_its_keys() {
         });
     }
     let frame = commit(&engine, |txn| {
-        let (deleted, next) =
-            txn.delete_range_part("t", Bound::Unbounded, Bound::Unbounded, u64::MAX, 15).expect("works");
+        let (deleted, next) = txn
+            .delete_range_part("t", Bound::Unbounded, Bound::Unbounded, u64::MAX, 15)
+            .expect("works");
         assert_eq!((deleted, next), (2, Some(vec![2])), "10 pages each");
     });
     let touched = Record::pages_touched(frame.expect("it changed something").payload().bytes());

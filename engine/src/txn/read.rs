@@ -12,7 +12,9 @@ use crate::store::ReadersStore;
 use crate::store::View;
 use crate::store::versions::Registration;
 use crate::tree::btree::multi::{self, Keys, ValuesCursor};
-use crate::tree::btree::{self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, TreeKind, TreeState};
+use crate::tree::btree::{
+    self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, TreeKind, TreeState,
+};
 use crate::tree::page::Page;
 
 /// One tree of a snapshot or a transaction. The name is looked up once, when the view is created.
@@ -43,7 +45,10 @@ impl<'a, S: PageSource> Tree<'a, S> {
     /// Iterates over a key range of a plain tree. The range is empty if its bounds are reversed.
     ///
     /// Bounds are strings, slices or owned bytes: `"a".."n"`, `&key[..]..`, `..=7_u64.to_be_bytes()`.
-    pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Result<Entries<'a, S>, ReadError> {
+    pub fn range<K: AsRef<[u8]>>(
+        &self,
+        range: impl RangeBounds<K>,
+    ) -> Result<Entries<'a, S>, ReadError> {
         self.state.kind.require(TreeKind::Plain)?;
         let (start, end) = byte_bounds(&range);
         Ok(Entries::new(self.source, self.state, start, end))
@@ -51,11 +56,17 @@ impl<'a, S: PageSource> Tree<'a, S> {
 
     /// Iterates over the entries of a plain tree whose keys start with `prefix`.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Entries<'a, S>, ReadError> {
-        self.range((Bound::Included(prefix.as_ref().to_vec()), btree::prefix_end(prefix.as_ref())))
+        self.range((
+            Bound::Included(prefix.as_ref().to_vec()),
+            btree::prefix_end(prefix.as_ref()),
+        ))
     }
 
     /// Counts the keys in a range. Only the entries at the two ends are read.
-    pub fn count_range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Result<u64, ReadError> {
+    pub fn count_range<K: AsRef<[u8]>>(
+        &self,
+        range: impl RangeBounds<K>,
+    ) -> Result<u64, ReadError> {
         let (start, end) = byte_bounds(&range);
         btree::count_range(self.source, &self.state, start, end)
     }
@@ -99,7 +110,11 @@ impl<'a, S: PageSource> Tree<'a, S> {
     }
 
     /// Whether a key of a multi-value tree has this value.
-    pub fn contains(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<bool, ReadError> {
+    pub fn contains(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<bool, ReadError> {
         multi::contains(self.source, &self.state, key.as_ref(), value.as_ref())
     }
 
@@ -112,7 +127,10 @@ impl<'a, S: PageSource> Tree<'a, S> {
 pub(crate) fn byte_bounds<'k, K: AsRef<[u8]> + 'k>(
     range: &'k impl RangeBounds<K>,
 ) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
-    (range.start_bound().map(K::as_ref), range.end_bound().map(K::as_ref))
+    (
+        range.start_bound().map(K::as_ref),
+        range.end_bound().map(K::as_ref),
+    )
 }
 
 /// A consistent, read-only view of the database: a [`ReadTxn`] that hands out [`Tree`]s.
@@ -125,7 +143,9 @@ impl Snapshot {
     /// # Errors
     /// [`BatchError::NoSuchTree`], or [`BatchError::Read`].
     pub fn tree(&self, name: &str) -> Result<Tree<'_>, BatchError> {
-        self.0.find_tree(name)?.ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
+        self.0
+            .find_tree(name)?
+            .ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
     }
 }
 
@@ -157,14 +177,20 @@ pub struct ReadTxn {
 impl Clone for ReadTxn {
     #[track_caller]
     fn clone(&self) -> Self {
-        Self { registration: self.registration.clone(), store: self.store.clone() }
+        Self {
+            registration: self.registration.clone(),
+            store: self.store.clone(),
+        }
     }
 }
 
 impl ReadTxn {
     #[track_caller]
     pub(crate) fn open(store: ReadersStore) -> Self {
-        Self { registration: store.readers.open(), store }
+        Self {
+            registration: store.readers.open(),
+            store,
+        }
     }
 
     /// The newest transaction in the snapshot.
@@ -194,7 +220,10 @@ impl ReadTxn {
     }
 
     fn find_tree(&self, name: &str) -> Result<Option<Tree<'_>>, ReadError> {
-        Ok(self.tree(name)?.map(|state| Tree { source: self, state }))
+        Ok(self.tree(name)?.map(|state| Tree {
+            source: self,
+            state,
+        }))
     }
 
     /// Looks a tree up once for many reads. Returns `None` if it does not exist.
@@ -204,7 +233,11 @@ impl ReadTxn {
 
     /// All trees, sorted by name.
     pub fn list_trees(&self) -> Result<Vec<TreeInfo>, ReadError> {
-        Ok(self.trees()?.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
+        Ok(self
+            .trees()?
+            .into_iter()
+            .map(|(name, state)| TreeInfo::new(name, &state))
+            .collect())
     }
 
     /// The states of all trees, by name.
@@ -225,7 +258,9 @@ impl ReadTxn {
     ) -> Result<(u64, Option<Vec<u8>>), ReadError> {
         const PAGES: u64 = 4096;
         const KEYS: u64 = 100_000;
-        let Some(state) = self.tree(tree)? else { return Ok((0, None)) };
+        let Some(state) = self.tree(tree)? else {
+            return Ok((0, None));
+        };
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let part = btree::first_part(self, &state, Bound::Included(start), end, KEYS, PAGES)?;
         for (first, count) in part.runs.iter().filter(|_| values) {
@@ -237,8 +272,15 @@ impl ReadTxn {
     }
 
     /// Counts the entries between two bounds, without reading them all. Returns `None` if the tree does not exist.
-    pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Option<u64>, ReadError> {
-        self.tree(tree)?.map(|state| btree::count_range(self, &state, start, end)).transpose()
+    pub fn count_range(
+        &self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<Option<u64>, ReadError> {
+        self.tree(tree)?
+            .map(|state| btree::count_range(self, &state, start, end))
+            .transpose()
     }
 }
 
@@ -265,12 +307,16 @@ impl PageSource for ReadTxn {
 
 impl Batch {
     fn find_tree(&self, name: &str) -> Result<Option<Tree<'_, BatchPages>>, ReadError> {
-        Ok(self.trees.get(&self.pages, name)?.map(|state| Tree { source: &self.pages, state }))
+        Ok(self.trees.get(&self.pages, name)?.map(|state| Tree {
+            source: &self.pages,
+            state,
+        }))
     }
 
     /// Opens a tree for reading. The view includes all changes of the batch so far.
     pub fn tree(&self, name: &str) -> Result<Tree<'_, BatchPages>, BatchError> {
-        self.find_tree(name)?.ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
+        self.find_tree(name)?
+            .ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))
     }
 
     /// Whether there is a tree of this name.
@@ -281,28 +327,48 @@ impl Batch {
     /// All trees, sorted by name.
     pub fn list_trees(&self) -> Result<Vec<TreeInfo>, BatchError> {
         let trees = self.trees.list(&self.pages)?;
-        Ok(trees.into_iter().map(|(name, state)| TreeInfo::new(name, &state)).collect())
+        Ok(trees
+            .into_iter()
+            .map(|(name, state)| TreeInfo::new(name, &state))
+            .collect())
     }
 
     /// Counts the entries between two bounds. Only the entries at the two ends are read.
-    pub fn count_range(&self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
-        Ok(btree::count_range(&self.pages, &self.tree(tree)?.state, start, end)?)
+    pub fn count_range(
+        &self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<u64, BatchError> {
+        Ok(btree::count_range(
+            &self.pages,
+            &self.tree(tree)?.state,
+            start,
+            end,
+        )?)
     }
 }
 
 /// Defines the reads that take a tree's name. This is a macro and not a trait, so that callers need no import.
 macro_rules! reads_by_name {
     ($reader:ty, $source:ty, $error:ty) => {
-        #[allow(clippy::needless_question_mark, reason = "it converts the error for a batch")]
+        #[allow(
+            clippy::needless_question_mark,
+            reason = "it converts the error for a batch"
+        )]
         impl $reader {
             /// The kind and size of a tree, or `None` if it does not exist.
             pub fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, $error> {
-                Ok(self.find_tree(tree)?.map(|found| TreeInfo::new(tree.to_owned(), &found.state)))
+                Ok(self
+                    .find_tree(tree)?
+                    .map(|found| TreeInfo::new(tree.to_owned(), &found.state)))
             }
 
             /// [`Tree::get`], or `None` if the tree does not exist.
             pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, $error> {
-                Ok(self.find_tree(tree)?.map_or(Ok(None), |tree| tree.get(key))?)
+                Ok(self
+                    .find_tree(tree)?
+                    .map_or(Ok(None), |tree| tree.get(key))?)
             }
 
             /// [`Tree::cursor`], or `None` if the tree does not exist.
@@ -317,12 +383,20 @@ macro_rules! reads_by_name {
                 start: Bound<&[u8]>,
                 end: Bound<&[u8]>,
             ) -> Result<Option<Range<'_, $source>>, $error> {
-                Ok(self.find_tree(tree)?.map(|tree| Range::new(tree.source, tree.state, start, end)))
+                Ok(self
+                    .find_tree(tree)?
+                    .map(|tree| Range::new(tree.source, tree.state, start, end)))
             }
 
             /// A cursor over the keys that start with `prefix`, or `None` if the tree does not exist.
-            pub fn prefix(&self, tree: &str, prefix: &[u8]) -> Result<Option<Range<'_, $source>>, $error> {
-                Ok(self.find_tree(tree)?.map(|tree| Range::with_prefix(tree.source, tree.state, prefix)))
+            pub fn prefix(
+                &self,
+                tree: &str,
+                prefix: &[u8],
+            ) -> Result<Option<Range<'_, $source>>, $error> {
+                Ok(self
+                    .find_tree(tree)?
+                    .map(|tree| Range::with_prefix(tree.source, tree.state, prefix)))
             }
 
             /// [`Tree::keys`], or `None` if the tree does not exist.
@@ -331,18 +405,28 @@ macro_rules! reads_by_name {
             }
 
             /// [`Tree::values`], or an empty cursor if the tree does not exist.
-            pub fn values(&self, tree: &str, key: &[u8]) -> Result<ValuesCursor<'_, $source>, $error> {
-                Ok(self.find_tree(tree)?.map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))?)
+            pub fn values(
+                &self,
+                tree: &str,
+                key: &[u8],
+            ) -> Result<ValuesCursor<'_, $source>, $error> {
+                Ok(self
+                    .find_tree(tree)?
+                    .map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))?)
             }
 
             /// [`Tree::contains`], or `false` if the tree does not exist.
             pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, $error> {
-                Ok(self.find_tree(tree)?.map_or(Ok(false), |tree| tree.contains(key, value))?)
+                Ok(self
+                    .find_tree(tree)?
+                    .map_or(Ok(false), |tree| tree.contains(key, value))?)
             }
 
             /// [`Tree::count_values`], or 0 if the tree does not exist.
             pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, $error> {
-                Ok(self.find_tree(tree)?.map_or(Ok(0), |tree| tree.count_values(key))?)
+                Ok(self
+                    .find_tree(tree)?
+                    .map_or(Ok(0), |tree| tree.count_values(key))?)
             }
         }
     };

@@ -100,13 +100,20 @@ fn operate(batch: &mut Batch, operation: &BatchOperation) -> Result<(), BatchErr
         *there = batch.tree_exists(name)?;
     }
     match *operation {
-        BatchOperation::Put(tree, key, length) if there[tree] => {
-            batch.put(TREES[tree], &[key], &vec![key ^ length as u8; length]).map(drop)
-        }
+        BatchOperation::Put(tree, key, length) if there[tree] => batch
+            .put(TREES[tree], &[key], &vec![key ^ length as u8; length])
+            .map(drop),
         BatchOperation::Refill(tree, first, byte) if there[tree] => {
-            (first..=u8::MAX).try_for_each(|key| match batch.get(TREES[tree], &[key])?.map(|entry| entry.value.len()) {
-                Some(length @ ..2_500) => batch.put(TREES[tree], &[key], &vec![byte; length]).map(drop),
-                _ => Ok(()),
+            (first..=u8::MAX).try_for_each(|key| {
+                match batch
+                    .get(TREES[tree], &[key])?
+                    .map(|entry| entry.value.len())
+                {
+                    Some(length @ ..2_500) => batch
+                        .put(TREES[tree], &[key], &vec![byte; length])
+                        .map(drop),
+                    _ => Ok(()),
+                }
             })
         }
         BatchOperation::Reserve(tree, key, length) if there[tree] => {
@@ -114,14 +121,22 @@ fn operate(batch: &mut Batch, operation: &BatchOperation) -> Result<(), BatchErr
             value.write_all(&vec![!key; length / 2]).expect("it fits");
             Ok(())
         }
-        BatchOperation::Delete(tree, key) if there[tree] => batch.delete(TREES[tree], &[key]).map(drop),
-        BatchOperation::DeleteRange(tree, from, to) if there[tree] => {
-            batch.delete_range(TREES[tree], Bound::Included(&[from]), Bound::Excluded(&[to])).map(drop)
+        BatchOperation::Delete(tree, key) if there[tree] => {
+            batch.delete(TREES[tree], &[key]).map(drop)
         }
+        BatchOperation::DeleteRange(tree, from, to) if there[tree] => batch
+            .delete_range(
+                TREES[tree],
+                Bound::Included(&[from]),
+                Bound::Excluded(&[to]),
+            )
+            .map(drop),
         BatchOperation::Create(tree) => batch.create_tree(TREES[tree]).map(drop),
         BatchOperation::Drop(tree) => batch.drop_tree(TREES[tree]).map(drop),
         BatchOperation::DropPart(tree, pages) => batch.drop_tree_part(TREES[tree], pages).map(drop),
-        BatchOperation::Rename(from, to) if !there[to] => batch.rename_tree(TREES[from], TREES[to]).map(drop),
+        BatchOperation::Rename(from, to) if !there[to] => {
+            batch.rename_tree(TREES[from], TREES[to]).map(drop)
+        }
         BatchOperation::Walk(tree, key, count) if there[tree] => {
             let mut cursor = batch.cursor_mut(TREES[tree])?;
             let mut found = cursor.seek(&[key])?;
@@ -152,10 +167,17 @@ fn operate_on_values(batch: &mut Batch, operation: &BatchOperation) -> Result<()
             let value = vec![first.wrapping_add(number as u8); length];
             batch.add(MULTI, &[key], &value).map(drop)
         }),
-        BatchOperation::RemoveValue(key, value) => batch.remove_value(MULTI, &[key], &[value; 40]).map(drop),
-        BatchOperation::RemoveValues(key, from, to) => {
-            batch.remove_values(MULTI, &[key], Bound::Included(&[from]), Bound::Excluded(&[to])).map(drop)
+        BatchOperation::RemoveValue(key, value) => {
+            batch.remove_value(MULTI, &[key], &[value; 40]).map(drop)
         }
+        BatchOperation::RemoveValues(key, from, to) => batch
+            .remove_values(
+                MULTI,
+                &[key],
+                Bound::Included(&[from]),
+                Bound::Excluded(&[to]),
+            )
+            .map(drop),
         BatchOperation::DeleteMulti(key) => batch.delete(MULTI, &[key]).map(drop),
         _ => batch.drop_tree(MULTI).map(drop),
     }
@@ -175,7 +197,12 @@ impl TrackedBatch {
     fn begin(engine: &Engine) -> Self {
         let mut batch = engine.begin_batch().expect("memory");
         batch.begin_txn();
-        Self { batch, left: Vec::new(), open: Vec::new(), savepoints: Vec::new() }
+        Self {
+            batch,
+            left: Vec::new(),
+            open: Vec::new(),
+            savepoints: Vec::new(),
+        }
     }
 
     fn sizes(&self) -> (usize, usize) {
@@ -192,7 +219,10 @@ impl TrackedBatch {
         }
         self.batch.begin_txn();
         for (savepoint, ..) in self.savepoints.drain(..) {
-            assert!(matches!(self.batch.rollback_to(savepoint), Err(BatchError::NoSuchSavepoint)));
+            assert!(matches!(
+                self.batch.rollback_to(savepoint),
+                Err(BatchError::NoSuchSavepoint)
+            ));
         }
     }
 
@@ -207,12 +237,15 @@ impl TrackedBatch {
                 operate(&mut self.batch, &BatchOperation::Create(*tree)).expect("works");
                 operate(&mut self.batch, &BatchOperation::Put(*tree, *key, 5_000)).expect("works");
                 let too_long = vec![0; MAX_VALUE_BYTES + 1];
-                self.batch.put(TREES[*tree], &[*key], &too_long).expect_err("too long");
+                self.batch
+                    .put(TREES[*tree], &[*key], &too_long)
+                    .expect_err("too long");
                 self.batch.rollback_to(savepoint).expect("just created");
             }
             SavepointStep::Savepoint => {
                 let savepoint = self.batch.savepoint();
-                self.savepoints.push((savepoint, self.open.len(), self.sizes()));
+                self.savepoints
+                    .push((savepoint, self.open.len(), self.sizes()));
             }
             SavepointStep::RollbackTo(place) if !self.savepoints.is_empty() => {
                 let place = place.index(self.savepoints.len());
@@ -222,7 +255,10 @@ impl TrackedBatch {
                 self.open.truncate(left);
                 assert_eq!(self.sizes(), sizes);
                 for (savepoint, ..) in gone {
-                    assert!(matches!(self.batch.rollback_to(savepoint), Err(BatchError::NoSuchSavepoint)));
+                    assert!(matches!(
+                        self.batch.rollback_to(savepoint),
+                        Err(BatchError::NoSuchSavepoint)
+                    ));
                 }
             }
             SavepointStep::EndTxn { commits } => self.end_txn(*commits),
@@ -241,7 +277,9 @@ fn short(engine: &Engine, txns: &[Vec<BatchOperation>]) -> Option<Staged> {
     let mut batch = engine.begin_batch().expect("memory");
     for operations in txns {
         batch.begin_txn();
-        operations.iter().for_each(|operation| operate(&mut batch, operation).expect("works"));
+        operations
+            .iter()
+            .for_each(|operation| operate(&mut batch, operation).expect("works"));
         batch.commit_txn();
     }
     batch.seal(1).expect("it fits")
@@ -255,8 +293,16 @@ fn apply(engine: &Engine, staged: &Staged) {
 
 fn agree(steps: &[SavepointStep], seed: u64) {
     let disk = SimDisk::new(seed);
-    let long_engine = create(&(Arc::new(disk.clone()) as Arc<dyn Disk>), Path::new("/long"), 1);
-    let short_engine = create(&(Arc::new(SimDisk::new(seed)) as Arc<dyn Disk>), Path::new("/short"), 1);
+    let long_engine = create(
+        &(Arc::new(disk.clone()) as Arc<dyn Disk>),
+        Path::new("/long"),
+        1,
+    );
+    let short_engine = create(
+        &(Arc::new(SimDisk::new(seed)) as Arc<dyn Disk>),
+        Path::new("/short"),
+        1,
+    );
     let mut long = TrackedBatch::begin(&long_engine);
     for step in steps.iter().chain([&SavepointStep::EndBatch]) {
         long.step(step);
@@ -265,7 +311,8 @@ fn agree(steps: &[SavepointStep], seed: u64) {
         }
         let (staged, left) = long.seal();
         let expected = short(&short_engine, &left);
-        let bytes = |staged: &Option<Staged>| staged.as_ref().map(|staged| staged.payload.bytes().clone());
+        let bytes =
+            |staged: &Option<Staged>| staged.as_ref().map(|staged| staged.payload.bytes().clone());
         assert!(bytes(&staged) == bytes(&expected), "the records differ");
         if let Some((staged, expected)) = staged.zip(expected) {
             apply(&long_engine, &staged);
@@ -279,9 +326,17 @@ fn agree(steps: &[SavepointStep], seed: u64) {
     }
     drop(long);
     check(&long_engine);
-    let expected = (short_engine.applied(), TREES.map(|tree| contents(&short_engine, tree)));
-    for after in [disk.crash(CrashChoice::LoseAll), disk.crash(CrashChoice::Seeded(seed)), disk.kill()] {
-        let (engine, _) = Engine::open(Arc::new(after), Path::new("/long"), options()).expect("opens");
+    let expected = (
+        short_engine.applied(),
+        TREES.map(|tree| contents(&short_engine, tree)),
+    );
+    for after in [
+        disk.crash(CrashChoice::LoseAll),
+        disk.crash(CrashChoice::Seeded(seed)),
+        disk.kill(),
+    ] {
+        let (engine, _) =
+            Engine::open(Arc::new(after), Path::new("/long"), options()).expect("opens");
         catch_up(&engine);
         assert!((engine.applied(), TREES.map(|tree| contents(&engine, tree))) == expected);
         check(&engine);
@@ -306,7 +361,12 @@ fn listing_trees_writes_nothing() {
     batch.create_tree("t").expect("works");
     batch.commit_txn();
     batch.begin_txn();
-    let names: Vec<String> = batch.list_trees().expect("readable").into_iter().map(|tree| tree.name).collect();
+    let names: Vec<String> = batch
+        .list_trees()
+        .expect("readable")
+        .into_iter()
+        .map(|tree| tree.name)
+        .collect();
     assert_eq!((names, batch.commit_txn()), (vec!["t".to_owned()], None));
     let staged = batch.seal(1).expect("it fits").expect("a tree was created");
     apply(&engine, &staged);
@@ -326,20 +386,31 @@ fn an_invalid_savepoint_is_rejected_and_changes_nothing() {
     batch.put("t", b"2", b"2").expect("works");
     batch.rollback_to(outer).expect("exists");
     batch.put("t", b"3", b"3").expect("works");
-    let error = batch.rollback_to(inner).expect_err("the savepoint was discarded");
+    let error = batch
+        .rollback_to(inner)
+        .expect_err("the savepoint was discarded");
     assert!(matches!(error, BatchError::NoSuchSavepoint), "{error}");
-    assert!(batch.get("t", b"3").expect("readable").is_some() && batch.get("t", b"1").expect("readable").is_none());
+    assert!(
+        batch.get("t", b"3").expect("readable").is_some()
+            && batch.get("t", b"1").expect("readable").is_none()
+    );
     batch.rollback_to(outer).expect("it stays");
     batch.commit_txn();
     batch.begin_txn();
-    assert!(matches!(batch.rollback_to(outer), Err(BatchError::NoSuchSavepoint)), "of another transaction");
+    assert!(
+        matches!(batch.rollback_to(outer), Err(BatchError::NoSuchSavepoint)),
+        "of another transaction"
+    );
     batch.commit_txn();
     let first = batch.seal(1).expect("it fits").expect("a tree was created");
     apply(&engine, &first);
 
     let mut batch = engine.begin_batch().expect("memory");
     batch.begin_txn();
-    assert!(matches!(batch.rollback_to(outer), Err(BatchError::NoSuchSavepoint)), "of another batch");
+    assert!(
+        matches!(batch.rollback_to(outer), Err(BatchError::NoSuchSavepoint)),
+        "of another batch"
+    );
     let empty = batch.savepoint();
     batch.put("t", b"4", b"4").expect("works");
     batch.rollback_to(empty).expect("exists");
@@ -368,5 +439,8 @@ fn a_write_cursor_survives_a_rollback() {
     batch.create_tree("u").expect("works");
     let mut cursor = batch.cursor_mut("u").expect("exists");
     cursor.batch().rollback_to(savepoint).expect("exists");
-    assert!(matches!(cursor.first(), Err(BatchError::NoSuchTree(_))), "the tree was created after the savepoint");
+    assert!(
+        matches!(cursor.first(), Err(BatchError::NoSuchTree(_))),
+        "the tree was created after the savepoint"
+    );
 }

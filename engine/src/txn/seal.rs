@@ -40,7 +40,9 @@ use crate::store::versions::Image;
 use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
 use crate::tree::btree::overflow::run_pages;
-use crate::tree::btree::{self, Cursor, PageStore, SettleLimits, SettlePlace, TreeState, ValueLocation};
+use crate::tree::btree::{
+    self, Cursor, PageStore, SettleLimits, SettlePlace, TreeState, ValueLocation,
+};
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// A sealed batch, ready to be proposed.
@@ -76,7 +78,11 @@ impl RecordPlan {
             + self.freed.len() * 8
             + self.full.len() * (4 + PAGE_BYTES)
             + self.diffs.len() * DIFF_HEADER_BYTES
-            + self.ranges.iter().map(|range| RANGE_HEADER_BYTES + range.len()).sum::<usize>()
+            + self
+                .ranges
+                .iter()
+                .map(|range| RANGE_HEADER_BYTES + range.len())
+                .sum::<usize>()
     }
 }
 
@@ -98,8 +104,12 @@ impl RecordOffsets<'_> {
             return Some(start + offset);
         }
         let RecordPlan { diffs, ranges, .. } = self.plan;
-        let (_, share) = &diffs[diffs.binary_search_by_key(&page, |(number, _)| *number).ok()?];
-        let index = share.clone().find(|index| offset + length <= ranges[*index].end)?;
+        let (_, share) = &diffs[diffs
+            .binary_search_by_key(&page, |(number, _)| *number)
+            .ok()?];
+        let index = share
+            .clone()
+            .find(|index| offset + length <= ranges[*index].end)?;
         Some(self.ranges[index] + offset.checked_sub(ranges[index].start)?)
     }
 }
@@ -148,7 +158,10 @@ impl Batch {
         let plan = self.plan(&self.value_parts(&locations))?;
         let bytes = self.write_record(&plan, locations);
         if bytes.len() > self.record_limit {
-            return Err(BatchError::TooLarge { bytes: bytes.len(), limit: self.record_limit });
+            return Err(BatchError::TooLarge {
+                bytes: bytes.len(),
+                limit: self.record_limit,
+            });
         }
         Ok(Some(self.stage(plan, Payload::new(bytes))))
     }
@@ -179,7 +192,9 @@ impl Batch {
                 Some((tree, state)) if tree == pending.tree => state,
                 _ => {
                     let tree = self.names.get(pending.tree);
-                    self.trees.get(&self.pages, tree)?.expect("dropping a tree saves its values")
+                    self.trees
+                        .get(&self.pages, tree)?
+                        .expect("dropping a tree saves its values")
                 }
             };
             trees = Some((pending.tree, state));
@@ -200,14 +215,24 @@ impl Batch {
         let mut parts = Vec::with_capacity(locations.len());
         for location in locations.iter().flatten() {
             match *location {
-                ValueLocation::Inline { page, offset, length } => {
+                ValueLocation::Inline {
+                    page,
+                    offset,
+                    length,
+                } => {
                     if length > 0 && !self.pages.copies.dirty[&page].fresh {
-                        parts.push(ValuePart { page, bytes: offset.into()..(offset + length).into() });
+                        parts.push(ValuePart {
+                            page,
+                            bytes: offset.into()..(offset + length).into(),
+                        });
                     }
                 }
                 ValueLocation::Overflow { first, length } => {
                     let run = (first.0..first.0 + run_pages(length as usize)).map(PageNumber);
-                    parts.extend(run.map(|page| ValuePart { page, bytes: 0..PAGE_BYTES }));
+                    parts.extend(run.map(|page| ValuePart {
+                        page,
+                        bytes: 0..PAGE_BYTES,
+                    }));
                 }
             }
         }
@@ -228,8 +253,12 @@ impl Batch {
         };
         for (place, number) in numbers.iter().copied().enumerate() {
             // Until it is sealed, a copy still has the checksum of its original.
-            let copied_from = self.pages.copies.seal(number, numbers.get(place + 1).copied());
-            let (in_page, later) = values.split_at(values.iter().take_while(|part| part.page == number).count());
+            let copied_from = self
+                .pages
+                .copies
+                .seal(number, numbers.get(place + 1).copied());
+            let (in_page, later) =
+                values.split_at(values.iter().take_while(|part| part.page == number).count());
             self.plan_page(&mut plan, number, copied_from, in_page)?;
             values = later;
         }
@@ -247,7 +276,13 @@ impl Batch {
         copied_from: u64,
         values: &[ValuePart],
     ) -> Result<(), BatchError> {
-        let Dirty { fresh, reallocated, written, ref page, .. } = self.pages.copies.dirty[&number];
+        let Dirty {
+            fresh,
+            reallocated,
+            written,
+            ref page,
+            ..
+        } = self.pages.copies.dirty[&number];
         let old = match (fresh, reallocated) {
             (false, _) => copied_from,
             (true, false) => 0,
@@ -260,8 +295,17 @@ impl Batch {
         }
         let first = plan.ranges.len();
         let must = values.iter().map(|part| part.bytes.clone());
-        diff::append_ranges(&mut plan.ranges, &*self.pages.copies.base_of_dirty(number)?, page, written, must);
-        let size: usize = plan.ranges[first..].iter().map(|range| range.len() + RANGE_HEADER_BYTES).sum();
+        diff::append_ranges(
+            &mut plan.ranges,
+            &*self.pages.copies.base_of_dirty(number)?,
+            page,
+            written,
+            must,
+        );
+        let size: usize = plan.ranges[first..]
+            .iter()
+            .map(|range| range.len() + RANGE_HEADER_BYTES)
+            .sum();
         if size > MAX_DIFF_BYTES {
             plan.ranges.truncate(first);
             plan.full.push(number);
@@ -279,7 +323,11 @@ impl Batch {
         Ok(self.pages.copies.base_checksum(number)?)
     }
 
-    fn write_record(&self, plan: &RecordPlan, locations: Vec<Option<ValueLocation>>) -> bytes::Bytes {
+    fn write_record(
+        &self,
+        plan: &RecordPlan,
+        locations: Vec<Option<ValueLocation>>,
+    ) -> bytes::Bytes {
         let mut out = RecordWriter::new(plan.bytes() + self.operation_bytes);
         for (first, count) in &plan.freed {
             out.put_u32(first.0 as usize);
@@ -288,7 +336,11 @@ impl Batch {
         for number in &plan.full {
             out.put_u32(number.0 as usize);
         }
-        let mut places = RecordOffsets { plan, first_image: out.len(), ranges: Vec::with_capacity(plan.ranges.len()) };
+        let mut places = RecordOffsets {
+            plan,
+            first_image: out.len(),
+            ranges: Vec::with_capacity(plan.ranges.len()),
+        };
         for number in &plan.full {
             out.put(self.dirty_page(*number).bytes());
         }
@@ -301,7 +353,14 @@ impl Batch {
         }
         for (pending, location) in self.operations.iter().zip(locations) {
             let value = Self::place_value(pending, location, &places);
-            write_operation(&mut out, pending.txn, pending.kind, pending.tree, &pending.key, &value);
+            write_operation(
+                &mut out,
+                pending.txn,
+                pending.kind,
+                pending.tree,
+                &pending.key,
+                &value,
+            );
         }
         let count = |length: usize| u32::try_from(length).expect("a batch is bounded in bytes");
         let counts = Counts {
@@ -355,13 +414,28 @@ impl Batch {
         let offset = |place: usize| u32::try_from(place).expect("a record is bounded");
         match (&pending.value, location) {
             (PendingValue::Inline(bytes), _) => ValueRef::Inline(bytes),
-            (PendingValue::InTree(_), Some(ValueLocation::Inline { length: 0, .. })) => ValueRef::Inline(&[]),
-            (PendingValue::InTree(_), Some(ValueLocation::Inline { page, offset: at, length })) => {
+            (PendingValue::InTree(_), Some(ValueLocation::Inline { length: 0, .. })) => {
+                ValueRef::Inline(&[])
+            }
+            (
+                PendingValue::InTree(_),
+                Some(ValueLocation::Inline {
+                    page,
+                    offset: at,
+                    length,
+                }),
+            ) => {
                 let place = places.span(page, usize::from(at), usize::from(length));
-                ValueRef::Span(offset(place.expect("diffs cover the values they set")), u32::from(length))
+                ValueRef::Span(
+                    offset(place.expect("diffs cover the values they set")),
+                    u32::from(length),
+                )
             }
             (PendingValue::InTree(_), Some(ValueLocation::Overflow { first, length })) => {
-                ValueRef::Run(offset(places.image(first).expect("a run has full images")), length)
+                ValueRef::Run(
+                    offset(places.image(first).expect("a run has full images")),
+                    length,
+                )
             }
             _ => {
                 debug_assert!(pending.kind != OperationKind::Put);
@@ -373,7 +447,15 @@ impl Batch {
     /// Stages the page versions. There may be millions, so they are inserted before `head` is locked, which consensus
     /// tasks also need. They are invisible until then: they are newer than every snapshot, and the batch lock is held.
     fn stage(self, plan: RecordPlan, payload: Payload) -> Staged {
-        let Self { store, pages, superblock, builds_on, last_txn, exclusive, .. } = self;
+        let Self {
+            store,
+            pages,
+            superblock,
+            builds_on,
+            last_txn,
+            exclusive,
+            ..
+        } = self;
         let mut numbers = plan.full;
         numbers.extend(plan.diffs.into_iter().map(|(number, _)| number));
         let mut dirty = pages.copies.dirty;
@@ -406,7 +488,13 @@ impl Batch {
         drop(head);
         store.note_mutations(pages.mutations);
         drop(exclusive);
-        Staged { batch, payload, first_txn, last_txn, builds_on }
+        Staged {
+            batch,
+            payload,
+            first_txn,
+            last_txn,
+            builds_on,
+        }
     }
 
     /// Moves some pages away from the end of the file, if the file has too many free pages.
@@ -415,7 +503,8 @@ impl Batch {
         let mut walk = store.compaction.lock();
         let in_use = self.pages.page_count - self.pages.allocator.free_pages();
         let end = in_use + in_use / 32 + FREE_PAGES;
-        let budget = self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
+        let budget =
+            self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
         if walk.given_up || self.pages.page_count <= end || budget == 0 {
             return;
         }
@@ -445,13 +534,21 @@ impl Batch {
         mut budget: u32,
     ) -> Result<(), BatchError> {
         for _ in 0..leaves {
-            let limits = SettleLimits { end, pages: walk.credit.min(budget), longest_run: MAX_CREDIT.min(budget) };
+            let limits = SettleLimits {
+                end,
+                pages: walk.credit.min(budget),
+                longest_run: MAX_CREDIT.min(budget),
+            };
             let settled = if walk.tree.is_empty() {
                 btree::settle_leaf(&mut self.pages, &mut self.trees.root, &walk.place, &limits)?
             } else if let Some(state) = self.trees.open(&self.pages, &walk.tree)? {
                 btree::settle_leaf(&mut self.pages, state, &walk.place, &limits)?
             } else {
-                btree::Settled { moved: 0, done: true, next: None }
+                btree::Settled {
+                    moved: 0,
+                    done: true,
+                    next: None,
+                }
             };
             walk.credit -= settled.moved;
             budget -= settled.moved;
@@ -474,7 +571,11 @@ impl Batch {
     fn tree_after(&self, name: &str) -> Result<Option<String>, BatchError> {
         let mut cursor = Cursor::new(&self.pages, self.trees.root);
         let after = [name.as_bytes(), &[0]].concat();
-        let found = if name.is_empty() { cursor.first()? } else { cursor.seek(&after)? };
+        let found = if name.is_empty() {
+            cursor.first()?
+        } else {
+            cursor.seek(&after)?
+        };
         Ok(found.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
     }
 }

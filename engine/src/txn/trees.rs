@@ -14,8 +14,14 @@ use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, Tr
 pub const MAX_NAME_BYTES: usize = 255;
 
 /// Looks up a tree in the tree of trees.
-pub fn find<S: PageSource + ?Sized>(source: &S, trees: &TreeState, name: &str) -> Result<Option<TreeState>, ReadError> {
-    let Some(entry) = btree::get(source, trees, name.as_bytes())? else { return Ok(None) };
+pub fn find<S: PageSource + ?Sized>(
+    source: &S,
+    trees: &TreeState,
+    name: &str,
+) -> Result<Option<TreeState>, ReadError> {
+    let Some(entry) = btree::get(source, trees, name.as_bytes())? else {
+        return Ok(None);
+    };
     // A state is short enough to be inline, so it needs no copy.
     match entry.value.as_slice() {
         Some(bytes) => decode(name, bytes).map(Some),
@@ -25,12 +31,19 @@ pub fn find<S: PageSource + ?Sized>(source: &S, trees: &TreeState, name: &str) -
 
 fn decode(name: &str, bytes: &[u8]) -> Result<TreeState, ReadError> {
     TreeState::decode(bytes).ok_or_else(|| {
-        ReadError::Storage(StorageError::corrupted("data", 0, format!("the state of tree {name:?} is invalid")))
+        ReadError::Storage(StorageError::corrupted(
+            "data",
+            0,
+            format!("the state of tree {name:?} is invalid"),
+        ))
     })
 }
 
 /// All trees, by name.
-pub fn list<S: PageSource + ?Sized>(source: &S, trees: &TreeState) -> Result<Vec<(String, TreeState)>, ReadError> {
+pub fn list<S: PageSource + ?Sized>(
+    source: &S,
+    trees: &TreeState,
+) -> Result<Vec<(String, TreeState)>, ReadError> {
     let mut found = Vec::new();
     let mut cursor = Cursor::new(source, *trees);
     while cursor.next()? {
@@ -65,7 +78,14 @@ impl TreeInfo {
             TreeKind::Plain => state.entries,
             TreeKind::Multi => state.values,
         };
-        Self { name, kind: state.kind, entries: state.entries, values, pages: state.pages, depth: state.height }
+        Self {
+            name,
+            kind: state.kind,
+            entries: state.entries,
+            values,
+            pages: state.pages,
+            depth: state.height,
+        }
     }
 }
 
@@ -103,13 +123,23 @@ struct OpenTree {
 
 impl OpenTrees {
     pub(super) fn new(root: TreeState) -> Self {
-        Self { root, open: Vec::new(), places: BTreeMap::new(), undo: Vec::new(), epoch: 0 }
+        Self {
+            root,
+            open: Vec::new(),
+            places: BTreeMap::new(),
+            undo: Vec::new(),
+            epoch: 0,
+        }
     }
 
     /// Marks the current state. A rollback to a mark invalidates all later marks.
     pub(super) fn mark(&mut self) -> TreesMark {
         self.epoch += 1;
-        TreesMark { root: self.root, open: self.open.len(), undo: self.undo.len() }
+        TreesMark {
+            root: self.root,
+            open: self.open.len(),
+            undo: self.undo.len(),
+        }
     }
 
     /// Undoes the changes since the mark. The mark stays valid, because each tree gets its earlier epoch back.
@@ -133,7 +163,11 @@ impl OpenTrees {
     }
 
     /// The current state of a tree, for reading.
-    pub(super) fn get(&self, pages: &BatchPages, name: &str) -> Result<Option<TreeState>, ReadError> {
+    pub(super) fn get(
+        &self,
+        pages: &BatchPages,
+        name: &str,
+    ) -> Result<Option<TreeState>, ReadError> {
         match self.places.get(name) {
             Some(place) => Ok(self.open[*place].state),
             None => find(pages, &self.root, name),
@@ -141,7 +175,11 @@ impl OpenTrees {
     }
 
     /// The state of a tree, for writing. It is `None` if the tree does not exist.
-    pub(super) fn open(&mut self, pages: &BatchPages, name: &str) -> Result<&mut Option<TreeState>, BatchError> {
+    pub(super) fn open(
+        &mut self,
+        pages: &BatchPages,
+        name: &str,
+    ) -> Result<&mut Option<TreeState>, BatchError> {
         let (state, edge) = self.open_at_edge(pages, name)?;
         // The caller's change may invalidate the cached last leaf.
         *edge = Edge::default();
@@ -174,7 +212,11 @@ impl OpenTrees {
         pages: &BatchPages,
         name: &str,
     ) -> Result<(&mut Option<TreeState>, &mut Edge), BatchError> {
-        let place = self.places.get(name).copied().map_or_else(|| self.load(pages, name), Ok)?;
+        let place = self
+            .places
+            .get(name)
+            .copied()
+            .map_or_else(|| self.load(pages, name), Ok)?;
         let open = &mut self.open[place];
         if open.saved_in != self.epoch {
             self.undo.push((place, open.clone()));
@@ -191,7 +233,13 @@ impl OpenTrees {
         let stored = find(pages, &self.root, name)?;
         let (name, place) = (Arc::<str>::from(name), self.open.len());
         self.places.insert(name.clone(), place);
-        self.open.push(OpenTree { name, state: stored, stored, edge: Edge::default(), saved_in: self.epoch });
+        self.open.push(OpenTree {
+            name,
+            state: stored,
+            stored,
+            edge: Edge::default(),
+            saved_in: self.epoch,
+        });
         Ok(place)
     }
 
@@ -208,14 +256,24 @@ impl OpenTrees {
     }
 
     /// Writes the changed states to the tree of trees.
-    pub(super) fn store(&mut self, pages: &mut BatchPages, version: TxnId) -> Result<(), ReadError> {
+    pub(super) fn store(
+        &mut self,
+        pages: &mut BatchPages,
+        version: TxnId,
+    ) -> Result<(), ReadError> {
         for (name, place) in &self.places {
             let open = &mut self.open[*place];
             if open.state == open.stored {
                 continue;
             }
             match open.state {
-                Some(state) => btree::insert(pages, &mut self.root, name.as_bytes(), &state.encode(), version)?,
+                Some(state) => btree::insert(
+                    pages,
+                    &mut self.root,
+                    name.as_bytes(),
+                    &state.encode(),
+                    version,
+                )?,
                 None => btree::remove(pages, &mut self.root, name.as_bytes())?,
             };
             open.stored = open.state;
@@ -229,8 +287,14 @@ fn require<'a>(
     name: &str,
     kind: Option<TreeKind>,
 ) -> Result<&'a mut TreeState, BatchError> {
-    let state = state.as_mut().ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))?;
-    if kind.is_none_or(|kind| kind == state.kind) { Ok(state) } else { Err(BatchError::other_kind(state.kind, name)) }
+    let state = state
+        .as_mut()
+        .ok_or_else(|| BatchError::NoSuchTree(name.to_owned()))?;
+    if kind.is_none_or(|kind| kind == state.kind) {
+        Ok(state)
+    } else {
+        Err(BatchError::other_kind(state.kind, name))
+    }
 }
 
 /// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index, and the highest
@@ -274,7 +338,9 @@ impl TreeNames {
             self.last = index;
             return Some(index);
         }
-        let index = u16::try_from(self.in_order.len()).ok().filter(|index| usize::from(*index) < MAX_NAMES)?;
+        let index = u16::try_from(self.in_order.len())
+            .ok()
+            .filter(|index| usize::from(*index) < MAX_NAMES)?;
         let name: Arc<str> = name.into();
         self.in_order.push(name.clone());
         self.indexes.insert(name, index);

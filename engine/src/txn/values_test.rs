@@ -22,7 +22,10 @@ fn database() -> (Arc<dyn Disk>, Database) {
 }
 
 fn open(disk: &Arc<dyn Disk>) -> Database {
-    let options = EngineOptions { background: false, ..EngineOptions::default() };
+    let options = EngineOptions {
+        background: false,
+        ..EngineOptions::default()
+    };
     Database::open_with(disk.clone(), Path::new("/node"), options).unwrap()
 }
 
@@ -39,14 +42,20 @@ fn sealed(engine: &Engine, work: impl FnOnce(&mut Batch) -> Result<(), BatchErro
 fn values(staged: &Staged) -> Vec<Vec<u8>> {
     let bytes = staged.payload.bytes();
     let record = Record::decode(bytes).unwrap();
-    let puts = record.operations.iter().filter(|operation| operation.kind == OperationKind::Put);
+    let puts = record
+        .operations
+        .iter()
+        .filter(|operation| operation.kind == OperationKind::Put);
     let value = |value: &ValueAt| match *value {
         ValueAt::None => panic!("a put has a value"),
         ValueAt::Inline(ref bytes) => bytes.clone(),
         ValueAt::Span(start, length) => bytes[start as usize..(start + length) as usize].to_vec(),
         ValueAt::Run(start, length) => {
             let pages = bytes[start as usize..].chunks(PAGE_BYTES);
-            let mut value: Vec<u8> = pages.flat_map(|page| &page[PAGE_HEADER_BYTES..]).copied().collect();
+            let mut value: Vec<u8> = pages
+                .flat_map(|page| &page[PAGE_HEADER_BYTES..])
+                .copied()
+                .collect();
             value.truncate(length as usize);
             value
         }
@@ -55,21 +64,44 @@ fn values(staged: &Staged) -> Vec<Vec<u8>> {
 }
 
 fn pattern(length: usize, salt: usize) -> Vec<u8> {
-    (0..length).map(|index| (index * 31 + index / 251 + salt) as u8).collect()
+    (0..length)
+        .map(|index| (index * 31 + index / 251 + salt) as u8)
+        .collect()
 }
 
 #[test]
 fn reserved_values_are_filled_in_place() {
-    for length in [0, 1, 100, 2_000, 2_100, 8_175, 8_176, 8_177, 100_000, 1 << 20] {
+    for length in [
+        0,
+        1,
+        100,
+        2_000,
+        2_100,
+        8_175,
+        8_176,
+        8_177,
+        100_000,
+        1 << 20,
+    ] {
         let (disk, database) = database();
         // A new key, then replacing a longer, a shorter and an equally long value.
-        for (salt, before) in [None, Some(length + 30_000), Some(length / 2), Some(length)].into_iter().enumerate() {
-            let version = before.map(|length| database.write(|txn| txn.put("t", b"k", &pattern(length, 99)).map(drop)));
+        for (salt, before) in [None, Some(length + 30_000), Some(length / 2), Some(length)]
+            .into_iter()
+            .enumerate()
+        {
+            let version = before.map(|length| {
+                database.write(|txn| txn.put("t", b"k", &pattern(length, 99)).map(drop))
+            });
             let expected = pattern(length, salt);
             database
                 .write(|txn| {
                     let mut value = txn.put_reserved("t", b"k", length)?;
-                    assert_eq!(value.previous(), version.as_ref().and_then(|version| version.as_ref().unwrap().txn_id));
+                    assert_eq!(
+                        value.previous(),
+                        version
+                            .as_ref()
+                            .and_then(|version| version.as_ref().unwrap().txn_id)
+                    );
                     for part in expected.chunks(10_000) {
                         value.write_all(part).unwrap();
                     }
@@ -78,9 +110,18 @@ fn reserved_values_are_filled_in_place() {
                     Ok(())
                 })
                 .unwrap();
-            let read = database.read().get("t", b"k").unwrap().unwrap().value.to_vec().unwrap();
+            let read = database
+                .read()
+                .get("t", b"k")
+                .unwrap()
+                .unwrap()
+                .value
+                .to_vec()
+                .unwrap();
             assert!(read == expected, "{length} bytes after {before:?}");
-            database.write(|txn| txn.delete("t", b"k").map(drop)).unwrap();
+            database
+                .write(|txn| txn.delete("t", b"k").map(drop))
+                .unwrap();
         }
         drop(database);
         assert!(open(&disk).read().get("t", b"k").unwrap().is_none());
@@ -92,7 +133,9 @@ fn reserved_values_are_filled_in_place() {
 fn unfilled_bytes_are_zero() {
     for length in [50, 1_999, 60_000] {
         let (disk, database) = database();
-        database.write(|txn| txn.put("t", b"k", &vec![0xff; length]).map(drop)).unwrap();
+        database
+            .write(|txn| txn.put("t", b"k", &vec![0xff; length]).map(drop))
+            .unwrap();
         database
             .write(|txn| {
                 let mut value = txn.put_reserved("t", b"k", length)?;
@@ -108,7 +151,17 @@ fn unfilled_bytes_are_zero() {
         let mut expected = vec![0; length];
         expected[7..10].copy_from_slice(b"abc");
         let check = |database: &Database| {
-            assert!(database.read().get("t", b"k").unwrap().unwrap().value.to_vec().unwrap() == expected);
+            assert!(
+                database
+                    .read()
+                    .get("t", b"k")
+                    .unwrap()
+                    .unwrap()
+                    .value
+                    .to_vec()
+                    .unwrap()
+                    == expected
+            );
         };
         check(&database);
         database.engine().checkpoint().unwrap();
@@ -122,10 +175,15 @@ fn the_record_holds_reserved_values_whole() {
     let (_, database) = database();
     let engine = database.engine();
     let (short, long) = (pattern(300, 1), pattern(50_000, 2));
-    database.write(|txn| txn.put("t", b"long", &pattern(50_000, 3)).map(drop)).unwrap();
+    database
+        .write(|txn| txn.put("t", b"long", &pattern(50_000, 3)).map(drop))
+        .unwrap();
     let staged = sealed(engine, |batch| {
         for (key, value) in [(&b"short"[..], &short), (b"long", &long), (b"new", &long)] {
-            batch.put_reserved("t", key, value.len())?.write_all(value).unwrap();
+            batch
+                .put_reserved("t", key, value.len())?
+                .write_all(value)
+                .unwrap();
         }
         batch.put_reserved("t", b"empty", 10)?;
         Ok(())
@@ -135,7 +193,10 @@ fn the_record_holds_reserved_values_whole() {
 
     // A reserved value that the same batch overwrites keeps its filled bytes in the record.
     let staged = sealed(engine, |batch| {
-        batch.put_reserved("t", b"long", long.len())?.write_all(&long).unwrap();
+        batch
+            .put_reserved("t", b"long", long.len())?
+            .write_all(&long)
+            .unwrap();
         batch.put("t", b"long", &short)?;
         Ok(())
     });
@@ -144,9 +205,22 @@ fn the_record_holds_reserved_values_whole() {
     // A rollback restores the old value.
     let mut batch = engine.begin_batch().unwrap();
     batch.begin_txn();
-    batch.put_reserved("t", b"long", long.len()).unwrap().write_all(&long).unwrap();
+    batch
+        .put_reserved("t", b"long", long.len())
+        .unwrap()
+        .write_all(&long)
+        .unwrap();
     batch.rollback_txn();
-    assert!(batch.get("t", b"long").unwrap().unwrap().value.to_vec().unwrap() == pattern(50_000, 3));
+    assert!(
+        batch
+            .get("t", b"long")
+            .unwrap()
+            .unwrap()
+            .value
+            .to_vec()
+            .unwrap()
+            == pattern(50_000, 3)
+    );
 }
 
 #[test]
@@ -154,12 +228,18 @@ fn invalid_reservations_are_rejected() {
     let (_, database) = database();
     let mut batch = database.engine().begin_batch().unwrap();
     batch.begin_txn();
-    assert!(matches!(batch.put_reserved("t", b"", 1), Err(BatchError::KeyLength(0))));
+    assert!(matches!(
+        batch.put_reserved("t", b"", 1),
+        Err(BatchError::KeyLength(0))
+    ));
     let length = MAX_VALUE_BYTES + 1;
     assert!(
         matches!(batch.put_reserved("t", b"k", length), Err(BatchError::ValueLength(refused)) if refused == length)
     );
-    assert!(matches!(batch.put_reserved("no", b"k", 1), Err(BatchError::NoSuchTree(_))));
+    assert!(matches!(
+        batch.put_reserved("no", b"k", 1),
+        Err(BatchError::NoSuchTree(_))
+    ));
 }
 
 fn filled(entries: usize) -> (Arc<dyn Disk>, Database) {
@@ -168,7 +248,12 @@ fn filled(entries: usize) -> (Arc<dyn Disk>, Database) {
         .write(|txn| {
             (0..entries).try_for_each(|number| {
                 let length = if number % 10 == 0 { 20_000 } else { 500 };
-                txn.put("t", format!("{number:05}").as_bytes(), &vec![number as u8; length]).map(drop)
+                txn.put(
+                    "t",
+                    format!("{number:05}").as_bytes(),
+                    &vec![number as u8; length],
+                )
+                .map(drop)
             })
         })
         .unwrap();
@@ -197,7 +282,10 @@ fn a_tree_is_dropped_in_parts() {
         let status = database.engine().status();
         let in_use = status.page_count - status.free_pages.unwrap();
         // A leaf has up to 16 entries, two of which own three pages.
-        assert!((left - 60..=left - 40).contains(&in_use), "part {parts}: {in_use} pages of {left}");
+        assert!(
+            (left - 60..=left - 40).contains(&in_use),
+            "part {parts}: {in_use} pages of {left}"
+        );
         left = in_use;
         // The remaining entries are the last ones.
         let snapshot = database.read();
@@ -222,7 +310,12 @@ fn a_part_that_covers_the_tree_drops_it() {
     let (_, database) = filled(100);
     let part = |tree: &str, pages| {
         let mut progress = None;
-        database.write(|txn| txn.drop_tree_part(tree, pages).map(|now| progress = Some(now))).unwrap();
+        database
+            .write(|txn| {
+                txn.drop_tree_part(tree, pages)
+                    .map(|now| progress = Some(now))
+            })
+            .unwrap();
         progress.unwrap()
     };
     assert_eq!(part("t", 0), DropProgress::More, "0 pages counts as 1");
@@ -243,6 +336,10 @@ fn a_part_keeps_the_values_of_its_batch() {
     });
     assert_eq!(values(&staged), [b"new"]);
     let record = Record::decode(staged.payload.bytes()).unwrap();
-    let kinds: Vec<_> = record.operations.iter().map(|operation| operation.kind).collect();
+    let kinds: Vec<_> = record
+        .operations
+        .iter()
+        .map(|operation| operation.kind)
+        .collect();
     assert_eq!(kinds, [OperationKind::Put, OperationKind::DeleteRange]);
 }

@@ -32,7 +32,11 @@ impl Batch {
         // A server calls this before every put, so the cached last leaf must survive. A missing tree has none.
         let (state, _) = self.trees.open_at_edge(&self.pages, tree)?;
         if let Some(state) = state {
-            return if state.kind == kind { Ok(false) } else { Err(BatchError::other_kind(state.kind, tree)) };
+            return if state.kind == kind {
+                Ok(false)
+            } else {
+                Err(BatchError::other_kind(state.kind, tree))
+            };
         }
         *state = Some(TreeState::empty(kind));
         let operation = match kind {
@@ -46,10 +50,15 @@ impl Batch {
     /// Drops a tree with all its entries. Returns `false` if it does not exist.
     pub fn drop_tree(&mut self, tree: &str) -> Result<bool, BatchError> {
         // Check the limit first, to avoid traversing a tree that is too large.
-        let pages = self.trees.get(&self.pages, tree)?.map_or(0, |state| state.pages);
+        let pages = self
+            .trees
+            .get(&self.pages, tree)?
+            .map_or(0, |state| state.pages);
         self.pages.may_free(pages)?;
         self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
-        let Some(mut state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
+        let Some(mut state) = self.trees.open(&self.pages, tree)?.take() else {
+            return Ok(false);
+        };
         btree::destroy(&mut self.pages, &mut state)?;
         self.log(OperationKind::DropTree, tree, &[], PendingValue::None)?;
         Ok(true)
@@ -61,14 +70,26 @@ impl Batch {
             return Err(BatchError::TreeExists(new_name.to_owned()));
         }
         self.keep_values(tree, Bound::Unbounded, Bound::Unbounded)?;
-        let Some(state) = self.trees.open(&self.pages, tree)?.take() else { return Ok(false) };
+        let Some(state) = self.trees.open(&self.pages, tree)?.take() else {
+            return Ok(false);
+        };
         *self.trees.open(&self.pages, new_name)? = Some(state);
-        self.log(OperationKind::RenameTree, tree, &[], PendingValue::Inline(new_name.as_bytes().to_vec()))?;
+        self.log(
+            OperationKind::RenameTree,
+            tree,
+            &[],
+            PendingValue::Inline(new_name.as_bytes().to_vec()),
+        )?;
         Ok(true)
     }
 
     /// Inserts or replaces an entry. Returns the version of the replaced entry.
-    pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<Option<TxnId>, BatchError> {
+    pub fn put(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Option<TxnId>, BatchError> {
         check_key(key)?;
         if value.len() > MAX_VALUE_BYTES {
             return Err(BatchError::ValueLength(value.len()));
@@ -84,7 +105,8 @@ impl Batch {
             (None, Some(place))
         } else {
             let (state, edge) = self.trees.for_put(&self.pages, tree)?;
-            let put = btree::insert_with_last_leaf(&mut self.pages, state, edge, key, value, version)?;
+            let put =
+                btree::insert_with_last_leaf(&mut self.pages, state, edge, key, value, version)?;
             (put.previous, put.place)
         };
         self.log(OperationKind::Put, tree, key, PendingValue::InTree(place))?;
@@ -112,14 +134,21 @@ impl Batch {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn put_reserved(&mut self, tree: &str, key: &[u8], length: usize) -> Result<Reserved<'_>, BatchError> {
+    pub fn put_reserved(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        length: usize,
+    ) -> Result<Reserved<'_>, BatchError> {
         check_key(key)?;
         if length > MAX_VALUE_BYTES {
             return Err(BatchError::ValueLength(length));
         }
         self.keep_value(tree, key)?;
         let version = self.last_txn.next();
-        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Plain))?;
+        let state = self
+            .trees
+            .existing(&self.pages, tree, Some(TreeKind::Plain))?;
         let previous = btree::reserve(&mut self.pages, state, key, length, version)?;
         let (_, place) = btree::locate(&self.pages, state, key)?.expect("just inserted");
         if let ValueLocation::Inline { page, .. } = place {
@@ -127,7 +156,13 @@ impl Batch {
             self.pages.page_mut(page)?;
         }
         self.log(OperationKind::Put, tree, key, PendingValue::InTree(None))?;
-        Ok(Reserved { pages: &mut self.pages, place, previous, filled: 0, length })
+        Ok(Reserved {
+            pages: &mut self.pages,
+            place,
+            previous,
+            filled: 0,
+            length,
+        })
     }
 
     /// Returns an unpositioned cursor that can change the tree.
@@ -153,7 +188,12 @@ impl Batch {
     }
 
     /// Deletes the keys in a range and returns their number. A bound may be empty, but not longer than a key.
-    pub fn delete_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, BatchError> {
+    pub fn delete_range(
+        &mut self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<u64, BatchError> {
         check_bounds(start, end)?;
         self.keep_values(tree, start, end)?;
         let state = self.trees.existing(&self.pages, tree, None)?;
@@ -197,7 +237,8 @@ impl Batch {
         check_bounds(start, end)?;
         let state = self.tree(tree)?.state;
         let rest = btree::first_part(&self.pages, &state, start, end, keys, pages)?.next;
-        let deleted = self.delete_range(tree, start, rest.as_deref().map_or(end, Bound::Excluded))?;
+        let deleted =
+            self.delete_range(tree, start, rest.as_deref().map_or(end, Bound::Excluded))?;
         Ok((deleted, rest))
     }
 
@@ -237,10 +278,17 @@ impl Batch {
         check_key(key)?;
         check_value(value)?;
         let version = self.last_txn.next();
-        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
+        let state = self
+            .trees
+            .existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let added = multi::add(&mut self.pages, state, key, value, version)?;
         if added {
-            self.log(OperationKind::AddValue, tree, key, PendingValue::Inline(value.to_vec()))?;
+            self.log(
+                OperationKind::AddValue,
+                tree,
+                key,
+                PendingValue::Inline(value.to_vec()),
+            )?;
         }
         Ok(added)
     }
@@ -250,14 +298,26 @@ impl Batch {
     ///
     /// # Errors
     /// As [`Self::add`].
-    pub fn remove_value(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
+    pub fn remove_value(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<bool, BatchError> {
         check_key(key)?;
         check_value(value)?;
         let version = self.last_txn.next();
-        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
+        let state = self
+            .trees
+            .existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let removed = multi::remove_value(&mut self.pages, state, key, value, version)?;
         if removed {
-            self.log(OperationKind::RemoveValue, tree, key, PendingValue::Inline(value.to_vec()))?;
+            self.log(
+                OperationKind::RemoveValue,
+                tree,
+                key,
+                PendingValue::Inline(value.to_vec()),
+            )?;
         }
         Ok(removed)
     }
@@ -292,8 +352,17 @@ impl Batch {
         end: Bound<&[u8]>,
     ) -> Result<u64, BatchError> {
         let version = self.last_txn.next();
-        let state = self.trees.existing(&self.pages, tree, Some(TreeKind::Multi))?;
-        Ok(multi::remove_values(&mut self.pages, state, key, start, end, version)?)
+        let state = self
+            .trees
+            .existing(&self.pages, tree, Some(TreeKind::Multi))?;
+        Ok(multi::remove_values(
+            &mut self.pages,
+            state,
+            key,
+            start,
+            end,
+            version,
+        )?)
     }
 
     fn log_removed_values(
@@ -304,9 +373,16 @@ impl Batch {
         end: Bound<&[u8]>,
     ) -> Result<(), BatchError> {
         let (start, bounds) = encode_range(start, end);
-        let start_bytes = u16::try_from(start.len()).expect("no longer than a key").to_le_bytes();
+        let start_bytes = u16::try_from(start.len())
+            .expect("no longer than a key")
+            .to_le_bytes();
         let range = [&bounds[..1], &start_bytes, &start, &bounds[1..]].concat();
-        self.log(OperationKind::RemoveValues, tree, key, PendingValue::Inline(range))
+        self.log(
+            OperationKind::RemoveValues,
+            tree,
+            key,
+            PendingValue::Inline(range),
+        )
     }
 
     /// Deletes entries from the front of a tree until at least `pages` pages are free, and drops the tree once it is
@@ -333,7 +409,9 @@ impl Batch {
     /// # }
     /// ```
     pub fn drop_tree_part(&mut self, tree: &str, pages: u64) -> Result<DropProgress, BatchError> {
-        let Some(state) = self.trees.get(&self.pages, tree)? else { return Ok(DropProgress::NoSuchTree) };
+        let Some(state) = self.trees.get(&self.pages, tree)? else {
+            return Ok(DropProgress::NoSuchTree);
+        };
         let goal = state.pages.saturating_sub(pages.max(1));
         let left = match state.kind {
             _ if goal == 0 => 0,
@@ -352,10 +430,17 @@ impl Batch {
         let (mut left, mut gone) = (state.pages, None);
         while left > goal {
             let state = self.tree(tree)?.state;
-            let Some(end) = btree::key_after_leaf(&self.pages, &state, &[])? else { break };
+            let Some(end) = btree::key_after_leaf(&self.pages, &state, &[])? else {
+                break;
+            };
             self.keep_values(tree, Bound::Unbounded, Bound::Excluded(&end))?;
             let state = self.trees.existing(&self.pages, tree, None)?;
-            btree::remove_range(&mut self.pages, state, Bound::Unbounded, Bound::Excluded(&end))?;
+            btree::remove_range(
+                &mut self.pages,
+                state,
+                Bound::Unbounded,
+                Bound::Excluded(&end),
+            )?;
             left = state.pages;
             gone = Some(end);
         }
@@ -367,7 +452,12 @@ impl Batch {
 
     /// Like [`Self::shorten`], but key by key, because one key may own any number of pages. A tree of values that
     /// exceeds the budget loses only its leading leaves.
-    fn shorten_multi(&mut self, tree: &str, state: &TreeState, goal: u64) -> Result<u64, BatchError> {
+    fn shorten_multi(
+        &mut self,
+        tree: &str,
+        state: &TreeState,
+        goal: u64,
+    ) -> Result<u64, BatchError> {
         let (mut left, mut gone, mut part) = (state.pages, None, None);
         while left > goal {
             let state = self.tree(tree)?.state;
@@ -401,44 +491,88 @@ impl Batch {
     }
 
     /// Adds an operation to the record's list, and marks the transaction as changed.
-    fn log(&mut self, kind: OperationKind, tree: &str, key: &[u8], value: PendingValue) -> Result<(), BatchError> {
+    fn log(
+        &mut self,
+        kind: OperationKind,
+        tree: &str,
+        key: &[u8],
+        value: PendingValue,
+    ) -> Result<(), BatchError> {
         let named = self.names.index_of(tree).ok_or(BatchError::TooManyTrees)?;
         let open = self.open.as_mut().expect("operations run in a transaction");
         open.changed = true;
-        let inline = if let PendingValue::Inline(bytes) = &value { bytes.len() } else { 0 };
+        let inline = if let PendingValue::Inline(bytes) = &value {
+            bytes.len()
+        } else {
+            0
+        };
         self.operation_bytes += 24 + tree.len() + key.len() + inline + in_tree_of_trees(kind);
         let txn = u32::try_from(self.txns()).expect("a batch is bounded in bytes");
-        self.operations.push(Pending { txn, kind, tree: named, key: SmallVec::from_slice(key), value });
+        self.operations.push(Pending {
+            txn,
+            kind,
+            tree: named,
+            key: SmallVec::from_slice(key),
+            value,
+        });
         Ok(())
     }
 
-    fn log_deleted_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
+    fn log_deleted_range(
+        &mut self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<(), BatchError> {
         let (first, bounds) = encode_range(start, end);
-        self.log(OperationKind::DeleteRange, tree, &first, PendingValue::Inline(bounds))
+        self.log(
+            OperationKind::DeleteRange,
+            tree,
+            &first,
+            PendingValue::Inline(bounds),
+        )
     }
 
     /// Call before changing a key. If this batch wrote its current value, copies the value into that operation.
     fn keep_value(&mut self, tree: &str, key: &[u8]) -> Result<(), BatchError> {
-        let Some(tree) = self.names.find(tree) else { return Ok(()) };
-        let Some(place) = self.puts.take(&self.operations, tree, key) else { return Ok(()) };
+        let Some(tree) = self.names.find(tree) else {
+            return Ok(());
+        };
+        let Some(place) = self.puts.take(&self.operations, tree, key) else {
+            return Ok(());
+        };
         self.kept.push(place);
         self.materialise(place)
     }
 
     /// Like [`Self::keep_value`], for a range of keys.
-    fn keep_values(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<(), BatchError> {
-        let Some(tree) = self.names.find(tree) else { return Ok(()) };
+    fn keep_values(
+        &mut self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<(), BatchError> {
+        let Some(tree) = self.names.find(tree) else {
+            return Ok(());
+        };
         let places = self.puts.take_range(&self.operations, tree, start, end);
         // Record them all first, so that a rollback restores them even if a copy fails.
         self.kept.extend(&places);
-        places.into_iter().try_for_each(|place| self.materialise(place))
+        places
+            .into_iter()
+            .try_for_each(|place| self.materialise(place))
     }
 
     fn materialise(&mut self, place: usize) -> Result<(), BatchError> {
         let pending = &self.operations[place];
-        assert!(matches!(pending.value, PendingValue::InTree(_)), "the value was already saved");
+        assert!(
+            matches!(pending.value, PendingValue::InTree(_)),
+            "the value was already saved"
+        );
         let tree = self.names.get(pending.tree);
-        let entry = self.get(tree, &pending.key)?.expect("an unsaved value is still in the tree");
+        let entry = self
+            .get(tree, &pending.key)?
+            .expect("an unsaved value is still in the tree");
         let bytes = entry.value.to_vec()?;
         self.operation_bytes += bytes.len();
         self.operations[place].value = PendingValue::Inline(bytes);
@@ -475,7 +609,9 @@ fn in_tree_of_trees(kind: OperationKind) -> usize {
         | OperationKind::AddValue
         | OperationKind::RemoveValue
         | OperationKind::RemoveValues => 0,
-        OperationKind::CreateTree | OperationKind::CreateMultiTree | OperationKind::DropTree => 2 * PAGE_BYTES,
+        OperationKind::CreateTree | OperationKind::CreateMultiTree | OperationKind::DropTree => {
+            2 * PAGE_BYTES
+        }
         OperationKind::RenameTree => 4 * PAGE_BYTES,
     }
 }

@@ -57,19 +57,30 @@ fn key_of(key: u16) -> Vec<u8> {
 }
 
 fn above<'m>(map: &'m CursorModel, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
-    map.range::<[u8], _>((key, Bound::Unbounded)).next().map(|(key, _)| key)
+    map.range::<[u8], _>((key, Bound::Unbounded))
+        .next()
+        .map(|(key, _)| key)
 }
 
 fn below<'m>(map: &'m CursorModel, key: Bound<&[u8]>) -> Option<&'m Vec<u8>> {
-    map.range::<[u8], _>((Bound::Unbounded, key)).next_back().map(|(key, _)| key)
+    map.range::<[u8], _>((Bound::Unbounded, key))
+        .next_back()
+        .map(|(key, _)| key)
 }
 
 /// The position of the model after a step.
 fn moved(map: &CursorModel, position: &ExpectedPosition, step: &CursorStep) -> ExpectedPosition {
-    let ahead = |key: Option<&Vec<u8>>| key.cloned().map_or(ExpectedPosition::AfterLast, ExpectedPosition::At);
-    let back = |key: Option<&Vec<u8>>| key.cloned().map_or(ExpectedPosition::BeforeFirst, ExpectedPosition::At);
+    let ahead = |key: Option<&Vec<u8>>| {
+        key.cloned()
+            .map_or(ExpectedPosition::AfterLast, ExpectedPosition::At)
+    };
+    let back = |key: Option<&Vec<u8>>| {
+        key.cloned()
+            .map_or(ExpectedPosition::BeforeFirst, ExpectedPosition::At)
+    };
     match (step, position) {
-        (CursorStep::First, _) | (CursorStep::Next, ExpectedPosition::Unpositioned | ExpectedPosition::BeforeFirst) => {
+        (CursorStep::First, _)
+        | (CursorStep::Next, ExpectedPosition::Unpositioned | ExpectedPosition::BeforeFirst) => {
             ahead(map.keys().next())
         }
         (CursorStep::Last, _)
@@ -108,7 +119,11 @@ fn take(
         }
         CursorStep::Delete => {
             let deleted = cursor.delete()?.is_some();
-            let there = if let ExpectedPosition::At(key) = &*position { map.remove(key).is_some() } else { false };
+            let there = if let ExpectedPosition::At(key) = &*position {
+                map.remove(key).is_some()
+            } else {
+                false
+            };
             assert_eq!(deleted, there);
             None
         }
@@ -124,18 +139,31 @@ fn take(
         }
         CursorStep::DeleteRangeBeside(key, count) => {
             let (start, end) = (key_of(*key), key_of(key + count));
-            let counted = cursor.batch().count_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
-            let gone = cursor.batch().delete_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
+            let counted =
+                cursor
+                    .batch()
+                    .count_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
+            let gone =
+                cursor
+                    .batch()
+                    .delete_range("t", Bound::Included(&start), Bound::Excluded(&end))?;
             let before = map.len();
             map.retain(|key, _| *key < start || *key >= end);
             assert_eq!((counted, gone), (gone, (before - map.len()) as u64));
             None
         }
     };
-    let at = if let ExpectedPosition::At(key) = &*position { Some(key.as_slice()) } else { None };
+    let at = if let ExpectedPosition::At(key) = &*position {
+        Some(key.as_slice())
+    } else {
+        None
+    };
     assert_eq!(cursor.key(), at);
     assert!(there.is_none_or(|there| there == at.is_some()));
-    let found = cursor.entry()?.map(|entry| entry.value.to_vec()).transpose()?;
+    let found = cursor
+        .entry()?
+        .map(|entry| entry.value.to_vec())
+        .transpose()?;
     assert_eq!(found.as_ref(), at.and_then(|key| map.get(key)));
     Ok(())
 }
@@ -179,7 +207,13 @@ fn deleting_during_a_scan_visits_each_entry_once() {
             filled(batch, &mut map);
             let mut cursor = batch.cursor_mut("t").unwrap();
             let mut met = Vec::new();
-            let step = |cursor: &mut WriteCursor<'_>| if back { cursor.previous() } else { cursor.next() };
+            let step = |cursor: &mut WriteCursor<'_>| {
+                if back {
+                    cursor.previous()
+                } else {
+                    cursor.next()
+                }
+            };
             while step(&mut cursor).unwrap() {
                 met.push(cursor.key().unwrap().to_vec());
                 assert!(cursor.delete().unwrap().is_some());
@@ -201,6 +235,9 @@ fn a_write_cursor_needs_an_existing_tree() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let engine = create(&disk, home.path(), 1);
     commit(&engine, |batch| {
-        assert!(matches!(batch.cursor_mut("t").err(), Some(BatchError::NoSuchTree(_))));
+        assert!(matches!(
+            batch.cursor_mut("t").err(),
+            Some(BatchError::NoSuchTree(_))
+        ));
     });
 }

@@ -8,7 +8,9 @@ use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{
+    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
+};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -19,7 +21,8 @@ use tonic::{Code, Status};
 use super::{Http, Origin, json_page, page, whole};
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(calamus_proto::etcd::FILE_DESCRIPTOR_SET).expect("the build has made them")
+    DescriptorPool::decode(calamus_proto::etcd::FILE_DESCRIPTOR_SET)
+        .expect("the build has made them")
 });
 
 /// The most messages in the body of a call that takes a stream.
@@ -67,10 +70,15 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
 ];
 
 fn method_at(path: &str) -> Option<prost_reflect::MethodDescriptor> {
-    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+    let path = path
+        .strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"))?;
     PATHS.iter().find_map(|(service, methods)| {
         let (_, name) = methods.iter().find(|(known, _)| *known == path)?;
-        DESCRIPTORS.get_service_by_name(service)?.methods().find(|method| method.name() == *name)
+        DESCRIPTORS
+            .get_service_by_name(service)?
+            .methods()
+            .find(|method| method.name() == *name)
     })
 }
 
@@ -81,59 +89,111 @@ impl Http {
         if parts.method != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
-        let count = if method.is_client_streaming() { MAX_MESSAGES } else { 1 };
+        let count = if method.is_client_streaming() {
+            MAX_MESSAGES
+        } else {
+            1
+        };
         let mut messages = parse(&self.body_of(body).await?, &method.input(), count)?;
         if messages.is_empty() && !method.is_client_streaming() {
             messages.push(DynamicMessage::new(method.input()));
         }
-        let origin = Origin { metadata: metadata_of(&parts.headers), extensions: parts.extensions };
+        let origin = Origin {
+            metadata: metadata_of(&parts.headers),
+            extensions: parts.extensions,
+        };
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let mut client = tonic::client::Grpc::new(self.grpc.clone()).max_decoding_message_size(8 * MAX_MESSAGE_BYTES);
+        let mut client = tonic::client::Grpc::new(self.grpc.clone())
+            .max_decoding_message_size(8 * MAX_MESSAGE_BYTES);
         let Ok(()) = client.ready().await;
-        let (request, path) =
-            (origin.request(futures::stream::iter(messages)), path.try_into().expect("names are plain"));
-        let responses = client.streaming(request, path, DynamicCodec(method.output())).await;
+        let (request, path) = (
+            origin.request(futures::stream::iter(messages)),
+            path.try_into().expect("names are plain"),
+        );
+        let responses = client
+            .streaming(request, path, DynamicCodec(method.output()))
+            .await;
         if !method.is_server_streaming() {
             let mut responses = responses?.into_inner();
-            let response = responses.message().await?.ok_or_else(|| Status::internal("the call has no response"))?;
+            let response = responses
+                .message()
+                .await?
+                .ok_or_else(|| Status::internal("the call has no response"))?;
             // The call counts as complete only with its trailers.
             responses.trailers().await?;
-            return Ok(page(StatusCode::OK, "application/json", whole(render(&response)?)));
+            return Ok(page(
+                StatusCode::OK,
+                "application/json",
+                whole(render(&response)?),
+            ));
         }
         let mut responses = match responses {
             Ok(responses) => responses.into_inner().boxed(),
             Err(status) => futures::stream::iter([Err(status)]).boxed(),
         };
         // As in etcd, an error before the first message also sets the HTTP status. A watch may stay silent, though.
-        let first = if method.name() == "Observe" || method.name() == "Watch" { None } else { responses.next().await };
-        let status = if let Some(Err(status)) = &first { http_status(status.code()) } else { StatusCode::OK };
-        let lines = futures::stream::iter(first).chain(responses).map(|response| {
-            let line = match response.and_then(|response| render(&response)) {
-                Ok(json) => [br#"{"result":"#, &json[..], b"}\n"].concat(),
-                Err(status) => format!("{}\n", stream_error(&status)).into_bytes(),
-            };
-            Ok::<_, Status>(Frame::data(Bytes::from(line)))
-        });
-        Ok(page(status, "application/json", Body::new(StreamBody::new(lines))))
+        let first = if method.name() == "Observe" || method.name() == "Watch" {
+            None
+        } else {
+            responses.next().await
+        };
+        let status = if let Some(Err(status)) = &first {
+            http_status(status.code())
+        } else {
+            StatusCode::OK
+        };
+        let lines = futures::stream::iter(first)
+            .chain(responses)
+            .map(|response| {
+                let line = match response.and_then(|response| render(&response)) {
+                    Ok(json) => [br#"{"result":"#, &json[..], b"}\n"].concat(),
+                    Err(status) => format!("{}\n", stream_error(&status)).into_bytes(),
+                };
+                Ok::<_, Status>(Frame::data(Bytes::from(line)))
+            });
+        Ok(page(
+            status,
+            "application/json",
+            Body::new(StreamBody::new(lines)),
+        ))
     }
 }
 
 /// Reads up to `count` messages. Unknown fields are ignored.
-fn parse(body: &[u8], descriptor: &MessageDescriptor, count: usize) -> Result<Vec<DynamicMessage>, Status> {
+fn parse(
+    body: &[u8],
+    descriptor: &MessageDescriptor,
+    count: usize,
+) -> Result<Vec<DynamicMessage>, Status> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let values = serde_json::Deserializer::from_slice(body).into_iter::<Value>().take(count + 1);
-    let messages = values.map(|value| DynamicMessage::deserialize_with_options(descriptor.clone(), value?, &options));
-    let wrong =
-        |why: &dyn std::fmt::Display| Status::invalid_argument(format!("the body is no {}: {why}", descriptor.name()));
-    let messages: Vec<_> = messages.collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
-    if messages.len() > count { Err(wrong(&format_args!("it has more messages than {count}"))) } else { Ok(messages) }
+    let values = serde_json::Deserializer::from_slice(body)
+        .into_iter::<Value>()
+        .take(count + 1);
+    let messages = values.map(|value| {
+        DynamicMessage::deserialize_with_options(descriptor.clone(), value?, &options)
+    });
+    let wrong = |why: &dyn std::fmt::Display| {
+        Status::invalid_argument(format!("the body is no {}: {why}", descriptor.name()))
+    };
+    let messages: Vec<_> = messages
+        .collect::<Result<_, _>>()
+        .map_err(|error| wrong(&error))?;
+    if messages.len() > count {
+        Err(wrong(&format_args!("it has more messages than {count}")))
+    } else {
+        Ok(messages)
+    }
 }
 
 fn render(message: &DynamicMessage) -> Result<Vec<u8>, Status> {
-    let (mut serializer, options) =
-        (serde_json::Serializer::new(Vec::new()), SerializeOptions::new().use_proto_field_name(true));
-    message.serialize_with_options(&mut serializer, &options).map_err(|error| Status::internal(error.to_string()))?;
+    let (mut serializer, options) = (
+        serde_json::Serializer::new(Vec::new()),
+        SerializeOptions::new().use_proto_field_name(true),
+    );
+    message
+        .serialize_with_options(&mut serializer, &options)
+        .map_err(|error| Status::internal(error.to_string()))?;
     Ok(serializer.into_inner())
 }
 
@@ -144,8 +204,9 @@ fn metadata_of(headers: &HeaderMap) -> MetadataMap {
         ("grpc-metadata-token", "token"),
         ("grpc-metadata-hasleader", "hasleader"),
     ];
-    let passed =
-        passed.into_iter().filter_map(|(from, to)| Some((HeaderName::from_static(to), headers.get(from)?.clone())));
+    let passed = passed
+        .into_iter()
+        .filter_map(|(from, to)| Some((HeaderName::from_static(to), headers.get(from)?.clone())));
     MetadataMap::from_headers(passed.collect())
 }
 
@@ -153,7 +214,10 @@ fn metadata_of(headers: &HeaderMap) -> MetadataMap {
 #[must_use]
 pub fn error_page(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
-    json_page(http_status(status.code()), &json!({"error": message, "code": code, "message": message}))
+    json_page(
+        http_status(status.code()),
+        &json!({"error": message, "code": code, "message": message}),
+    )
 }
 
 fn stream_error(status: &Status) -> Value {
@@ -165,7 +229,9 @@ fn stream_error(status: &Status) -> Value {
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
@@ -202,8 +268,14 @@ impl Encoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
-    fn encode(&mut self, message: DynamicMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+    fn encode(
+        &mut self,
+        message: DynamicMessage,
+        buffer: &mut EncodeBuf<'_>,
+    ) -> Result<(), Status> {
+        message
+            .encode(buffer)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 }
 
@@ -212,7 +284,9 @@ impl Decoder for DynamicCodec {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
-        DynamicMessage::decode(self.0.clone(), buffer).map(Some).map_err(|error| Status::internal(error.to_string()))
+        DynamicMessage::decode(self.0.clone(), buffer)
+            .map(Some)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 }
 
@@ -223,23 +297,41 @@ mod tests {
     #[test]
     fn every_call_of_etcd_has_a_path() {
         let paths = PATHS.iter().flat_map(|(_, methods)| methods.iter());
-        let served: Vec<_> = paths.map(|(path, _)| method_at(&format!("/v3/{path}")).expect(path)).collect();
-        let all = DESCRIPTORS.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-        let missing: Vec<_> =
-            all.filter(|method| !served.contains(method)).map(|method| method.name().to_owned()).collect();
+        let served: Vec<_> = paths
+            .map(|(path, _)| method_at(&format!("/v3/{path}")).expect(path))
+            .collect();
+        let all = DESCRIPTORS
+            .services()
+            .flat_map(|service| service.methods().collect::<Vec<_>>());
+        let missing: Vec<_> = all
+            .filter(|method| !served.contains(method))
+            .map(|method| method.name().to_owned())
+            .collect();
         assert_eq!(missing, ["RangeStream", "Step"]);
     }
 
     #[test]
     fn numbers_come_in_either_form_and_go_out_as_strings_without_zeros() {
         let put = method_at("/v3beta/kv/put").unwrap().input();
-        let parsed =
-            parse(br#"{"key": "YQ==", "lease": 7, "prevKv": false, "retry": 1} {"lease": "8"}"#, &put, 2).unwrap();
-        let rendered: Vec<_> =
-            parsed.iter().map(|message| String::from_utf8(render(message).unwrap()).unwrap()).collect();
-        assert_eq!(rendered, [r#"{"key":"YQ==","lease":"7"}"#, r#"{"lease":"8"}"#]);
+        let parsed = parse(
+            br#"{"key": "YQ==", "lease": 7, "prevKv": false, "retry": 1} {"lease": "8"}"#,
+            &put,
+            2,
+        )
+        .unwrap();
+        let rendered: Vec<_> = parsed
+            .iter()
+            .map(|message| String::from_utf8(render(message).unwrap()).unwrap())
+            .collect();
+        assert_eq!(
+            rendered,
+            [r#"{"key":"YQ==","lease":"7"}"#, r#"{"lease":"8"}"#]
+        );
         for wrong in [&b"{} {}"[..], b"{\"key\": \"%\"}", b"[", &[b'['; 1000]] {
-            assert_eq!(parse(wrong, &put, 1).unwrap_err().code(), Code::InvalidArgument);
+            assert_eq!(
+                parse(wrong, &put, 1).unwrap_err().code(),
+                Code::InvalidArgument
+            );
         }
     }
 }

@@ -47,7 +47,9 @@ impl Http {
     #[must_use]
     pub fn serves(path: &str) -> bool {
         matches!(path, "/version" | "/health")
-            || ["/v3/", "/v3beta/", "/v2/"].iter().any(|start| path.starts_with(start))
+            || ["/v3/", "/v3beta/", "/v2/"]
+                .iter()
+                .any(|start| path.starts_with(start))
     }
 
     /// Answers a request. Its extensions are passed on to the gRPC calls that it makes.
@@ -57,29 +59,46 @@ impl Http {
             return probe.answer(&self.etcd, &method, None).await.map(whole);
         }
         let (path, headers) = (request.uri().path(), request.headers());
-        let is_from_page =
-            headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|site| site != "none");
+        let is_from_page = headers.contains_key(ORIGIN)
+            || headers
+                .get("sec-fetch-site")
+                .is_some_and(|site| site != "none");
         if is_from_page {
-            return error_page(&Status::permission_denied("a web page may not call etcd's API"));
+            return error_page(&Status::permission_denied(
+                "a web page may not call etcd's API",
+            ));
         }
         if !path.starts_with("/v2/") {
-            return self.gateway(request).await.unwrap_or_else(|status| error_page(&status));
+            return self
+                .gateway(request)
+                .await
+                .unwrap_or_else(|status| error_page(&status));
         }
         if self.has_v2 {
             return self.v2(request).await;
         }
-        json_page(StatusCode::NOT_IMPLEMENTED, &json!({"message": "the v2 API is off; use v3, or serve --etcd-v2"}))
+        json_page(
+            StatusCode::NOT_IMPLEMENTED,
+            &json!({"message": "the v2 API is off; use v3, or serve --etcd-v2"}),
+        )
     }
 
     /// Reads a body, in which values take up to three times their size.
     async fn body_of(&self, body: Body) -> Result<Bytes, Status> {
         let limited = Limited::new(body, 3 * self.etcd.options().max_request_bytes + (64 << 10));
-        let whole = tokio::time::timeout(std::time::Duration::from_secs(30), limited.collect()).await;
-        match whole.map_err(|_| Status::deadline_exceeded("the request's body has not ended within 30 s"))? {
+        let whole =
+            tokio::time::timeout(std::time::Duration::from_secs(30), limited.collect()).await;
+        match whole.map_err(|_| {
+            Status::deadline_exceeded("the request's body has not ended within 30 s")
+        })? {
             Ok(whole) => Ok(whole.to_bytes()),
-            Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(crate::Refusal::TOO_LARGE.into()),
+            Err(error) if error.is::<http_body_util::LengthLimitError>() => {
+                Err(crate::Refusal::TOO_LARGE.into())
+            }
             Err(error) if error.is::<Status>() => Err(Status::from_error(error)),
-            Err(error) => Err(Status::invalid_argument(format!("the request's body cannot be read: {error}"))),
+            Err(error) => Err(Status::invalid_argument(format!(
+                "the request's body cannot be read: {error}"
+            ))),
         }
     }
 }
@@ -98,7 +117,9 @@ impl Origin {
 }
 
 fn page<B>(status: StatusCode, content_type: &'static str, body: B) -> Response<B> {
-    let response = Response::builder().status(status).header(CONTENT_TYPE, content_type);
+    let response = Response::builder()
+        .status(status)
+        .header(CONTENT_TYPE, content_type);
     response
         .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(CACHE_CONTROL, "no-store")

@@ -43,8 +43,12 @@ enum Check {
 }
 
 const LIVE_CHECKS: &[Check] = &[Check::SerializableRead];
-const READY_CHECKS: &[Check] =
-    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const READY_CHECKS: &[Check] = &[
+    Check::DataCorruption,
+    Check::SerializableRead,
+    Check::LinearizableRead,
+    Check::NonLearner,
+];
 
 impl Check {
     fn name(self) -> &'static str {
@@ -74,7 +78,9 @@ impl Probe {
     /// Returns `None` if `uri` is not one of the pages.
     #[must_use]
     pub fn of(uri: &Uri) -> Option<Probe> {
-        let one = |checks: &[Check], name: &str| checks.iter().copied().find(|check| check.name() == name);
+        let one = |checks: &[Check], name: &str| {
+            checks.iter().copied().find(|check| check.name() == name)
+        };
         let parts: Vec<_> = uri.path().split('/').collect();
         let page = match parts[..] {
             ["", "version"] => Page::Version,
@@ -86,7 +92,9 @@ impl Probe {
             _ => return None,
         };
         let query = uri.query().unwrap_or_default();
-        let parameters = url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        let parameters = url::form_urlencoded::parse(query.as_bytes())
+            .into_owned()
+            .collect();
         Some(Probe { page, parameters })
     }
 
@@ -99,19 +107,35 @@ impl Probe {
 
     /// Runs the checks, and returns the page. If the host gives a reason why it is `not_ready`, the check
     /// `linearizable_read` fails with that reason.
-    pub async fn answer(&self, etcd: &Etcd, method: &Method, not_ready: Option<&str>) -> Response<Bytes> {
+    pub async fn answer(
+        &self,
+        etcd: &Etcd,
+        method: &Method,
+        not_ready: Option<&str>,
+    ) -> Response<Bytes> {
         if method != Method::GET {
-            let mut refusal = page(StatusCode::METHOD_NOT_ALLOWED, JSON, r#"{"message":"this page takes GET"}"#.into());
-            refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
+            let mut refusal = page(
+                StatusCode::METHOD_NOT_ALLOWED,
+                JSON,
+                r#"{"message":"this page takes GET"}"#.into(),
+            );
+            refusal
+                .headers_mut()
+                .insert(ALLOW, HeaderValue::from_static("GET"));
             return refusal;
         }
         let checks: Vec<Check> = match self.page {
             Page::Version => {
-                let versions = json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION});
+                let versions =
+                    json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION});
                 return page(StatusCode::OK, JSON, versions.to_string().into());
             }
             Page::Health => return self.health(etcd).await,
-            Page::All(checks) => checks.iter().copied().filter(|check| !self.excludes(check.name())).collect(),
+            Page::All(checks) => checks
+                .iter()
+                .copied()
+                .filter(|check| !self.excludes(check.name()))
+                .collect(),
             Page::One(check) => vec![check],
         };
         let mut report = String::new();
@@ -126,7 +150,11 @@ impl Probe {
             }
         }
         if has_failed {
-            return page(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{report}\n").into());
+            return page(
+                StatusCode::SERVICE_UNAVAILABLE,
+                TEXT,
+                format!("{report}\n").into(),
+            );
         }
         if self.first("verbose").is_none() {
             report.clear();
@@ -137,7 +165,11 @@ impl Probe {
     async fn health(&self, etcd: &Etcd) -> Response<Bytes> {
         let reason = self.find_illness(etcd).await.err().unwrap_or_default();
         let is_healthy = reason.is_empty();
-        let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let status = if is_healthy {
+            StatusCode::OK
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        };
         let content = json!({"health": is_healthy.to_string(), "reason": reason});
         page(status, JSON, content.to_string().into())
     }
@@ -162,11 +194,16 @@ impl Probe {
     }
 
     fn first(&self, wanted: &str) -> Option<&str> {
-        self.parameters.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
+        self.parameters
+            .iter()
+            .find(|(name, _)| name == wanted)
+            .map(|(_, value)| value.as_str())
     }
 
     fn excludes(&self, excluded: &str) -> bool {
-        self.parameters.iter().any(|(name, value)| name == "exclude" && value == excluded)
+        self.parameters
+            .iter()
+            .any(|(name, value)| name == "exclude" && value == excluded)
     }
 }
 
@@ -174,7 +211,8 @@ impl Etcd {
     /// Whether the alarm CORRUPT is raised, under which the keys can be neither read nor written.
     #[must_use]
     pub fn is_marked_corrupt(&self) -> bool {
-        self.applied().is_ok_and(|snapshot| snapshot.state.has_alarm(AlarmType::Corrupt))
+        self.applied()
+            .is_ok_and(|snapshot| snapshot.state.has_alarm(AlarmType::Corrupt))
     }
 }
 
@@ -182,7 +220,9 @@ impl Etcd {
 async fn run(etcd: &Etcd, check: Check, not_ready: Option<&str>) -> Result<(), String> {
     let reason = |status: Status| status.message().to_owned();
     match check {
-        Check::DataCorruption if etcd.is_marked_corrupt() => Err("alarm activated: CORRUPT".to_owned()),
+        Check::DataCorruption if etcd.is_marked_corrupt() => {
+            Err("alarm activated: CORRUPT".to_owned())
+        }
         Check::NonLearner if !is_voter(etcd) => Err("not supported for learner".to_owned()),
         Check::DataCorruption | Check::NonLearner => Ok(()),
         Check::SerializableRead => etcd.applied().map(drop).map_err(reason),
@@ -195,10 +235,15 @@ async fn run(etcd: &Etcd, check: Check, not_ready: Option<&str>) -> Result<(), S
 
 fn is_voter(etcd: &Etcd) -> bool {
     let own_id = etcd.node().engine().identity().raft_id.0;
-    etcd.node().members().iter().any(|member| member.raft_id == own_id && member.voter)
+    etcd.node()
+        .members()
+        .iter()
+        .any(|member| member.raft_id == own_id && member.voter)
 }
 
 async fn read_linearizably(etcd: &Etcd) -> Result<(), Status> {
     let read = timeout(QUORUM_LIMIT, etcd.node().read(Consistency::Linearizable)).await;
-    read.map_err(|_| Refusal::TIMEOUT)?.map(drop).map_err(status_of)
+    read.map_err(|_| Refusal::TIMEOUT)?
+        .map(drop)
+        .map_err(status_of)
 }

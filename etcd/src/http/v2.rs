@@ -25,8 +25,9 @@ use calamus_proto::etcd::etcdserverpb::response_op::Response as Done;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    AuthenticateRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, MemberListRequest,
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    AuthenticateRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest,
+    MemberListRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_proto::etcd::mvccpb::event::EventType;
@@ -46,11 +47,23 @@ const NOT_FOUND: Kind = (StatusCode::NOT_FOUND, 100, "Key not found");
 const COMPARE_FAILED: Kind = (StatusCode::PRECONDITION_FAILED, 101, "Compare failed");
 const EXISTS: Kind = (StatusCode::PRECONDITION_FAILED, 105, "Key already exists");
 const ROOT: Kind = (StatusCode::FORBIDDEN, 107, "Root is read only");
-const UNAUTHORIZED: Kind = (StatusCode::UNAUTHORIZED, 110, "The request requires user authentication");
+const UNAUTHORIZED: Kind = (
+    StatusCode::UNAUTHORIZED,
+    110,
+    "The request requires user authentication",
+);
 const INVALID: Kind = (StatusCode::BAD_REQUEST, 209, "Invalid field");
 /// The only one that clients try again.
-const INTERNAL: Kind = (StatusCode::INTERNAL_SERVER_ERROR, 300, "Raft Internal Error");
-const CLEARED: Kind = (StatusCode::BAD_REQUEST, 401, "The event in requested index is outdated and cleared");
+const INTERNAL: Kind = (
+    StatusCode::INTERNAL_SERVER_ERROR,
+    300,
+    "Raft Internal Error",
+);
+const CLEARED: Kind = (
+    StatusCode::BAD_REQUEST,
+    401,
+    "The event in requested index is outdated and cleared",
+);
 
 /// With its cause.
 struct Failure(Kind, String);
@@ -59,7 +72,9 @@ impl From<Status> for Failure {
     fn from(status: Status) -> Failure {
         let kind = match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => UNAUTHORIZED,
-            _ if Refusal::USER_EMPTY.is(&status) || Refusal::AUTH_FAILED.is(&status) => UNAUTHORIZED,
+            _ if Refusal::USER_EMPTY.is(&status) || Refusal::AUTH_FAILED.is(&status) => {
+                UNAUTHORIZED
+            }
             Code::InvalidArgument | Code::OutOfRange => INVALID,
             _ => INTERNAL,
         };
@@ -80,18 +95,38 @@ struct Call {
 impl Http {
     pub(super) async fn v2(&self, request: Request<Body>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let origin = Origin { metadata: MetadataMap::new(), extensions: parts.extensions };
-        let mut call = Call { grpc: self.grpc.clone(), origin, key: Bytes::new(), fields: HashMap::new(), index: 0 };
+        let origin = Origin {
+            metadata: MetadataMap::new(),
+            extensions: parts.extensions,
+        };
+        let mut call = Call {
+            grpc: self.grpc.clone(),
+            origin,
+            key: Bytes::new(),
+            fields: HashMap::new(),
+            index: 0,
+        };
         let run = async {
-            let Some(key) =
-                parts.uri.path().strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'))
+            let Some(key) = parts
+                .uri
+                .path()
+                .strip_prefix("/v2/keys")
+                .filter(|key| key.is_empty() || key.starts_with('/'))
             else {
                 return call.machines(parts.uri.path()).await;
             };
             let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();
-            let names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
-            call.key = names.flat_map(|name| b"/".iter().chain(name)).copied().collect();
-            let (query, form) = (parts.uri.query().unwrap_or_default().as_bytes(), self.body_of(body).await?);
+            let names = key
+                .split(|byte| *byte == b'/')
+                .filter(|name| !name.is_empty());
+            call.key = names
+                .flat_map(|name| b"/".iter().chain(name))
+                .copied()
+                .collect();
+            let (query, form) = (
+                parts.uri.query().unwrap_or_default().as_bytes(),
+                self.body_of(body).await?,
+            );
             call.fields = url::form_urlencoded::parse(query)
                 .chain(url::form_urlencoded::parse(&form))
                 .map(|(name, value)| (name.into(), value.into()))
@@ -111,8 +146,16 @@ impl Http {
         let mut response = run.await.unwrap_or_else(|Failure((status, code, message), cause)| {
             json_page(status, &json!({"errorCode": code, "message": message, "cause": cause, "index": call.index}))
         });
-        let (ids, headers) = (self.etcd.header(0).unwrap_or_default(), response.headers_mut());
-        headers.insert("x-etcd-cluster-id", format!("{:x}", ids.cluster_id).try_into().expect("hex digits are ASCII"));
+        let (ids, headers) = (
+            self.etcd.header(0).unwrap_or_default(),
+            response.headers_mut(),
+        );
+        headers.insert(
+            "x-etcd-cluster-id",
+            format!("{:x}", ids.cluster_id)
+                .try_into()
+                .expect("hex digits are ASCII"),
+        );
         headers.insert("x-raft-term", ids.raft_term.into());
         headers.insert("x-etcd-index", call.index.into());
         response
@@ -120,20 +163,29 @@ impl Http {
 }
 
 fn unsupported(what: &str) -> Failure {
-    Failure(INVALID, format!("Calamus serves only a part of the v2 API, without {what}; use v3"))
+    Failure(
+        INVALID,
+        format!("Calamus serves only a part of the v2 API, without {what}; use v3"),
+    )
 }
 
 impl Call {
     fn is(&self, flag: &str) -> bool {
-        self.fields.get(flag).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        self.fields
+            .get(flag)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
     /// An empty field and 0 count as missing.
     fn number(&self, name: &str) -> Result<Option<i64>, Failure> {
-        let Some(text) = self.fields.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
+        let Some(text) = self.fields.get(name).filter(|text| !text.is_empty()) else {
+            return Ok(None);
+        };
         let number = text.parse().ok().filter(|number| *number >= 0);
-        Ok(Some(number.ok_or_else(|| Failure(INVALID, format!("{name} is not a number")))?)
-            .filter(|number| *number > 0))
+        Ok(
+            Some(number.ok_or_else(|| Failure(INVALID, format!("{name} is not a number")))?)
+                .filter(|number| *number > 0),
+        )
     }
 
     fn fails(&self, kind: Kind) -> Failure {
@@ -147,24 +199,51 @@ impl Call {
         let listed = ClusterClient::new(self.grpc.clone())
             .member_list(self.origin.request(MemberListRequest::default()))
             .await?;
-        let urls: Vec<_> = listed.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-        Ok(page(StatusCode::OK, "text/plain; charset=utf-8", whole(urls.join(", "))))
+        let urls: Vec<_> = listed
+            .into_inner()
+            .members
+            .into_iter()
+            .flat_map(|member| member.client_ur_ls)
+            .collect();
+        Ok(page(
+            StatusCode::OK,
+            "text/plain; charset=utf-8",
+            whole(urls.join(", ")),
+        ))
     }
 
     async fn sign_in(&mut self, headers: &HeaderMap) -> Result<(), Failure> {
-        let Some(basic) = headers.get("authorization").and_then(|value| value.as_bytes().strip_prefix(b"Basic "))
+        let Some(basic) = headers
+            .get("authorization")
+            .and_then(|value| value.as_bytes().strip_prefix(b"Basic "))
         else {
             return Ok(());
         };
-        let text =
-            BASE64_STANDARD.decode(basic).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
-        let (name, password) = text.split_once(':').ok_or_else(|| self.fails(UNAUTHORIZED))?;
-        let request = self.origin.request(AuthenticateRequest { name: name.to_owned(), password: password.to_owned() });
-        match AuthClient::new(self.grpc.clone()).authenticate(request).await {
+        let text = BASE64_STANDARD
+            .decode(basic)
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .unwrap_or_default();
+        let (name, password) = text
+            .split_once(':')
+            .ok_or_else(|| self.fails(UNAUTHORIZED))?;
+        let request = self.origin.request(AuthenticateRequest {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        });
+        match AuthClient::new(self.grpc.clone())
+            .authenticate(request)
+            .await
+        {
             Ok(signed) => drop(
-                self.origin
-                    .metadata
-                    .insert("token", signed.into_inner().token.parse().map_err(|_| self.fails(INTERNAL))?),
+                self.origin.metadata.insert(
+                    "token",
+                    signed
+                        .into_inner()
+                        .token
+                        .parse()
+                        .map_err(|_| self.fails(INTERNAL))?,
+                ),
             ),
             Err(status) if Refusal::AUTH_NOT_ENABLED.is(&status) => {}
             Err(status) => return Err(status.into()),
@@ -181,26 +260,49 @@ impl Call {
     }
 
     /// Returns whether the compares held, and the pairs that the operations read or replaced. If they fail, the key is read.
-    async fn txn(&mut self, compare: Vec<Compare>, then: Vec<Operation>) -> Result<(bool, Vec<KeyValue>), Failure> {
-        let otherwise = compare.first().map(|_| Self::range(&Span::key(&self.key))).into_iter().collect();
-        let [success, failure] =
-            [then, otherwise].map(|all: Vec<_>| all.into_iter().map(|one| RequestOp { request: Some(one) }).collect());
-        let mut kv = KvClient::new(self.grpc.clone()).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
-        let done = kv.txn(self.origin.request(TxnRequest { compare, success, failure })).await?.into_inner();
-        self.index = done.header.unwrap_or_default().revision;
-        let pairs = done.responses.into_iter().flat_map(|one| match one.response {
-            Some(Done::ResponseRange(range)) => range.kvs,
-            Some(Done::ResponsePut(put)) => put.prev_kv.into_iter().collect(),
-            Some(Done::ResponseDeleteRange(delete)) => delete.prev_kvs,
-            Some(Done::ResponseTxn(_)) | None => Vec::new(),
+    async fn txn(
+        &mut self,
+        compare: Vec<Compare>,
+        then: Vec<Operation>,
+    ) -> Result<(bool, Vec<KeyValue>), Failure> {
+        let otherwise = compare
+            .first()
+            .map(|_| Self::range(&Span::key(&self.key)))
+            .into_iter()
+            .collect();
+        let [success, failure] = [then, otherwise].map(|all: Vec<_>| {
+            all.into_iter()
+                .map(|one| RequestOp { request: Some(one) })
+                .collect()
         });
+        let mut kv = KvClient::new(self.grpc.clone())
+            .max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
+        let done = kv
+            .txn(self.origin.request(TxnRequest {
+                compare,
+                success,
+                failure,
+            }))
+            .await?
+            .into_inner();
+        self.index = done.header.unwrap_or_default().revision;
+        let pairs = done
+            .responses
+            .into_iter()
+            .flat_map(|one| match one.response {
+                Some(Done::ResponseRange(range)) => range.kvs,
+                Some(Done::ResponsePut(put)) => put.prev_kv.into_iter().collect(),
+                Some(Done::ResponseDeleteRange(delete)) => delete.prev_kvs,
+                Some(Done::ResponseTxn(_)) | None => Vec::new(),
+            });
         Ok((done.succeeded, pairs.collect()))
     }
 
     /// The key itself, unless it is the root, and the keys below it.
     fn spans(&self, with_children: bool) -> impl Iterator<Item = Span> + use<> {
         let own = (!self.key.is_empty()).then(|| Span::key(&self.key));
-        own.into_iter().chain(with_children.then(|| Span::below(&self.key)))
+        own.into_iter()
+            .chain(with_children.then(|| Span::below(&self.key)))
     }
 
     async fn get(&mut self) -> Result<Value, Failure> {
@@ -222,8 +324,10 @@ impl Call {
         }
         let mut nodes: Vec<Value> = Vec::new();
         for pair in &pairs {
-            let deeper =
-                pair.key[self.key.len() + 1..].iter().position(|byte| *byte == b'/').filter(|_| !self.is("recursive"));
+            let deeper = pair.key[self.key.len() + 1..]
+                .iter()
+                .position(|byte| *byte == b'/')
+                .filter(|_| !self.is("recursive"));
             let node = match deeper {
                 Some(end) => {
                     json!({"key": String::from_utf8_lossy(&pair.key[..self.key.len() + 1 + end]), "dir": true})
@@ -233,14 +337,22 @@ impl Call {
             nodes.push(node);
         }
         nodes.dedup();
-        Ok(json!({"action": "get", "node": {"key": String::from_utf8_lossy(&self.key), "dir": true, "nodes": nodes}}))
+        Ok(
+            json!({"action": "get", "node": {"key": String::from_utf8_lossy(&self.key), "dir": true, "nodes": nodes}}),
+        )
     }
 
     async fn node_with_ttl(&self, pair: &KeyValue) -> Result<Value, Failure> {
         let mut node = node(pair);
         if pair.lease != 0 {
-            let request = self.origin.request(LeaseTimeToLiveRequest { id: pair.lease, keys: false });
-            let lease = LeaseClient::new(self.grpc.clone()).lease_time_to_live(request).await?.into_inner();
+            let request = self.origin.request(LeaseTimeToLiveRequest {
+                id: pair.lease,
+                keys: false,
+            });
+            let lease = LeaseClient::new(self.grpc.clone())
+                .lease_time_to_live(request)
+                .await?
+                .into_inner();
             // v2 rounds up.
             node["ttl"] = (lease.ttl + 1).min(lease.granted_ttl).into();
         }
@@ -250,24 +362,44 @@ impl Call {
     fn compares(&self) -> Result<Vec<Compare>, Failure> {
         let compare = |result: CompareResult, target: CompareTarget, operand| {
             let (result, target, key) = (result.into(), target.into(), self.key.clone());
-            Compare { result, target, key, target_union: Some(operand), range_end: Bytes::new() }
+            Compare {
+                result,
+                target,
+                key,
+                target_union: Some(operand),
+                range_end: Bytes::new(),
+            }
         };
-        let exists = self
+        let exists = self.fields.get("prevExist").map(|_| {
+            if self.is("prevExist") {
+                CompareResult::Greater
+            } else {
+                CompareResult::Equal
+            }
+        });
+        let exists =
+            exists.map(|result| compare(result, CompareTarget::Version, TargetUnion::Version(0)));
+        let value = self
             .fields
-            .get("prevExist")
-            .map(|_| if self.is("prevExist") { CompareResult::Greater } else { CompareResult::Equal });
-        let exists = exists.map(|result| compare(result, CompareTarget::Version, TargetUnion::Version(0)));
-        let value = self.fields.get("prevValue").map(|value| TargetUnion::Value(value.clone().into()));
+            .get("prevValue")
+            .map(|value| TargetUnion::Value(value.clone().into()));
         let value = value.map(|value| compare(CompareResult::Equal, CompareTarget::Value, value));
-        let index = self
-            .number("prevIndex")?
-            .map(|index| compare(CompareResult::Equal, CompareTarget::Mod, TargetUnion::ModRevision(index)));
+        let index = self.number("prevIndex")?.map(|index| {
+            compare(
+                CompareResult::Equal,
+                CompareTarget::Mod,
+                TargetUnion::ModRevision(index),
+            )
+        });
         Ok([exists, value, index].into_iter().flatten().collect())
     }
 
     /// Runs operations under the request's conditions. Returns the pairs that they replaced, and whether a value or an
     /// index was compared.
-    async fn write(&mut self, operations: Vec<Operation>) -> Result<(Vec<KeyValue>, bool), Failure> {
+    async fn write(
+        &mut self,
+        operations: Vec<Operation>,
+    ) -> Result<(Vec<KeyValue>, bool), Failure> {
         let compares = self.compares()?;
         let has_compared = compares.len() > usize::from(self.fields.contains_key("prevExist"));
         match self.txn(compares, operations).await? {
@@ -278,13 +410,26 @@ impl Call {
     }
 
     async fn put(&mut self) -> Result<(StatusCode, Value), Failure> {
-        let (ttl, value) = (self.number("ttl")?, Bytes::from(self.fields.get("value").cloned().unwrap_or_default()));
-        let mut put = PutRequest { key: self.key.clone(), value, prev_kv: true, ..PutRequest::default() };
+        let (ttl, value) = (
+            self.number("ttl")?,
+            Bytes::from(self.fields.get("value").cloned().unwrap_or_default()),
+        );
+        let mut put = PutRequest {
+            key: self.key.clone(),
+            value,
+            prev_kv: true,
+            ..PutRequest::default()
+        };
         if let Some(ttl) = ttl {
             let grant = self.origin.request(LeaseGrantRequest { ttl, id: 0 });
-            put.lease = LeaseClient::new(self.grpc.clone()).lease_grant(grant).await?.into_inner().id;
+            put.lease = LeaseClient::new(self.grpc.clone())
+                .lease_grant(grant)
+                .await?
+                .into_inner()
+                .id;
         }
-        let (mut previous, has_compared) = self.write(vec![Operation::RequestPut(put.clone())]).await?;
+        let (mut previous, has_compared) =
+            self.write(vec![Operation::RequestPut(put.clone())]).await?;
         let action = match self.fields.get("prevExist") {
             _ if has_compared => "compareAndSwap",
             Some(_) if self.is("prevExist") => "update",
@@ -292,7 +437,9 @@ impl Call {
             None => "set",
         };
         let previous = previous.pop();
-        let create_revision = previous.as_ref().map_or(self.index, |pair| pair.create_revision);
+        let create_revision = previous
+            .as_ref()
+            .map_or(self.index, |pair| pair.create_revision);
         let new = KeyValue {
             key: put.key,
             value: put.value,
@@ -304,24 +451,50 @@ impl Call {
         if let Some(ttl) = ttl {
             answer["node"]["ttl"] = ttl.into();
         }
-        Ok((if previous.is_some() { StatusCode::OK } else { StatusCode::CREATED }, answer))
+        Ok((
+            if previous.is_some() {
+                StatusCode::OK
+            } else {
+                StatusCode::CREATED
+            },
+            answer,
+        ))
     }
 
     async fn delete(&mut self) -> Result<Value, Failure> {
         if self.key.is_empty() {
             return Err(Failure(ROOT, "/".to_owned()));
         }
-        let delete = |span: Span| DeleteRangeRequest { range_end: span.range_end(), key: span.start, prev_kv: true };
-        let operations = self.spans(self.is("recursive")).map(delete).map(Operation::RequestDeleteRange).collect();
+        let delete = |span: Span| DeleteRangeRequest {
+            range_end: span.range_end(),
+            key: span.start,
+            prev_kv: true,
+        };
+        let operations = self
+            .spans(self.is("recursive"))
+            .map(delete)
+            .map(Operation::RequestDeleteRange)
+            .collect();
         let (previous, has_compared) = self.write(operations).await?;
         let first = previous.first().ok_or_else(|| self.fails(NOT_FOUND))?;
-        let (key, action) =
-            (String::from_utf8_lossy(&self.key), if has_compared { "compareAndDelete" } else { "delete" });
-        let mut gone = json!({"key": key, "modifiedIndex": self.index, "createdIndex": first.create_revision});
+        let (key, action) = (
+            String::from_utf8_lossy(&self.key),
+            if has_compared {
+                "compareAndDelete"
+            } else {
+                "delete"
+            },
+        );
+        let mut gone =
+            json!({"key": key, "modifiedIndex": self.index, "createdIndex": first.create_revision});
         if first.key != self.key {
             gone["dir"] = true.into();
         }
-        Ok(change(action, gone, Some(first).filter(|first| first.key == self.key)))
+        Ok(change(
+            action,
+            gone,
+            Some(first).filter(|first| first.key == self.key),
+        ))
     }
 
     async fn wait(&mut self) -> Result<Value, Failure> {
@@ -334,22 +507,42 @@ impl Call {
                 prev_kv: true,
                 ..Default::default()
             };
-            WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+            WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            }
         };
-        let last = self.spans(self.is("recursive")).last().ok_or_else(|| unsupported("a wait for the root alone"))?;
+        let last = self
+            .spans(self.is("recursive"))
+            .last()
+            .ok_or_else(|| unsupported("a wait for the root alone"))?;
         let request = self.origin.request(futures::stream::iter([create(last)]));
-        let mut responses = WatchClient::new(self.grpc.clone()).watch(request).await?.into_inner();
+        let mut responses = WatchClient::new(self.grpc.clone())
+            .watch(request)
+            .await?
+            .into_inner();
         while let Some(response) = responses.message().await? {
             self.index = self.index.max(response.header.unwrap_or_default().revision);
             if response.canceled {
                 return Err(Failure(
-                    if response.compact_revision > 0 { CLEARED } else { UNAUTHORIZED },
+                    if response.compact_revision > 0 {
+                        CLEARED
+                    } else {
+                        UNAUTHORIZED
+                    },
                     response.cancel_reason,
                 ));
             }
             if let Some(event) = response.events.first() {
-                let action = if event.r#type() == EventType::Put { "set" } else { "delete" };
-                return Ok(change(action, node(&event.kv.clone().unwrap_or_default()), event.prev_kv.as_ref()));
+                let action = if event.r#type() == EventType::Put {
+                    "set"
+                } else {
+                    "delete"
+                };
+                return Ok(change(
+                    action,
+                    node(&event.kv.clone().unwrap_or_default()),
+                    event.prev_kv.as_ref(),
+                ));
             }
         }
         Err(self.fails(INTERNAL))
@@ -357,7 +550,10 @@ impl Call {
 }
 
 fn node(pair: &KeyValue) -> Value {
-    let (key, value) = (String::from_utf8_lossy(&pair.key), String::from_utf8_lossy(&pair.value));
+    let (key, value) = (
+        String::from_utf8_lossy(&pair.key),
+        String::from_utf8_lossy(&pair.value),
+    );
     json!({"key": key, "value": value, "modifiedIndex": pair.mod_revision, "createdIndex": pair.create_revision})
 }
 

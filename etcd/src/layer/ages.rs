@@ -55,7 +55,10 @@ impl Ages {
 
     /// The newest revision that is known to be older than `retention`.
     pub fn newest_beyond(&self, retention: Duration, now: Duration) -> Option<i64> {
-        let sample = self.samples.iter().rfind(|sample| sample.age(now) >= retention)?;
+        let sample = self
+            .samples
+            .iter()
+            .rfind(|sample| sample.age(now) >= retention)?;
         Some(sample.revision)
     }
 
@@ -71,9 +74,13 @@ impl Ages {
     /// Moves to the led time `now`, and drops the samples of compacted revisions.
     pub fn advance(&mut self, state: &State, retention: Duration, now: Duration) {
         self.led_millis = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        self.samples.retain(|sample| sample.revision > state.oldest());
+        self.samples
+            .retain(|sample| sample.revision > state.oldest());
         if self.lacks_sample(state, retention, now) {
-            self.samples.push(Sample { led_millis: self.led_millis, revision: state.revision });
+            self.samples.push(Sample {
+                led_millis: self.led_millis,
+                revision: state.revision,
+            });
         }
     }
 }
@@ -93,7 +100,10 @@ mod tests {
             ages.advance(&state, retention, now);
             state.compacted = ages.newest_beyond(retention, now).or(state.compacted);
             let kept_seconds = state.revision - state.oldest();
-            assert!(second < 40 || (40..=42).contains(&kept_seconds), "{kept_seconds} s at {second} s");
+            assert!(
+                second < 40 || (40..=42).contains(&kept_seconds),
+                "{kept_seconds} s at {second} s"
+            );
             assert!(ages.samples.len() <= 22);
         }
     }

@@ -36,7 +36,10 @@ impl FromStr for Retention {
 
     /// Reads `30m` or `10000 revisions`. A bare number is refused, because etcd takes it for hours or for revisions.
     fn from_str(text: &str) -> Result<Retention, String> {
-        let revisions = text.trim().strip_suffix("revisions").map(|count| count.trim().parse());
+        let revisions = text
+            .trim()
+            .strip_suffix("revisions")
+            .map(|count| count.trim().parse());
         match (revisions, humantime::parse_duration(text)) {
             (Some(Ok(count @ 1..)), _) => Ok(Retention::Revisions(count)),
             (None, Ok(age)) if age >= PAUSE => Ok(Retention::Age(age)),
@@ -58,7 +61,11 @@ pub(super) struct Compactor {
 
 impl Compactor {
     pub fn new(retention: Option<Retention>) -> Self {
-        Compactor { retention, led_time: LedTime::default(), next_check: Duration::ZERO }
+        Compactor {
+            retention,
+            led_time: LedTime::default(),
+            next_check: Duration::ZERO,
+        }
     }
 
     pub fn lead(&mut self, applied: &ReadTxn, reading: Duration) -> Result<(), LayerError> {
@@ -69,7 +76,12 @@ impl Compactor {
     }
 
     /// The revision to compact at, if it is time.
-    pub fn due(&mut self, applied: &ReadTxn, state: &State, reading: Duration) -> Result<Option<i64>, LayerError> {
+    pub fn due(
+        &mut self,
+        applied: &ReadTxn,
+        state: &State,
+        reading: Duration,
+    ) -> Result<Option<i64>, LayerError> {
         match self.retention {
             None => Ok(None),
             Some(Retention::Revisions(count)) => Ok(self.due_by_count(state, count, reading)),
@@ -92,18 +104,30 @@ impl Compactor {
     }
 
     /// Whether [`Self::store_ages`] should run. A store without history needs no writes.
-    pub fn must_store_ages(&mut self, applied: &ReadTxn, state: &State, reading: Duration) -> Result<bool, LayerError> {
-        let Some(Retention::Age(age)) = self.retention else { return Ok(false) };
+    pub fn must_store_ages(
+        &mut self,
+        applied: &ReadTxn,
+        state: &State,
+        reading: Duration,
+    ) -> Result<bool, LayerError> {
+        let Some(Retention::Age(age)) = self.retention else {
+            return Ok(false);
+        };
         if state.revision <= first_revision(state) {
             return Ok(false);
         }
         let ages = Ages::read(applied)?;
         let lacks_sample = ages.lacks_sample(state, age, self.led_time.now(reading));
-        Ok(lacks_sample || self.led_time.is_worth_storing(reading, ages.led_time(), LedTime::SHORTEST_STEP))
+        Ok(lacks_sample
+            || self
+                .led_time
+                .is_worth_storing(reading, ages.led_time(), LedTime::SHORTEST_STEP))
     }
 
     pub fn store_ages(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
-        let Some(Retention::Age(age)) = self.retention else { return Ok(()) };
+        let Some(Retention::Age(age)) = self.retention else {
+            return Ok(());
+        };
         let mut ages = Ages::read(&**writer.txn)?;
         ages.advance(writer.state, age, self.led_time.now(writer.txn.now()));
         writer.txn.frees_space();
@@ -132,7 +156,10 @@ pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     writer.txn.frees_space();
     let (mut last, mut marks, mut bytes) = (None, Vec::new(), 0);
     writer.view().changes(Position::default(), |change| {
-        if change.at.revision >= writer.state.oldest() || bytes >= SWEPT_BYTES || marks.len() >= SWEPT_MARKS {
+        if change.at.revision >= writer.state.oldest()
+            || bytes >= SWEPT_BYTES
+            || marks.len() >= SWEPT_MARKS
+        {
             return Ok(ControlFlow::Break(()));
         }
         marks.extend(change.has_mark().then(|| mark(&change.key, change.at)));
@@ -143,7 +170,9 @@ pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
         writer.txn.delete(MARKS, &mark)?;
     }
     if let Some(last) = last {
-        writer.txn.delete_range(LOG, Bound::Unbounded, Bound::Included(&last.encode()))?;
+        writer
+            .txn
+            .delete_range(LOG, Bound::Unbounded, Bound::Included(&last.encode()))?;
     }
     Ok(())
 }
@@ -159,7 +188,9 @@ mod tests {
         let mut compactions = Vec::new();
         for tenth in 0..600 {
             state.revision += 1;
-            if let Some(revision) = compactor.due_by_count(&state, 500, Duration::from_millis(100 * tenth)) {
+            if let Some(revision) =
+                compactor.due_by_count(&state, 500, Duration::from_millis(100 * tenth))
+            {
                 state.compacted = Some(revision);
                 compactions.push((tenth / 10, revision));
             }

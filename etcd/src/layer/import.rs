@@ -17,18 +17,29 @@ use crate::store::{Change, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, S
 /// Leaves room for any number of jumps.
 const MAX_REVISION: i64 = 1 << 62;
 
-pub(super) fn run(writer: &mut Writer<'_, '_>, clock: &mut Clocks, step: ImportStep) -> Result<(), LayerError> {
+pub(super) fn run(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut Clocks,
+    step: ImportStep,
+) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     let is_running = writer.state.importing == Some(step.id);
-    match step.step.ok_or_else(|| LayerError::refused("the step of the import is empty"))? {
+    match step
+        .step
+        .ok_or_else(|| LayerError::refused("the step of the import is empty"))?
+    {
         Step::Begin(_) if is_running => Ok(()),
         Step::Begin(_) => begin(writer, step.id),
         Step::Finish(_) if writer.state.imported == Some(step.id) => Ok(()),
         _ if !is_running => Err(Refusal::OTHER_IMPORT.into()),
-        Step::Leases(all) => {
-            all.leases.iter().try_for_each(|one| leases::store(writer, clock, one.id, one.ttl_seconds).map(drop))
-        }
-        Step::Versions(all) => all.versions.into_iter().try_for_each(|version| replay(writer, version)),
+        Step::Leases(all) => all
+            .leases
+            .iter()
+            .try_for_each(|one| leases::store(writer, clock, one.id, one.ttl_seconds).map(drop)),
+        Step::Versions(all) => all
+            .versions
+            .into_iter()
+            .try_for_each(|version| replay(writer, version)),
         // The host stores them.
         Step::Accounts(_) => Ok(()),
         Step::Finish(last) => finish(writer, clock, last),
@@ -39,27 +50,55 @@ fn begin(writer: &mut Writer<'_, '_>, id: u64) -> Result<(), LayerError> {
     let mut handed_out = writer.state.handed_out;
     if writer.state.importing.is_none() {
         for tree in [KEYS, LEASES] {
-            if writer.txn.tree_info(tree)?.is_some_and(|tree| tree.entries > 0) {
+            if writer
+                .txn
+                .tree_info(tree)?
+                .is_some_and(|tree| tree.entries > 0)
+            {
                 return Err(Refusal::IN_USE.into());
             }
         }
         // Revision 1 is the empty store, in every cluster.
-        handed_out = if writer.state.revision > 1 { writer.state.revision } else { 0 };
+        handed_out = if writer.state.revision > 1 {
+            writer.state.revision
+        } else {
+            0
+        };
     }
     for tree in [KEYS, LOG, MARKS, LEASES, LEASED] {
         writer.txn.drop_tree(tree)?;
     }
-    let State { format, timeline, urls, ahead_of_clock, .. } = std::mem::take(writer.state);
+    let State {
+        format,
+        timeline,
+        urls,
+        ahead_of_clock,
+        ..
+    } = std::mem::take(writer.state);
     let importing = Some(id);
-    *writer.state =
-        State { format, timeline, urls, ahead_of_clock, handed_out, revision: 1, importing, ..State::default() };
+    *writer.state = State {
+        format,
+        timeline,
+        urls,
+        ahead_of_clock,
+        handed_out,
+        revision: 1,
+        importing,
+        ..State::default()
+    };
     writer.state.store(writer.txn)
 }
 
 /// Skips a version that is there already, because its step was sent again.
-fn replay(writer: &mut Writer<'_, '_>, Version { sub, deleted, kv }: Version) -> Result<(), LayerError> {
+fn replay(
+    writer: &mut Writer<'_, '_>,
+    Version { sub, deleted, kv }: Version,
+) -> Result<(), LayerError> {
     let pair = kv.unwrap_or_default();
-    let at = Position { revision: pair.mod_revision, sub };
+    let at = Position {
+        revision: pair.mod_revision,
+        sub,
+    };
     if pair.key.is_empty() || !key_fits(&pair.key) || !(1..MAX_REVISION).contains(&at.revision) {
         let (bytes, revision) = (pair.key.len(), at.revision);
         return Err(LayerError::refused(format!(
@@ -74,9 +113,20 @@ fn replay(writer: &mut Writer<'_, '_>, Version { sub, deleted, kv }: Version) ->
         return Ok(());
     }
     let previous = writer.view().stored(&pair.key)?;
-    let new = Record { value: pair.value, created: pair.create_revision, at, version: pair.version, lease: pair.lease };
+    let new = Record {
+        value: pair.value,
+        created: pair.create_revision,
+        at,
+        version: pair.version,
+        lease: pair.lease,
+    };
     writer.state.revision = at.revision;
-    writer.record(&Change { at, key: pair.key, new: (!deleted).then_some(new), previous })
+    writer.record(&Change {
+        at,
+        key: pair.key,
+        new: (!deleted).then_some(new),
+        previous,
+    })
 }
 
 fn finish(writer: &mut Writer<'_, '_>, clock: &mut Clocks, last: Finish) -> Result<(), LayerError> {

@@ -85,7 +85,10 @@ mod tests {
     fn restores_in_any_order_pass_all_that_was_written() {
         let ahead = clock_revision(NOW) + 5 * MARGIN;
         for (imported, keeps_revision) in [(7, false), (7, true), (ahead, false), (ahead, true)] {
-            let mut state = State { revision: imported, ..State::default() };
+            let mut state = State {
+                revision: imported,
+                ..State::default()
+            };
             if !keeps_revision {
                 jump(&mut state, NOW);
             }
@@ -95,7 +98,10 @@ mod tests {
                 let seen = state.revision + 99_000;
                 state = backups[backup].clone();
                 assert!(jump(&mut state, NOW + step * SECOND));
-                assert!(state.revision > seen, "restore {step} after an import of {imported}");
+                assert!(
+                    state.revision > seen,
+                    "restore {step} after an import of {imported}"
+                );
                 backups.push(state.clone());
             }
         }
@@ -103,7 +109,10 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_behind_still_moves_each_restore_further() {
-        let backup = State { revision: clock_revision(NOW), ..State::default() };
+        let backup = State {
+            revision: clock_revision(NOW),
+            ..State::default()
+        };
         let [first, second] = [SECOND, 2 * SECOND].map(|wall_micros| {
             let mut state = backup.clone();
             assert!(!jump(&mut state, wall_micros));
@@ -114,6 +123,11 @@ mod tests {
 
     #[test]
     fn revisions_have_14_digits_for_25_years() {
-        assert_eq!(clock_revision(EPOCH_MICROS + 25 * 366 * 86_400 * SECOND).to_string().len(), 14);
+        assert_eq!(
+            clock_revision(EPOCH_MICROS + 25 * 366 * 86_400 * SECOND)
+                .to_string()
+                .len(),
+            14
+        );
     }
 }

@@ -30,12 +30,18 @@ pub(super) struct Clocks {
 
 impl Clocks {
     pub fn new() -> Self {
-        Clocks { living: LeaseClock::default(), idle: IdleTimes::new(IDLE) }
+        Clocks {
+            living: LeaseClock::default(),
+            idle: IdleTimes::new(IDLE),
+        }
     }
 
     pub fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
         let leases = View::new(applied, 0, &[], &Budget::unlimited()).leases()?;
-        let ids: Vec<u64> = leases.into_iter().map(|(id, _)| id.cast_unsigned()).collect();
+        let ids: Vec<u64> = leases
+            .into_iter()
+            .map(|(id, _)| id.cast_unsigned())
+            .collect();
         let idle_times = self.idle.lead(term, applied, now, &ids)?;
         self.living.restart(now, ids);
         self.living.inherit(idle_times);
@@ -74,14 +80,28 @@ pub(super) fn grant(
     if writer.state.format == 0 {
         writer.state.store(writer.txn)?;
     }
-    Ok(Lease { id, ttl, granted_ttl: ttl, ..Lease::default() })
+    Ok(Lease {
+        id,
+        ttl,
+        granted_ttl: ttl,
+        ..Lease::default()
+    })
 }
 
 /// Writes a lease and starts its time. Returns its time to live.
-pub(super) fn store(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64, ttl: i64) -> Result<i64, LayerError> {
+pub(super) fn store(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut Clocks,
+    id: i64,
+    ttl: i64,
+) -> Result<i64, LayerError> {
     let ttl = ttl.clamp(LEAST_TTL, MOST_TTL);
-    writer.txn.put(LEASES, &id.to_be_bytes(), &ttl.to_be_bytes())?;
-    clock.living.grant(writer.txn.now(), id.cast_unsigned(), writer.txn.id());
+    writer
+        .txn
+        .put(LEASES, &id.to_be_bytes(), &ttl.to_be_bytes())?;
+    clock
+        .living
+        .grant(writer.txn.now(), id.cast_unsigned(), writer.txn.id());
     Ok(ttl)
 }
 
@@ -104,11 +124,21 @@ pub(super) fn revoke(
     writer.delete_leased(id)
 }
 
-pub(super) fn expire(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64) -> Result<(), LayerError> {
+pub(super) fn expire(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut Clocks,
+    id: i64,
+) -> Result<(), LayerError> {
     // Otherwise it is due again later.
-    let ttl =
-        writer.view().lease(id)?.filter(|_| writer.state.deferred.is_empty() && writer.state.check_usable().is_ok());
-    if ttl.is_some_and(|ttl| clock.living.has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))) {
+    let ttl = writer
+        .view()
+        .lease(id)?
+        .filter(|_| writer.state.deferred.is_empty() && writer.state.check_usable().is_ok());
+    if ttl.is_some_and(|ttl| {
+        clock
+            .living
+            .has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))
+    }) {
         revoke(writer, clock, Revoke { id, keys: None })?;
     }
     Ok(())
@@ -119,17 +149,33 @@ fn ttl_of(writer: &Writer<'_, '_>, id: i64) -> Result<Option<i64>, LayerError> {
     if writer.state.importing.is_some() {
         return Err(Refusal::IMPORTING.into());
     }
-    if writer.state.deferred.iter().any(|delete| delete.lease == Some(id)) {
+    if writer
+        .state
+        .deferred
+        .iter()
+        .any(|delete| delete.lease == Some(id))
+    {
         return Err(Refusal::DELETING.into());
     }
     writer.view().lease(id)
 }
 
-pub(super) fn renew(writer: &mut Writer<'_, '_>, clock: &mut Clocks, id: i64) -> Result<Option<Lease>, LayerError> {
-    let Some(ttl) = ttl_of(writer, id)? else { return Ok(None) };
+pub(super) fn renew(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut Clocks,
+    id: i64,
+) -> Result<Option<Lease>, LayerError> {
+    let Some(ttl) = ttl_of(writer, id)? else {
+        return Ok(None);
+    };
     clock.living.renew(writer.txn.now(), id.cast_unsigned());
     clock.idle.clear(writer.txn, id.cast_unsigned())?;
-    Ok(Some(Lease { id, ttl, granted_ttl: ttl, ..Lease::default() }))
+    Ok(Some(Lease {
+        id,
+        ttl,
+        granted_ttl: ttl,
+        ..Lease::default()
+    }))
 }
 
 pub(super) fn describe(
@@ -137,19 +183,36 @@ pub(super) fn describe(
     clock: &mut Clocks,
     LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
 ) -> Result<Option<Lease>, LayerError> {
-    let Some(granted_ttl) = ttl_of(writer, id)? else { return Ok(None) };
+    let Some(granted_ttl) = ttl_of(writer, id)? else {
+        return Ok(None);
+    };
     if keys && !writer.state.deferred.is_empty() {
         return Err(Refusal::DELETING.into());
     }
-    let keys = writer.view().leased_keys(id, if keys { usize::MAX } else { 0 })?;
-    let ttl =
-        clock.living.remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl)).as_secs().cast_signed();
-    Ok(Some(Lease { header: None, id, ttl, granted_ttl, keys }))
+    let keys = writer
+        .view()
+        .leased_keys(id, if keys { usize::MAX } else { 0 })?;
+    let ttl = clock
+        .living
+        .remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl))
+        .as_secs()
+        .cast_signed();
+    Ok(Some(Lease {
+        header: None,
+        id,
+        ttl,
+        granted_ttl,
+        keys,
+    }))
 }
 
 /// All leases, the one that expires first at the front.
 pub(super) fn list(writer: &Writer<'_, '_>, clock: &mut Clocks) -> Result<Vec<i64>, LayerError> {
     let mut all = writer.view().leases()?;
-    all.sort_by_cached_key(|(id, ttl)| clock.living.remaining(writer.txn.now(), id.cast_unsigned(), duration(*ttl)));
+    all.sort_by_cached_key(|(id, ttl)| {
+        clock
+            .living
+            .remaining(writer.txn.now(), id.cast_unsigned(), duration(*ttl))
+    });
     Ok(all.into_iter().map(|(id, _)| id).collect())
 }

@@ -88,7 +88,11 @@ impl EtcdLayer {
         }
     }
 
-    fn dispatch(&mut self, writer: &mut Writer<'_, '_>, command: Command) -> Result<Reply, LayerError> {
+    fn dispatch(
+        &mut self,
+        writer: &mut Writer<'_, '_>,
+        command: Command,
+    ) -> Result<Reply, LayerError> {
         let mut reply = Reply::default();
         if command.changes_keys() {
             writer.state.check_usable()?;
@@ -100,11 +104,15 @@ impl EtcdLayer {
         match command {
             Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),
             Command::Compact(revision) => compaction::compact(writer, revision)?,
-            Command::Grant(grant) => reply.lease = Some(leases::grant(writer, &mut self.clock, grant)?),
+            Command::Grant(grant) => {
+                reply.lease = Some(leases::grant(writer, &mut self.clock, grant)?)
+            }
             Command::Revoke(revoke) => leases::revoke(writer, &mut self.clock, revoke)?,
             Command::Expire(id) => leases::expire(writer, &mut self.clock, id)?,
             Command::Renew(id) => reply.lease = leases::renew(writer, &mut self.clock, id)?,
-            Command::Describe(asked) => reply.lease = leases::describe(writer, &mut self.clock, asked)?,
+            Command::Describe(asked) => {
+                reply.lease = leases::describe(writer, &mut self.clock, asked)?
+            }
             Command::ListLeases(()) => reply.leases = leases::list(writer, &mut self.clock)?,
             Command::Continue(()) => writer.continue_deletes()?,
             Command::Sweep(()) => self.keep_up(writer)?,
@@ -144,17 +152,32 @@ impl Layer for EtcdLayer {
     type Request = Request;
     type Response = Reply;
 
-    fn run(&mut self, txn: &mut LayerTxn<'_>, Request { command, policy }: Request) -> Result<Reply, LayerError> {
-        let command = command.ok_or_else(|| LayerError::refused("the leader runs an older version; upgrade it"))?;
+    fn run(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        Request { command, policy }: Request,
+    ) -> Result<Reply, LayerError> {
+        let command = command
+            .ok_or_else(|| LayerError::refused("the leader runs an older version; upgrade it"))?;
         if let Some(checked) = policy
-            && txn.get(self.policy.0, self.policy.1)?.map_or(0, |entry| entry.version.0) != checked
+            && txn
+                .get(self.policy.0, self.policy.1)?
+                .map_or(0, |entry| entry.version.0)
+                != checked
         {
             return Err(Refusal::OLD_POLICY.into());
         }
         // An error leaves the cache empty.
         let mut state = self.cached.take().map_or_else(|| State::read(&**txn), Ok)?;
-        let mut writer =
-            Writer::new(txn, &mut state, if matches!(command, Command::Write(_)) { READ_BYTES } else { usize::MAX });
+        let mut writer = Writer::new(
+            txn,
+            &mut state,
+            if matches!(command, Command::Write(_)) {
+                READ_BYTES
+            } else {
+                usize::MAX
+            },
+        );
         if writer.state.must_jump(writer.txn.timeline().0) {
             // A store without a state has no chores, so its first request makes it jump.
             if writer.state.format != 0 && !matches!(command, Command::Continue(())) {
@@ -166,7 +189,11 @@ impl Layer for EtcdLayer {
         let is_deferred = writer.finish()?;
         let revision = state.revision + i64::from(is_deferred);
         self.cached = Some(state);
-        Ok(Reply { revision, is_deferred, ..reply })
+        Ok(Reply {
+            revision,
+            is_deferred,
+            ..reply
+        })
     }
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
@@ -192,8 +219,10 @@ impl Layer for EtcdLayer {
 
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
         let (state, budget) = (State::read(applied)?, Budget::unlimited());
-        let (view, must_jump) =
-            (View::new(applied, 0, &[], &budget), state.must_jump(applied.view().superblock.timeline.0));
+        let (view, must_jump) = (
+            View::new(applied, 0, &[], &budget),
+            state.must_jump(applied.view().superblock.timeline.0),
+        );
         let mut chores = Vec::new();
         if state.format == 0 {
             return Ok(Vec::new());
@@ -203,14 +232,23 @@ impl Layer for EtcdLayer {
         }
         if !must_jump && state.check_usable().is_ok() {
             let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
-            let due =
-                if chores.is_empty() { self.clock.living.due(now, applied.txn_id(), ttl_of)? } else { Vec::new() };
+            let due = if chores.is_empty() {
+                self.clock.living.due(now, applied.txn_id(), ttl_of)?
+            } else {
+                Vec::new()
+            };
             chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
-            chores.extend(self.compactor.due(applied, &state, now)?.map(Command::Compact));
+            chores.extend(
+                self.compactor
+                    .due(applied, &state, now)?
+                    .map(Command::Compact),
+            );
             self.upkeep = Upkeep {
                 stores_idle_times: self.clock.idle.is_due(applied, now)?,
                 stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
-                removes_history: view.first_change()?.is_some_and(|first| first.revision < state.oldest()),
+                removes_history: view
+                    .first_change()?
+                    .is_some_and(|first| first.revision < state.oldest()),
             };
             if self.upkeep != Upkeep::default() {
                 chores.push(Command::Sweep(()));
@@ -221,12 +259,22 @@ impl Layer for EtcdLayer {
 }
 
 /// Raises or clears an alarm, and returns it if that was possible.
-fn alarm(writer: &mut Writer<'_, '_>, request: AlarmRequest) -> Result<Vec<AlarmMember>, LayerError> {
-    let (alarm, alarms) =
-        (AlarmMember { member_id: request.member_id, alarm: request.alarm }, &mut writer.state.alarms);
+fn alarm(
+    writer: &mut Writer<'_, '_>,
+    request: AlarmRequest,
+) -> Result<Vec<AlarmMember>, LayerError> {
+    let (alarm, alarms) = (
+        AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        },
+        &mut writer.state.alarms,
+    );
     match (request.action(), alarms.contains(&alarm)) {
         (AlarmAction::Activate, true) => return Ok(vec![alarm]),
-        (AlarmAction::Activate, false) if alarms.len() >= MAX_ALARMS => return Err(Refusal::TOO_MANY_REQUESTS.into()),
+        (AlarmAction::Activate, false) if alarms.len() >= MAX_ALARMS => {
+            return Err(Refusal::TOO_MANY_REQUESTS.into());
+        }
         (AlarmAction::Activate, false) if alarm.alarm() != AlarmType::None => alarms.push(alarm),
         (AlarmAction::Deactivate, true) => alarms.retain(|other| *other != alarm),
         _ => return Ok(Vec::new()),

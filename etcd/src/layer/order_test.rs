@@ -8,7 +8,9 @@ use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
-use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use calamus_proto::etcd::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
+};
 use calamus_replication::layer::Layers;
 use calamus_replication::{Node, NodeConfig};
 
@@ -18,12 +20,26 @@ use crate::error::Refusal;
 async fn start(temp: &tempfile::TempDir) -> Node {
     let address = || "127.0.0.1:1".to_owned();
     let (cluster_id, raft_id, name) = (ClusterId(1), RaftId(1), "n1".to_owned());
-    let identity = NodeIdentity { cluster_id, raft_id, name, listen: address(), advertise: address() };
+    let identity = NodeIdentity {
+        cluster_id,
+        raft_id,
+        name,
+        listen: address(),
+        advertise: address(),
+    };
     let mut options = EngineOptions::default();
     (options.journal.segment_bytes, options.space.reserve_bytes) = (1 << 20, 4 << 20);
-    let engine = Engine::create(Arc::new(RealDisk::new()), &temp.path().join("n1"), &identity, DatabaseId(1), options);
+    let engine = Engine::create(
+        Arc::new(RealDisk::new()),
+        &temp.path().join("n1"),
+        &identity,
+        DatabaseId(1),
+        options,
+    );
     let layers = Layers::default().with(EtcdLayer::new(None, ("$policy", b"policy")));
-    let node = Node::start_with_layers(engine.unwrap(), NodeConfig::default(), layers).await.unwrap();
+    let node = Node::start_with_layers(engine.unwrap(), NodeConfig::default(), layers)
+        .await
+        .unwrap();
     node.bootstrap().await.unwrap();
     node.wait_ready(Duration::from_secs(60)).await.unwrap();
     node
@@ -31,27 +47,51 @@ async fn start(temp: &tempfile::TempDir) -> Node {
 
 async fn call(node: &Node, command: Command) -> Result<Reply, Refusal> {
     let called = node.call::<EtcdLayer>(&command.into()).await;
-    called.map(|called| called.response).map_err(|error| Refusal::within(&error).unwrap_or_else(|| panic!("{error}")))
+    called
+        .map(|called| called.response)
+        .map_err(|error| Refusal::within(&error).unwrap_or_else(|| panic!("{error}")))
 }
 
 fn put(key: &str, lease: i64) -> RequestOp {
-    let put = PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() };
-    RequestOp { request: Some(Operation::RequestPut(put)) }
+    let put = PutRequest {
+        key: key.to_owned().into(),
+        lease,
+        ..PutRequest::default()
+    };
+    RequestOp {
+        request: Some(Operation::RequestPut(put)),
+    }
 }
 
 fn write(operation: Operation) -> Command {
-    Command::Write(RequestOp { request: Some(operation) })
+    Command::Write(RequestOp {
+        request: Some(operation),
+    })
 }
 
 #[tokio::test]
 async fn only_a_compaction_passes_a_deferred_delete() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp).await;
-    let success = (0..2000).map(|number| put(&format!("k{number}"), 0)).collect();
-    call(&node, write(Operation::RequestTxn(TxnRequest { success, ..TxnRequest::default() }))).await.unwrap();
+    let success = (0..2000)
+        .map(|number| put(&format!("k{number}"), 0))
+        .collect();
+    call(
+        &node,
+        write(Operation::RequestTxn(TxnRequest {
+            success,
+            ..TxnRequest::default()
+        })),
+    )
+    .await
+    .unwrap();
 
     // The runtime has one thread, so all three are queued before the leader runs the first.
-    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
     let (deleted, put, compacted) = futures::join!(
         call(&node, write(Operation::RequestDeleteRange(delete))),
         call(&node, Command::Write(put("other", 0))),
@@ -61,7 +101,10 @@ async fn only_a_compaction_passes_a_deferred_delete() {
     assert_eq!(put.unwrap_err(), Refusal::DELETING);
     assert_eq!(compacted.unwrap().revision, 2);
     while call(&node, Command::Continue(())).await.unwrap().revision < 3 {}
-    assert_eq!(call(&node, Command::Compact(2)).await.unwrap_err(), Refusal::COMPACTED);
+    assert_eq!(
+        call(&node, Command::Compact(2)).await.unwrap_err(),
+        Refusal::COMPACTED
+    );
     node.shutdown(false).await.unwrap();
 }
 
@@ -69,16 +112,28 @@ async fn only_a_compaction_passes_a_deferred_delete() {
 async fn a_revocation_deletes_no_key_that_was_attached_after_the_check_of_rights() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp).await;
-    call(&node, Command::Grant(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
+    call(&node, Command::Grant(LeaseGrantRequest { id: 7, ttl: 600 }))
+        .await
+        .unwrap();
     let revoke = |checked: &[&'static str]| {
         let checked: Vec<_> = checked.iter().map(|key| (*key).into()).collect();
-        call(&node, Command::Revoke(Revoke { id: 7, keys: Some(Revoke::hash(&checked)) }))
+        call(
+            &node,
+            Command::Revoke(Revoke {
+                id: 7,
+                keys: Some(Revoke::hash(&checked)),
+            }),
+        )
     };
     for key in ["a", "b"] {
         call(&node, Command::Write(put(key, 7))).await.unwrap();
     }
     for checked in [&["a"][..], &["a", "c"], &["ab"], &[]] {
-        assert_eq!(revoke(checked).await.unwrap_err(), Refusal::LEASE_CHANGED, "{checked:?}");
+        assert_eq!(
+            revoke(checked).await.unwrap_err(),
+            Refusal::LEASE_CHANGED,
+            "{checked:?}"
+        );
     }
     assert_eq!(revoke(&["a", "b"]).await.unwrap().revision, 4);
     node.shutdown(false).await.unwrap();

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use calamus_proto::etcd::etcdserverpb::{
-    AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, RequestOp,
-    ResponseOp,
+    AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    Member, RequestOp, ResponseOp,
 };
 use calamus_proto::etcd::importpb::ImportStep;
 use prost::{Message, Oneof};
@@ -63,14 +63,24 @@ pub(crate) struct Revoke {
 impl Revoke {
     pub fn hash(keys: &[Bytes]) -> u64 {
         let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
-        keys.iter().for_each(|key| hash.update(&key.encode_length_delimited_to_vec()));
-        u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("a hash has 32 bytes"))
+        keys.iter()
+            .for_each(|key| hash.update(&key.encode_length_delimited_to_vec()));
+        u64::from_le_bytes(
+            *hash
+                .finish()
+                .as_ref()
+                .first_chunk()
+                .expect("a hash has 32 bytes"),
+        )
     }
 }
 
 impl Command {
     pub fn changes_keys(&self) -> bool {
-        matches!(self, Self::Write(_) | Self::Compact(_) | Self::Grant(_) | Self::Revoke(_))
+        matches!(
+            self,
+            Self::Write(_) | Self::Compact(_) | Self::Grant(_) | Self::Revoke(_)
+        )
     }
 
     /// Whether it may run twice.
@@ -81,7 +91,10 @@ impl Command {
 
 impl From<Command> for Request {
     fn from(command: Command) -> Request {
-        Request { command: Some(command), policy: None }
+        Request {
+            command: Some(command),
+            policy: None,
+        }
     }
 }
 

@@ -6,8 +6,8 @@
 use calamus_proto::etcd::etcdserverpb::request_op::Request;
 use calamus_proto::etcd::etcdserverpb::response_op::Response;
 use calamus_proto::etcd::etcdserverpb::{
-    AlarmType, DeleteRangeResponse, PutRequest, PutResponse, RangeResponse, RequestOp, ResponseHeader, ResponseOp,
-    TxnRequest, TxnResponse,
+    AlarmType, DeleteRangeResponse, PutRequest, PutResponse, RangeResponse, RequestOp,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_replication::layer::LayerError;
@@ -23,7 +23,10 @@ enum Step {
 }
 
 /// Runs an operation that has passed [`crate::check`].
-pub(super) fn run(writer: &mut Writer<'_, '_>, operation: RequestOp) -> Result<ResponseOp, LayerError> {
+pub(super) fn run(
+    writer: &mut Writer<'_, '_>,
+    operation: RequestOp,
+) -> Result<ResponseOp, LayerError> {
     let mut puts = false;
     let step = match operation.request.ok_or(Refusal::KEY_NOT_FOUND)? {
         Request::RequestTxn(txn) => choose(writer, txn, &mut puts)?,
@@ -52,7 +55,9 @@ fn choose(writer: &Writer<'_, '_>, txn: TxnRequest, puts: &mut bool) -> Result<S
             Request::RequestRange(range) => writer.state.check_txn_revision(range.revision)?,
             Request::RequestPut(put) => {
                 *puts = true;
-                if (put.ignore_value || put.ignore_lease) && writer.view().stored(&put.key)?.is_none() {
+                if (put.ignore_value || put.ignore_lease)
+                    && writer.view().stored(&put.key)?.is_none()
+                {
                     return Err(Refusal::KEY_NOT_FOUND.into());
                 }
                 check_lease(writer, put)?;
@@ -75,42 +80,81 @@ fn check_lease(writer: &Writer<'_, '_>, put: &PutRequest) -> Result<(), LayerErr
 }
 
 fn execute(writer: &mut Writer<'_, '_>, step: Step) -> Result<ResponseOp, LayerError> {
-    let header = |writer: &Writer<'_, '_>| Some(ResponseHeader { revision: writer.revision(), ..Default::default() });
+    let header = |writer: &Writer<'_, '_>| {
+        Some(ResponseHeader {
+            revision: writer.revision(),
+            ..Default::default()
+        })
+    };
     let response = match step {
         Step::Txn { succeeded, steps } => {
-            let responses = steps.into_iter().map(|step| execute(writer, step)).collect::<Result<_, _>>()?;
-            Response::ResponseTxn(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
+            let responses = steps
+                .into_iter()
+                .map(|step| execute(writer, step))
+                .collect::<Result<_, _>>()?;
+            Response::ResponseTxn(TxnResponse {
+                header: Some(ResponseHeader::default()),
+                succeeded,
+                responses,
+            })
         }
         Step::Single(Request::RequestRange(range)) => {
             let mut room = writer.room;
             let response = writer.view().range(&range, writer.revision(), &mut room)?;
             writer.room = room;
-            Response::ResponseRange(RangeResponse { header: header(writer), ..response })
+            Response::ResponseRange(RangeResponse {
+                header: header(writer),
+                ..response
+            })
         }
         Step::Single(Request::RequestPut(request)) => {
             let prev_kv = put(writer, request)?;
-            Response::ResponsePut(PutResponse { header: header(writer), prev_kv })
+            Response::ResponsePut(PutResponse {
+                header: header(writer),
+                prev_kv,
+            })
         }
         Step::Single(Request::RequestDeleteRange(delete)) => {
-            let (deleted, prev_kvs) = writer.delete(Span::new(&delete.key, &delete.range_end), delete.prev_kv)?;
-            Response::ResponseDeleteRange(DeleteRangeResponse { header: header(writer), deleted, prev_kvs })
+            let (deleted, prev_kvs) =
+                writer.delete(Span::new(&delete.key, &delete.range_end), delete.prev_kv)?;
+            Response::ResponseDeleteRange(DeleteRangeResponse {
+                header: header(writer),
+                deleted,
+                prev_kvs,
+            })
         }
         Step::Single(Request::RequestTxn(_)) => unreachable!("its branches are chosen"),
     };
-    Ok(ResponseOp { response: Some(response) })
+    Ok(ResponseOp {
+        response: Some(response),
+    })
 }
 
 /// Returns the previous pair, if the request asks for it.
 fn put(writer: &mut Writer<'_, '_>, put: PutRequest) -> Result<Option<KeyValue>, LayerError> {
     let previous = writer.view().stored(&put.key)?;
     // etcd overlooks a put into an open-ended range that the same transaction deletes.
-    if previous.as_ref().is_some_and(|record| writer.view().is_deferred(&put.key, record)) {
+    if previous
+        .as_ref()
+        .is_some_and(|record| writer.view().is_deferred(&put.key, record))
+    {
         return Err(Refusal::DUPLICATE_KEY.into());
     }
     let kept = || previous.as_ref().ok_or(Refusal::KEY_NOT_FOUND);
-    let value = if put.ignore_value { kept()?.value.clone() } else { put.value };
-    let lease = if put.ignore_lease { kept()?.lease } else { put.lease };
-    let prev_kv = previous.as_ref().filter(|_| put.prev_kv).map(|record| record.clone().into_pair(put.key.clone()));
+    let value = if put.ignore_value {
+        kept()?.value.clone()
+    } else {
+        put.value
+    };
+    let lease = if put.ignore_lease {
+        kept()?.lease
+    } else {
+        put.lease
+    };
+    let prev_kv = previous
+        .as_ref()
+        .filter(|_| put.prev_kv)
+        .map(|record| record.clone().into_pair(put.key.clone()));
     writer.put(put.key, value, lease, previous)?;
     Ok(prev_kv)
 }

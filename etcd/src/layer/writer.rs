@@ -10,7 +10,9 @@ use calamus_replication::layer::{LayerError, LayerTxn};
 use crate::error::Refusal;
 use crate::span::{Span, after};
 use crate::store::layout::{leased, mark};
-use crate::store::{Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View};
+use crate::store::{
+    Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View,
+};
 
 /// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a key may change three
 /// pages of its own.
@@ -45,7 +47,10 @@ impl Part {
     fn take(&mut self, key: &[u8], record: &Record) -> bool {
         let has_room = self.keys < PART_KEYS && self.bytes < PART_BYTES;
         if has_room {
-            *self = Part { keys: self.keys + 1, bytes: self.bytes + key.len() + record.bytes() };
+            *self = Part {
+                keys: self.keys + 1,
+                bytes: self.bytes + key.len() + record.bytes(),
+            };
         }
         has_room
     }
@@ -54,7 +59,15 @@ impl Part {
 impl<'a, 'b> Writer<'a, 'b> {
     pub fn new(txn: &'a mut LayerTxn<'b>, state: &'a mut State, read_bytes: usize) -> Self {
         let budget = Budget::new(txn.may_take_long().is_err(), read_bytes);
-        Writer { txn, state, room: RESPONSE_BYTES, subs: 0, deferred: Vec::new(), part: Part::default(), budget }
+        Writer {
+            txn,
+            state,
+            room: RESPONSE_BYTES,
+            subs: 0,
+            deferred: Vec::new(),
+            part: Part::default(),
+            budget,
+        }
     }
 
     /// The revision that the transaction sees now.
@@ -68,9 +81,14 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// Takes the next `count` positions, and returns the first.
     fn reserve(&mut self, count: usize) -> Result<Position, LayerError> {
-        let first = Position { revision: self.state.revision + 1, sub: self.subs };
-        self.subs =
-            u32::try_from(count).ok().and_then(|count| self.subs.checked_add(count)).ok_or(Refusal::TOO_LARGE)?;
+        let first = Position {
+            revision: self.state.revision + 1,
+            sub: self.subs,
+        };
+        self.subs = u32::try_from(count)
+            .ok()
+            .and_then(|count| self.subs.checked_add(count))
+            .ok_or(Refusal::TOO_LARGE)?;
         if self.subs > SHORT_CHANGES {
             self.txn.may_take_long()?;
         }
@@ -79,7 +97,15 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// Writes a change to all trees.
     pub fn record(&mut self, change: &Change) -> Result<(), LayerError> {
-        let (Change { at, key, new, previous }, (bytes, new_record)) = (change, change.encode());
+        let (
+            Change {
+                at,
+                key,
+                new,
+                previous,
+            },
+            (bytes, new_record),
+        ) = (change, change.encode());
         match new {
             Some(_) => self.txn.put(KEYS, key, &bytes[new_record])?,
             None => drop(self.txn.delete(KEYS, key)?),
@@ -88,7 +114,8 @@ impl<'a, 'b> Writer<'a, 'b> {
         if change.has_mark() {
             self.txn.put(MARKS, &mark(key, *at), &[])?;
         }
-        let [before, now] = [previous, new].map(|record| record.as_ref().map_or(0, |record| record.lease));
+        let [before, now] =
+            [previous, new].map(|record| record.as_ref().map_or(0, |record| record.lease));
         if before != now && before != 0 {
             self.txn.delete(LEASED, &leased(before, key))?;
         }
@@ -99,26 +126,58 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     /// `previous` is the key's newest record.
-    pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64, previous: Option<Record>) -> Result<(), LayerError> {
+    pub fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        lease: i64,
+        previous: Option<Record>,
+    ) -> Result<(), LayerError> {
         let at = self.reserve(1)?;
-        let (created, version) = previous.as_ref().map_or((at.revision, 0), |record| (record.created, record.version));
-        let new = Some(Record { value, created, at, version: version + 1, lease });
-        self.record(&Change { at, key, new, previous })
+        let (created, version) = previous
+            .as_ref()
+            .map_or((at.revision, 0), |record| (record.created, record.version));
+        let new = Some(Record {
+            value,
+            created,
+            at,
+            version: version + 1,
+            lease,
+        });
+        self.record(&Change {
+            at,
+            key,
+            new,
+            previous,
+        })
     }
 
     /// Deletes the keys of a span, now or later. Returns their number, and their pairs if `wants_pairs`.
-    pub fn delete(&mut self, span: Span, wants_pairs: bool) -> Result<(i64, Vec<KeyValue>), LayerError> {
+    pub fn delete(
+        &mut self,
+        span: Span,
+        wants_pairs: bool,
+    ) -> Result<(i64, Vec<KeyValue>), LayerError> {
         let (mut part, mut room, mut found, mut fits) = (self.part, self.room, Vec::new(), true);
         self.view().scan(&span, self.revision(), |key, record| {
             fits &= part.take(&key, &record);
             if wants_pairs {
-                room = room.checked_sub(key.len() + record.bytes() + 16).ok_or(Refusal::RESPONSE_TOO_LARGE)?;
+                room = room
+                    .checked_sub(key.len() + record.bytes() + 16)
+                    .ok_or(Refusal::RESPONSE_TOO_LARGE)?;
             }
             found.push((key, record));
-            Ok(if fits || wants_pairs { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            Ok(if fits || wants_pairs {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
         })?;
         self.room = room;
-        let pairs = found.iter().filter(|_| wants_pairs).map(|(key, record)| record.clone().into_pair(key.clone()));
+        let pairs = found
+            .iter()
+            .filter(|_| wants_pairs)
+            .map(|(key, record)| record.clone().into_pair(key.clone()));
         let (pairs, mut count) = (pairs.collect(), found.len() as i64);
         if fits {
             self.part = part;
@@ -127,7 +186,12 @@ impl<'a, 'b> Writer<'a, 'b> {
         } else {
             count = self.view().count(&span, self.revision())?;
             let sub = self.reserve(count as usize)?.sub;
-            self.deferred.push(Deferred { start: span.start, end: span.end, lease: None, sub });
+            self.deferred.push(Deferred {
+                start: span.start,
+                end: span.end,
+                lease: None,
+                sub,
+            });
         }
         Ok((count, pairs))
     }
@@ -140,7 +204,11 @@ impl<'a, 'b> Writer<'a, 'b> {
             return self.remove(first, found);
         }
         let sub = self.reserve(1)?.sub;
-        self.deferred.push(Deferred { lease: Some(lease), sub, ..Deferred::default() });
+        self.deferred.push(Deferred {
+            lease: Some(lease),
+            sub,
+            ..Deferred::default()
+        });
         Ok(())
     }
 
@@ -148,7 +216,9 @@ impl<'a, 'b> Writer<'a, 'b> {
     fn leased_part(&self, lease: i64) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
         let (view, mut part, mut found) = (self.view(), Part::default(), Vec::new());
         for key in view.leased_keys(lease, PART_KEYS + 1)? {
-            let record = view.stored(&key)?.ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
+            let record = view
+                .stored(&key)?
+                .ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
             if !part.take(&key, &record) {
                 return Ok((found, false));
             }
@@ -159,14 +229,21 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     fn remove(&mut self, first: Position, found: Vec<(Bytes, Record)>) -> Result<(), LayerError> {
         for ((key, record), sub) in found.into_iter().zip(first.sub..) {
-            self.record(&Change { at: Position { sub, ..first }, key, new: None, previous: Some(record) })?;
+            self.record(&Change {
+                at: Position { sub, ..first },
+                key,
+                new: None,
+                previous: Some(record),
+            })?;
         }
         Ok(())
     }
 
     /// Carries out the next part of the deferred deletes. The last part makes their revision visible.
     pub fn continue_deletes(&mut self) -> Result<(), LayerError> {
-        let Some(delete) = self.state.deferred.first().cloned() else { return Ok(()) };
+        let Some(delete) = self.state.deferred.first().cloned() else {
+            return Ok(());
+        };
         self.txn.may_take_long()?;
         self.txn.frees_space();
         let revision = self.state.revision + 1;
@@ -179,7 +256,11 @@ impl<'a, 'b> Writer<'a, 'b> {
                         is_whole = part.take(&key, &record);
                         found.extend(is_whole.then_some((key, record)));
                     }
-                    Ok(if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+                    Ok(if is_whole {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
+                    })
                 })?;
                 (found, is_whole)
             }
@@ -189,7 +270,13 @@ impl<'a, 'b> Writer<'a, 'b> {
         if let Some((last, _)) = found.last() {
             rest.start = after(last);
         }
-        self.remove(Position { revision, sub: delete.sub }, found)?;
+        self.remove(
+            Position {
+                revision,
+                sub: delete.sub,
+            },
+            found,
+        )?;
         if is_whole {
             self.state.deferred.remove(0);
         }

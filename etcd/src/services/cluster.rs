@@ -4,9 +4,10 @@ use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
 use calamus_proto::etcd::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
-    SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+    StatusResponse,
 };
 use calamus_proto::v1::{Privilege, TransferRequest};
 use futures::stream::BoxStream;
@@ -27,23 +28,42 @@ impl Maintenance for Etcd {
         let (permit, request) = self.open(request).await?;
         if request.action() != AlarmAction::Get {
             let reply = self.call(&permit, Command::Alarm(request)).await?;
-            return Ok(Response::new(AlarmResponse { header: self.header(reply.revision), alarms: reply.alarms }));
+            return Ok(Response::new(AlarmResponse {
+                header: self.header(reply.revision),
+                alarms: reply.alarms,
+            }));
         }
         self.catch_up().await?;
         let mut alarms = self.alarms()?;
         alarms.retain(|alarm| request.alarm() == AlarmType::None || alarm.alarm == request.alarm);
-        Ok(Response::new(AlarmResponse { header: self.local_header()?, alarms }))
+        Ok(Response::new(AlarmResponse {
+            header: self.local_header()?,
+            alarms,
+        }))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> Answer<StatusResponse> {
         self.open(request).await?;
         let status = self.node().status();
-        let leader = self.node().members().into_iter().find(|member| member.name == status.leader);
+        let leader = self
+            .node()
+            .members()
+            .into_iter()
+            .find(|member| member.name == status.leader);
         let leader = leader.filter(|_| self.node().has_live_leader());
-        let quota = (status.page_count * PAGE_BYTES as u64).saturating_add(self.node().engine().space().growth_bytes);
+        let quota = (status.page_count * PAGE_BYTES as u64)
+            .saturating_add(self.node().engine().space().growth_bytes);
         let alarms = self.alarms()?.into_iter();
-        let alarms = alarms.map(|alarm| format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name()));
-        let no_leader = leader.is_none().then(|| Status::from(Refusal::NO_LEADER).message().to_owned());
+        let alarms = alarms.map(|alarm| {
+            format!(
+                "memberID:{} alarm:{}",
+                alarm.member_id,
+                alarm.alarm().as_str_name()
+            )
+        });
+        let no_leader = leader
+            .is_none()
+            .then(|| Status::from(Refusal::NO_LEADER).message().to_owned());
         let bytes = |pages: u64| (pages * PAGE_BYTES as u64).cast_signed();
         Ok(Response::new(StatusResponse {
             header: self.local_header()?,
@@ -64,12 +84,16 @@ impl Maintenance for Etcd {
 
     /// The engine compacts its file all the time.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
-        self.open(request).await?.0.check(|rights| rights.has(Privilege::Membership))?;
+        self.open(request)
+            .await?
+            .0
+            .check(|rights| rights.has(Privilege::Membership))?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Answer<HashResponse> {
-        let HashKvResponse { header, hash, .. } = self.hash_keys(self.open(request).await?.0, 0).await?;
+        let HashKvResponse { header, hash, .. } =
+            self.hash_keys(self.open(request).await?.0, 0).await?;
         Ok(Response::new(HashResponse { header, hash }))
     }
 
@@ -82,7 +106,9 @@ impl Maintenance for Etcd {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
         let account = calamus_memory::Account::of(&request);
-        moving::snapshot(self, self.open(request).await?.0, &account).await.map(Response::new)
+        moving::snapshot(self, self.open(request).await?.0, &account)
+            .await
+            .map(Response::new)
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {
@@ -91,7 +117,11 @@ impl Maintenance for Etcd {
         if !self.node().leads() {
             return Err(Refusal::NOT_LEADER.into());
         }
-        let to = self.member(target_id).filter(|member| member.voter).ok_or(Refusal::BAD_TRANSFEREE)?.name;
+        let to = self
+            .member(target_id)
+            .filter(|member| member.voter)
+            .ok_or(Refusal::BAD_TRANSFEREE)?
+            .name;
         if to != self.node().engine().identity().name {
             self.node()
                 .transfer(TransferRequest { to })
@@ -113,7 +143,10 @@ impl Etcd {
     pub(crate) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
         let mut alarms = self.applied()?.state.alarms;
         let member_id = self.node().engine().identity().raft_id.0;
-        let no_space = AlarmMember { member_id, alarm: AlarmType::Nospace.into() };
+        let no_space = AlarmMember {
+            member_id,
+            alarm: AlarmType::Nospace.into(),
+        };
         if self.node().engine().short_of_space(0).is_some() && !alarms.contains(&no_space) {
             alarms.push(no_space);
         }
@@ -127,7 +160,10 @@ impl Etcd {
         let (current, compact_revision) = (snapshot.state.revision, snapshot.state.oldest());
         let hash_revision = if revision > 0 { revision } else { current };
         let hash = self.on_thread(move || {
-            let (mut pages, mut hasher) = (Pages::all(snapshot, hash_revision), crc32fast::Hasher::new());
+            let (mut pages, mut hasher) = (
+                Pages::all(snapshot, hash_revision),
+                crc32fast::Hasher::new(),
+            );
             hasher.update(b"keys");
             while !pages.is_done() {
                 for (key, record) in pages.next(&etcd)? {
@@ -136,6 +172,11 @@ impl Etcd {
             }
             Ok(hasher.finalize())
         });
-        Ok(HashKvResponse { header: self.header(current), hash: hash.await?, compact_revision, hash_revision })
+        Ok(HashKvResponse {
+            header: self.header(current),
+            hash: hash.await?,
+            compact_revision,
+            hash_revision,
+        })
     }
 }

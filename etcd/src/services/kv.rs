@@ -10,9 +10,9 @@ use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::response_op::Response as Done;
 use calamus_proto::etcd::etcdserverpb::watch_server::Watch;
 use calamus_proto::etcd::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
-    WatchRequest, WatchResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
+    ResponseOp, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -39,12 +39,17 @@ impl Kv for Etcd {
     async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        self.list(&permit, &account, request).await.map(Response::new)
+        self.list(&permit, &account, request)
+            .await
+            .map(Response::new)
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
-    async fn range_stream(&self, request: Request<RangeRequest>) -> Answer<Self::RangeStreamStream> {
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Answer<Self::RangeStreamStream> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
         check::range(&request)?;
@@ -52,30 +57,73 @@ impl Kv for Etcd {
             || request.sort_target() != SortTarget::Key
             || request.sort_order() == SortOrder::Descend
         {
-            return Err(Status::unimplemented("RangeStream neither sorts nor filters; use Range"));
+            return Err(Status::unimplemented(
+                "RangeStream neither sorts nor filters; use Range",
+            ));
         }
         // The count fixes the revision, and checks it.
-        let counted = self.read_range(&permit, RangeRequest { count_only: true, ..request.clone() }).await?;
-        let revision =
-            Some(request.revision).filter(|given| *given > 0).or(counted.header.map(|header| header.revision));
-        let limit =
-            if request.count_only { 0 } else { Some(request.limit).filter(|limit| *limit > 0).unwrap_or(i64::MAX) };
-        let last = RangeResponse { more: !request.count_only && counted.count > limit, ..counted };
-        let pages = Pages::new(Span::new(&request.key, &request.range_end), revision.unwrap_or_default(), limit);
+        let counted = self
+            .read_range(
+                &permit,
+                RangeRequest {
+                    count_only: true,
+                    ..request.clone()
+                },
+            )
+            .await?;
+        let revision = Some(request.revision)
+            .filter(|given| *given > 0)
+            .or(counted.header.map(|header| header.revision));
+        let limit = if request.count_only {
+            0
+        } else {
+            Some(request.limit)
+                .filter(|limit| *limit > 0)
+                .unwrap_or(i64::MAX)
+        };
+        let last = RangeResponse {
+            more: !request.count_only && counted.count > limit,
+            ..counted
+        };
+        let pages = Pages::new(
+            Span::new(&request.key, &request.range_end),
+            revision.unwrap_or_default(),
+            limit,
+        );
         let (etcd, keys_only) = (self.clone(), request.keys_only);
         let parts = futures::stream::try_unfold(Some(pages), move |pages| {
             let (etcd, last, account) = (etcd.clone(), last.clone(), account.clone());
             async move {
-                let Some(mut pages) = pages else { return Ok(None) };
+                let Some(mut pages) = pages else {
+                    return Ok(None);
+                };
                 // The last pair of a page may be the largest that there is.
-                let mut memory = account.wait_for(PAGE_BYTES + memory_of(1, etcd.options().max_request_bytes)).await;
-                let (page, pages) = etcd.clone().on_thread(move || Ok((pages.next(&etcd)?, pages))).await?;
-                let mut kvs: Vec<_> = page.into_iter().map(|(key, record)| record.into_pair(key)).collect();
-                kvs.iter_mut().filter(|_| keys_only).for_each(|pair| pair.value = Bytes::new());
-                let rest =
-                    if pages.is_done() { last } else { RangeResponse { header: last.header, ..Default::default() } };
+                let mut memory = account
+                    .wait_for(PAGE_BYTES + memory_of(1, etcd.options().max_request_bytes))
+                    .await;
+                let (page, pages) = etcd
+                    .clone()
+                    .on_thread(move || Ok((pages.next(&etcd)?, pages)))
+                    .await?;
+                let mut kvs: Vec<_> = page
+                    .into_iter()
+                    .map(|(key, record)| record.into_pair(key))
+                    .collect();
+                kvs.iter_mut()
+                    .filter(|_| keys_only)
+                    .for_each(|pair| pair.value = Bytes::new());
+                let rest = if pages.is_done() {
+                    last
+                } else {
+                    RangeResponse {
+                        header: last.header,
+                        ..Default::default()
+                    }
+                };
                 let pairs = kvs.len();
-                let part = RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..rest }) };
+                let part = RangeStreamResponse {
+                    range_response: Some(RangeResponse { kvs, ..rest }),
+                };
                 let encoded_bytes = part.encoded_len();
                 memory.shrink(memory_of(pairs, encoded_bytes));
                 account.queue(memory, || encoded_bytes);
@@ -88,16 +136,27 @@ impl Kv for Etcd {
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self.write_within(&permit, &account, Operation::RequestPut(request)).await? {
-            (Done::ResponsePut(response), header) => Ok(Response::new(PutResponse { header, ..response })),
+        match self
+            .write_within(&permit, &account, Operation::RequestPut(request))
+            .await?
+        {
+            (Done::ResponsePut(response), header) => {
+                Ok(Response::new(PutResponse { header, ..response }))
+            }
             _ => Err(not_understood()),
         }
     }
 
-    async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> Answer<DeleteRangeResponse> {
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Answer<DeleteRangeResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self.write_within(&permit, &account, Operation::RequestDeleteRange(request)).await? {
+        match self
+            .write_within(&permit, &account, Operation::RequestDeleteRange(request))
+            .await?
+        {
             (Done::ResponseDeleteRange(response), header) => {
                 Ok(Response::new(DeleteRangeResponse { header, ..response }))
             }
@@ -108,7 +167,9 @@ impl Kv for Etcd {
     async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        self.txn_within(&permit, &account, request).await.map(Response::new)
+        self.txn_within(&permit, &account, request)
+            .await
+            .map(Response::new)
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Answer<CompactionResponse> {
@@ -117,7 +178,12 @@ impl Kv for Etcd {
         let reply = self.call(&permit, Command::Compact(revision)).await;
         record.end(&reply);
         let header = self.header(reply?.revision);
-        let first = || self.applied()?.view(&Budget::unlimited()).first_change().map_err(status_of);
+        let first = || {
+            self.applied()?
+                .view(&Budget::unlimited())
+                .first_change()
+                .map_err(status_of)
+        };
         while physical && first()?.is_some_and(|first| first.revision < revision) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -135,7 +201,9 @@ impl Watch for Etcd {
         let requires_leader = self.check_leader(&metadata).await?;
         let permit = extensions.remove().unwrap_or_default();
         if !account.is_limited() {
-            return Ok(Response::new(watch::start(self, permit, requires_leader, requests.boxed()).boxed()));
+            return Ok(Response::new(
+                watch::start(self, permit, requires_leader, requests.boxed()).boxed(),
+            ));
         }
         let body = watch::start_paced(self, permit, account, requires_leader, requests.boxed());
         Ok(body.respond(futures::stream::empty().boxed()))
@@ -144,61 +212,129 @@ impl Watch for Etcd {
 
 impl Etcd {
     /// Reads a range that is known to be small.
-    pub(super) async fn read_range(&self, permit: &Permit, request: RangeRequest) -> Result<RangeResponse, Status> {
+    pub(super) async fn read_range(
+        &self,
+        permit: &Permit,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Status> {
         self.list(permit, &Account::default(), request).await
     }
 
-    async fn list(&self, permit: &Permit, account: &Account, request: RangeRequest) -> Result<RangeResponse, Status> {
+    async fn list(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Status> {
         check::range(&request)?;
-        let RangeRequest { key, range_end, serializable: is_serializable, .. } = request.clone();
+        let RangeRequest {
+            key,
+            range_end,
+            serializable: is_serializable,
+            ..
+        } = request.clone();
         let check = || permit.check(|rights| rights.reads(&Span::new(&key, &range_end)));
         let (response, revision) = self
-            .read_within(account, is_serializable, check, move |view, state, tally| {
-                state.check_revision(request.revision)?;
-                view.metered_range(&request, state.revision, &mut { RESPONSE_BYTES }, tally)
-            })
+            .read_within(
+                account,
+                is_serializable,
+                check,
+                move |view, state, tally| {
+                    state.check_revision(request.revision)?;
+                    view.metered_range(&request, state.revision, &mut { RESPONSE_BYTES }, tally)
+                },
+            )
             .await?;
-        Ok(RangeResponse { header: self.header(revision), ..response })
+        Ok(RangeResponse {
+            header: self.header(revision),
+            ..response
+        })
     }
 
     /// Runs a transaction whose response is known to be small.
-    pub(super) async fn run_txn(&self, permit: &Permit, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    pub(super) async fn run_txn(
+        &self,
+        permit: &Permit,
+        txn: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
         self.txn_within(permit, &Account::default(), txn).await
     }
 
-    async fn txn_within(&self, permit: &Permit, account: &Account, txn: TxnRequest) -> Result<TxnResponse, Status> {
-        if txn.success.iter().chain(&txn.failure).all(|operation| range_of(operation).is_some()) {
+    async fn txn_within(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        txn: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
+        if txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .all(|operation| range_of(operation).is_some())
+        {
             return Box::pin(self.read_txn(permit, account, txn)).await;
         }
-        match self.write_within(permit, account, Operation::RequestTxn(txn)).await? {
+        match self
+            .write_within(permit, account, Operation::RequestTxn(txn))
+            .await?
+        {
             (Done::ResponseTxn(response), header) => Ok(TxnResponse { header, ..response }),
             _ => Err(not_understood()),
         }
     }
 
     /// Runs a transaction of ranges on this node.
-    async fn read_txn(&self, permit: &Permit, account: &Account, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn read_txn(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        txn: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
         let operation = Operation::RequestTxn(txn.clone());
         check::operation(&operation, self.options().max_txn_ops)?;
         let check = || permit.check(|rights| self.allows_operation(rights, &operation));
         let (response, revision) = self
-            .read_within(account, is_serializable(&txn), check, move |view, state, tally| {
-                let (succeeded, mut room) = (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
-                let mut responses = Vec::new();
-                for range in if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(range_of) {
-                    state.check_txn_revision(range.revision)?;
-                    let header = Some(ResponseHeader { revision: state.revision, ..ResponseHeader::default() });
-                    let found = view.metered_range(range, state.revision, &mut room, tally)?;
-                    responses
-                        .push(ResponseOp { response: Some(Done::ResponseRange(RangeResponse { header, ..found })) });
-                    if tally.meter.is_short() {
-                        responses.clear();
+            .read_within(
+                account,
+                is_serializable(&txn),
+                check,
+                move |view, state, tally| {
+                    let (succeeded, mut room) =
+                        (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
+                    let mut responses = Vec::new();
+                    for range in if succeeded {
+                        &txn.success
+                    } else {
+                        &txn.failure
                     }
-                }
-                Ok(TxnResponse { header: None, succeeded, responses })
-            })
+                    .iter()
+                    .filter_map(range_of)
+                    {
+                        state.check_txn_revision(range.revision)?;
+                        let header = Some(ResponseHeader {
+                            revision: state.revision,
+                            ..ResponseHeader::default()
+                        });
+                        let found = view.metered_range(range, state.revision, &mut room, tally)?;
+                        responses.push(ResponseOp {
+                            response: Some(Done::ResponseRange(RangeResponse { header, ..found })),
+                        });
+                        if tally.meter.is_short() {
+                            responses.clear();
+                        }
+                    }
+                    Ok(TxnResponse {
+                        header: None,
+                        succeeded,
+                        responses,
+                    })
+                },
+            )
             .await?;
-        Ok(TxnResponse { header: self.header(revision), ..response })
+        Ok(TxnResponse {
+            header: self.header(revision),
+            ..response
+        })
     }
 
     /// Writes once there is memory for the response.
@@ -226,7 +362,10 @@ impl Etcd {
     ) -> Result<(Done, Option<ResponseHeader>), Status> {
         let (bytes, limit) = (operation.encoded_len(), self.options().max_request_bytes);
         if bytes > limit + (512 << 10) {
-            let text = format!("grpc: received message larger than max ({bytes} vs. {})", limit + (512 << 10));
+            let text = format!(
+                "grpc: received message larger than max ({bytes} vs. {})",
+                limit + (512 << 10)
+            );
             return Err(Status::resource_exhausted(text));
         }
         check::operation(&operation, self.options().max_txn_ops)?;
@@ -234,20 +373,42 @@ impl Etcd {
             return Err(Refusal::TOO_LARGE.into());
         }
         let mut record = permit.begin_record(|| describe(&operation));
-        let reply = self.call(permit, Command::Write(RequestOp { request: Some(operation) })).await;
+        let reply = self
+            .call(
+                permit,
+                Command::Write(RequestOp {
+                    request: Some(operation),
+                }),
+            )
+            .await;
         record.end(&reply);
         let reply = reply?;
-        Ok((reply.response.and_then(|done| done.response).ok_or_else(not_understood)?, self.header(reply.revision)))
+        Ok((
+            reply
+                .response
+                .and_then(|done| done.response)
+                .ok_or_else(not_understood)?,
+            self.header(reply.revision),
+        ))
     }
 }
 
 fn range_of(operation: &RequestOp) -> Option<&RangeRequest> {
-    if let Some(Operation::RequestRange(range)) = &operation.request { Some(range) } else { None }
+    if let Some(Operation::RequestRange(range)) = &operation.request {
+        Some(range)
+    } else {
+        None
+    }
 }
 
 /// A transaction of compares alone is not, although etcd takes it so.
 fn is_serializable(txn: &TxnRequest) -> bool {
-    let mut ranges = txn.success.iter().chain(&txn.failure).filter_map(range_of).peekable();
+    let mut ranges = txn
+        .success
+        .iter()
+        .chain(&txn.failure)
+        .filter_map(range_of)
+        .peekable();
     ranges.peek().is_some() && ranges.all(|range| range.serializable)
 }
 
@@ -258,9 +419,15 @@ fn describe(operation: &Operation) -> String {
             _ if writes.len() > AUDITED_WRITES => {}
             Operation::RequestRange(_) => {}
             _ if writes.len() == AUDITED_WRITES => writes.push("and more".to_owned()),
-            Operation::RequestPut(put) => writes.push(format!("put \"{}\"", put.key.escape_ascii())),
+            Operation::RequestPut(put) => {
+                writes.push(format!("put \"{}\"", put.key.escape_ascii()))
+            }
             Operation::RequestDeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
-                writes.push(format!("delete \"{}\" \"{}\"", key.escape_ascii(), range_end.escape_ascii()));
+                writes.push(format!(
+                    "delete \"{}\" \"{}\"",
+                    key.escape_ascii(),
+                    range_end.escape_ascii()
+                ));
             }
             Operation::RequestTxn(txn) => {
                 txn.success

@@ -2,9 +2,9 @@
 
 use calamus_proto::etcd::etcdserverpb::lease_server::Lease;
 use calamus_proto::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -27,12 +27,17 @@ impl Lease for Etcd {
         self.grant(&permit, request).await.map(Response::new)
     }
 
-    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> Answer<LeaseRevokeResponse> {
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> Answer<LeaseRevokeResponse> {
         let (permit, LeaseRevokeRequest { id }) = self.open(request).await?;
         let mut record = permit.begin_record(|| format!("revoke {id:x}"));
         let reply = self.revoke(&permit, id).await;
         record.end(&reply);
-        Ok(Response::new(LeaseRevokeResponse { header: self.header(reply?.revision) }))
+        Ok(Response::new(LeaseRevokeResponse {
+            header: self.header(reply?.revision),
+        }))
     }
 
     type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
@@ -56,27 +61,52 @@ impl Lease for Etcd {
                 })
             }
         };
-        let responses = requests.map_ok(renew).try_buffered(RENEWALS_AT_ONCE).boxed();
-        Ok(Response::new(self.until_stream_end(requires_leader, responses)))
+        let responses = requests
+            .map_ok(renew)
+            .try_buffered(RENEWALS_AT_ONCE)
+            .boxed();
+        Ok(Response::new(
+            self.until_stream_end(requires_leader, responses),
+        ))
     }
 
-    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> Answer<LeaseTimeToLiveResponse> {
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Answer<LeaseTimeToLiveResponse> {
         let account = calamus_memory::Account::of(&request);
         let (permit, request) = self.open(request).await?;
         let memory = self.reserve_for_lease(&account, &request).await?;
         let reply = self.call(&permit, Command::Describe(request)).await?;
-        let lease = reply.lease.unwrap_or(LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() });
+        let lease = reply.lease.unwrap_or(LeaseTimeToLiveResponse {
+            id: request.id,
+            ttl: -1,
+            ..Default::default()
+        });
         permit.check(|rights| lease.keys.iter().all(|key| rights.reads(&Span::key(key))))?;
         account.queue(memory, || lease.keys.iter().map(|key| key.len()).sum());
-        Ok(Response::new(LeaseTimeToLiveResponse { header: self.header(reply.revision), ..lease }))
+        Ok(Response::new(LeaseTimeToLiveResponse {
+            header: self.header(reply.revision),
+            ..lease
+        }))
     }
 
-    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Answer<LeaseLeasesResponse> {
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Answer<LeaseLeasesResponse> {
         let (permit, _) = self.open(request).await?;
         let reply = self.call(&permit, Command::ListLeases(())).await?;
         self.check_listing(&permit, reply.leases.clone()).await?;
-        let leases = reply.leases.into_iter().map(|id| LeaseStatus { id }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: self.header(reply.revision), leases }))
+        let leases = reply
+            .leases
+            .into_iter()
+            .map(|id| LeaseStatus { id })
+            .collect();
+        Ok(Response::new(LeaseLeasesResponse {
+            header: self.header(reply.revision),
+            leases,
+        }))
     }
 }
 
@@ -106,12 +136,18 @@ impl Etcd {
         loop {
             let mut keys = None;
             if !permit.writes_everything() {
-                let held =
-                    self.read(self.snapshot(false).await?, move |view, _| view.leased_keys(id, usize::MAX)).await?;
+                let held = self
+                    .read(self.snapshot(false).await?, move |view, _| {
+                        view.leased_keys(id, usize::MAX)
+                    })
+                    .await?;
                 permit.check(|rights| held.iter().all(|key| rights.writes(&Span::key(key))))?;
                 keys = Some(Revoke::hash(&held));
             }
-            match self.call(permit, Command::Revoke(Revoke { id, keys })).await {
+            match self
+                .call(permit, Command::Revoke(Revoke { id, keys }))
+                .await
+            {
                 Err(status) if Refusal::LEASE_CHANGED.is(&status) => {}
                 reply => return reply,
             }
@@ -125,7 +161,10 @@ impl Etcd {
         mut stream: BoxStream<'static, Result<T, Status>>,
     ) -> BoxStream<'static, Result<T, Status>> {
         let etcd = self.clone();
-        let mut end = futures::stream::once(async move { Err(etcd.stream_end(requires_leader).await) }).boxed().fuse();
+        let mut end =
+            futures::stream::once(async move { Err(etcd.stream_end(requires_leader).await) })
+                .boxed()
+                .fuse();
         futures::stream::poll_fn(move |cx| match stream.poll_next_unpin(cx) {
             std::task::Poll::Pending => end.poll_next_unpin(cx),
             ready => ready,

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use calamus_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use calamus_proto::etcd::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
 };
 use calamus_proto::v1::{self, Aim, Privilege};
 use calamus_replication::cluster::membership::{is_unstarted, unstarted_name};
@@ -25,7 +26,13 @@ use crate::host::MemberChange;
 #[tonic::async_trait]
 impl Cluster for Etcd {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        let (permit, MemberAddRequest { peer_ur_ls, is_learner }) = self.open(request).await?;
+        let (
+            permit,
+            MemberAddRequest {
+                peer_ur_ls,
+                is_learner,
+            },
+        ) = self.open(request).await?;
         self.require(&permit, Privilege::Membership).await?;
         let address = peer_address(&peer_ur_ls)?;
         let members = self.node().members();
@@ -38,11 +45,18 @@ impl Cluster for Etcd {
 
         let raft_id = rand::random_range(1..=u64::MAX);
         let aim = if is_learner { Aim::Learner } else { Aim::Voter };
-        let new = v1::Member { name: unstarted_name(raft_id), raft_id, address, voter: false, aim: aim.into() };
+        let new = v1::Member {
+            name: unstarted_name(raft_id),
+            raft_id,
+            address,
+            voter: false,
+            aim: aim.into(),
+        };
         if let Err(status) = self.host().add_member(new.clone()).await {
             return Err(self.explain_address(status, &new).await);
         }
-        self.apply_members(|members| members.iter().any(|member| member.raft_id == raft_id)).await;
+        self.apply_members(|members| members.iter().any(|member| member.raft_id == raft_id))
+            .await;
 
         // Tools build the new member's --initial-cluster from this list, so it must be there even if this node lags.
         let member = self.describe(new, None);
@@ -50,10 +64,17 @@ impl Cluster for Etcd {
         if let Err(place) = members.binary_search_by_key(&raft_id, |member| member.id) {
             members.insert(place, member.clone());
         }
-        Ok(Response::new(MemberAddResponse { header: self.header(0), member: Some(member), members }))
+        Ok(Response::new(MemberAddResponse {
+            header: self.header(0),
+            member: Some(member),
+            members,
+        }))
     }
 
-    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> Answer<MemberUpdateResponse> {
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> Answer<MemberUpdateResponse> {
         let (permit, MemberUpdateRequest { id, peer_ur_ls }) = self.open(request).await?;
         self.require(&permit, Privilege::Membership).await?;
         let address = peer_address(&peer_ur_ls)?;
@@ -64,32 +85,61 @@ impl Cluster for Etcd {
             if let Err(status) = self.host().move_member(moved.clone()).await {
                 return Err(self.explain_address(status, &moved).await);
             }
-            self.apply_members(|members| members.iter().any(|member| member.address == moved.address)).await;
+            self.apply_members(|members| {
+                members.iter().any(|member| member.address == moved.address)
+            })
+            .await;
         }
-        Ok(Response::new(MemberUpdateResponse { header: self.header(0), members: self.members()? }))
+        Ok(Response::new(MemberUpdateResponse {
+            header: self.header(0),
+            members: self.members()?,
+        }))
     }
 
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Answer<MemberRemoveResponse> {
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> Answer<MemberRemoveResponse> {
         let (permit, MemberRemoveRequest { id }) = self.open(request).await?;
         self.require(&permit, Privilege::Membership).await?;
         let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
         let refusal = refusal_of_removal(&self.node().members(), &member);
-        match self.host().change_member(member.name, MemberChange::Remove).await {
+        match self
+            .host()
+            .change_member(member.name, MemberChange::Remove)
+            .await
+        {
             Err(status) if status.code() == Code::FailedPrecondition => {
                 // etcd's clients compare the text, so the leader's own words go to the log.
                 tracing::warn!(why = status.message(), "the removal of a member is refused");
-                return Err(if self.member(id).is_some() { refusal } else { Refusal::MEMBER_NOT_FOUND }.into());
+                return Err(if self.member(id).is_some() {
+                    refusal
+                } else {
+                    Refusal::MEMBER_NOT_FOUND
+                }
+                .into());
             }
             removed => removed?,
         }
         if id != self.node().engine().identity().raft_id.0 {
-            self.apply_members(|members| members.iter().all(|member| member.raft_id != id)).await;
+            self.apply_members(|members| members.iter().all(|member| member.raft_id != id))
+                .await;
         }
-        let members = self.members()?.into_iter().filter(|member| member.id != id).collect();
-        Ok(Response::new(MemberRemoveResponse { header: self.header(0), members }))
+        let members = self
+            .members()?
+            .into_iter()
+            .filter(|member| member.id != id)
+            .collect();
+        Ok(Response::new(MemberRemoveResponse {
+            header: self.header(0),
+            members,
+        }))
     }
 
-    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Answer<MemberPromoteResponse> {
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> Answer<MemberPromoteResponse> {
         let (permit, MemberPromoteRequest { id }) = self.open(request).await?;
         self.require(&permit, Privilege::Membership).await?;
         let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
@@ -99,9 +149,19 @@ impl Cluster for Etcd {
         if is_unstarted(&member) {
             return Err(Refusal::LEARNER_BEHIND.into());
         }
-        self.host().change_member(member.name, MemberChange::Promote).await?;
-        self.apply_members(|members| members.iter().all(|member| member.raft_id != id || member.voter)).await;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(0), members: self.members()? }))
+        self.host()
+            .change_member(member.name, MemberChange::Promote)
+            .await?;
+        self.apply_members(|members| {
+            members
+                .iter()
+                .all(|member| member.raft_id != id || member.voter)
+        })
+        .await;
+        Ok(Response::new(MemberPromoteResponse {
+            header: self.header(0),
+            members: self.members()?,
+        }))
     }
 
     /// Needs no user, because clients look for the members before they sign in.
@@ -109,13 +169,19 @@ impl Cluster for Etcd {
         if self.open(request).await?.1.linearizable {
             self.snapshot(false).await?;
         }
-        Ok(Response::new(MemberListResponse { header: self.header(0), members: self.members()? }))
+        Ok(Response::new(MemberListResponse {
+            header: self.header(0),
+            members: self.members()?,
+        }))
     }
 }
 
 impl Etcd {
     pub(super) fn member(&self, id: u64) -> Option<v1::Member> {
-        self.node().members().into_iter().find(|member| member.raft_id == id)
+        self.node()
+            .members()
+            .into_iter()
+            .find(|member| member.raft_id == id)
     }
 
     /// Waits a moment until this node has learnt of a committed change, as etcd's members do before they answer.
@@ -133,9 +199,12 @@ impl Etcd {
         if status.code() != Code::FailedPrecondition {
             return status;
         }
-        let check = |members: &[v1::Member]| check_address(members, member.raft_id, &member.address);
+        let check =
+            |members: &[v1::Member]| check_address(members, member.raft_id, &member.address);
         self.apply_members(|members| check(members).is_err()).await;
-        check(&self.node().members()).err().map_or(status, Status::from)
+        check(&self.node().members())
+            .err()
+            .map_or(status, Status::from)
     }
 
     /// The members, in the order of their ids.
@@ -153,10 +222,18 @@ impl Etcd {
     /// Tools know an unstarted member by its empty name, and by its lack of client URLs.
     fn describe(&self, member: v1::Member, published: Option<&String>) -> Member {
         let own = format!("{}://{}", self.options().scheme, member.address);
-        let mut described = Member { id: member.raft_id, is_learner: is_learner(&member), ..Member::default() };
+        let mut described = Member {
+            id: member.raft_id,
+            is_learner: is_learner(&member),
+            ..Member::default()
+        };
         if !is_unstarted(&member) {
             described.name = member.name;
-            described.client_ur_ls = published.unwrap_or(&own).split(',').map(str::to_owned).collect();
+            described.client_ur_ls = published
+                .unwrap_or(&own)
+                .split(',')
+                .map(str::to_owned)
+                .collect();
         }
         described.peer_ur_ls = vec![own];
         described
@@ -183,30 +260,63 @@ fn address_of(url: &str) -> Option<String> {
 
 /// An unstarted member shows the role that it was added in, and any other the role that it has.
 fn is_learner(member: &v1::Member) -> bool {
-    if is_unstarted(member) { member.aim() != Aim::Voter } else { !member.voter }
+    if is_unstarted(member) {
+        member.aim() != Aim::Voter
+    } else {
+        !member.voter
+    }
 }
 
 fn check_address(members: &[v1::Member], own_id: u64, address: &str) -> Result<(), Refusal> {
-    let is_taken = members.iter().any(|other| other.raft_id != own_id && other.address.eq_ignore_ascii_case(address));
-    if is_taken { Err(Refusal::PEER_URL_EXISTS) } else { Ok(()) }
+    let is_taken = members
+        .iter()
+        .any(|other| other.raft_id != own_id && other.address.eq_ignore_ascii_case(address));
+    if is_taken {
+        Err(Refusal::PEER_URL_EXISTS)
+    } else {
+        Ok(())
+    }
 }
 
 fn check_new_learner(members: &[v1::Member], most: usize) -> Result<(), Refusal> {
-    let learners = members.iter().filter(|member| member.aim() == Aim::Learner).count();
-    if learners >= most { Err(Refusal::TOO_MANY_LEARNERS) } else { Ok(()) }
+    let learners = members
+        .iter()
+        .filter(|member| member.aim() == Aim::Learner)
+        .count();
+    if learners >= most {
+        Err(Refusal::TOO_MANY_LEARNERS)
+    } else {
+        Ok(())
+    }
 }
 
 /// The started voters must be a majority of those that are meant to vote. A single member may always get a second.
 fn check_new_voter(members: &[v1::Member]) -> Result<(), Refusal> {
     let voters = members.iter().filter(|member| member.aim() == Aim::Voter);
-    let started = voters.clone().filter(|member| !is_unstarted(member)).count();
+    let started = voters
+        .clone()
+        .filter(|member| !is_unstarted(member))
+        .count();
     let planned = voters.count() + 1;
-    if planned == 2 || started > planned / 2 { Ok(()) } else { Err(Refusal::NOT_ENOUGH_STARTED) }
+    if planned == 2 || started > planned / 2 {
+        Ok(())
+    } else {
+        Err(Refusal::NOT_ENOUGH_STARTED)
+    }
 }
 
 /// etcd's error for the case that the leader refuses to remove `leaving`.
 fn refusal_of_removal(members: &[v1::Member], leaving: &v1::Member) -> Refusal {
-    let voters = members.iter().filter(|member| member.voter && member.raft_id != leaving.raft_id);
-    let started = voters.clone().filter(|member| !is_unstarted(member)).count();
-    if started > voters.count() / 2 { Refusal::UNHEALTHY } else { Refusal::NOT_ENOUGH_STARTED }
+    let voters = members
+        .iter()
+        .filter(|member| member.voter && member.raft_id != leaving.raft_id);
+    let started = voters
+        .clone()
+        .filter(|member| !is_unstarted(member))
+        .count();
+    if started > voters.count() / 2 {
+        Refusal::UNHEALTHY
+    } else {
+        Refusal::NOT_ENOUGH_STARTED
+    }
 }

@@ -36,7 +36,10 @@ pub fn status_of_shortage(shortage: Shortage, is_read: bool) -> Status {
     match shortage {
         Shortage::Busy if is_read => Status::unavailable(shortage.to_string()),
         Shortage::Busy => Refusal::TOO_MANY_REQUESTS.into(),
-        Shortage::TooLarge { lane: Lane::Requests, .. } => Status::invalid_argument(shortage.to_string()),
+        Shortage::TooLarge {
+            lane: Lane::Requests,
+            ..
+        } => Status::invalid_argument(shortage.to_string()),
         _ => Status::resource_exhausted(shortage.to_string()),
     }
 }
@@ -61,10 +64,16 @@ impl Etcd {
             check()?;
             let revision = snapshot.state.revision;
             let mut tally = Tally::new(Meter::new(account.clone(), memory));
-            let short = read(&snapshot.view(&Budget::new(true, 0)), &snapshot.state, &mut tally);
+            let short = read(
+                &snapshot.view(&Budget::new(true, 0)),
+                &snapshot.state,
+                &mut tally,
+            );
             let response;
             (response, tally, read) = match short {
-                Err(LayerError::TakesLong) => Box::pin(self.read_long(snapshot, tally.restart(), read)).await?,
+                Err(LayerError::TakesLong) => {
+                    Box::pin(self.read_long(snapshot, tally.restart(), read)).await?
+                }
                 done => {
                     drop(snapshot);
                     (done.map_err(status_of)?, tally, read)
@@ -77,31 +86,59 @@ impl Etcd {
             drop(response);
             // The range may grow while the call waits.
             let needed = tally.meter.peak_bytes();
-            let wanted = (needed + needed / 32).min(account.largest_answer()).max(needed);
-            memory = account.reserve(wanted).await.map_err(|shortage| status_of_shortage(shortage, true))?;
+            let wanted = (needed + needed / 32)
+                .min(account.largest_answer())
+                .max(needed);
+            memory = account
+                .reserve(wanted)
+                .await
+                .map_err(|shortage| status_of_shortage(shortage, true))?;
         }
     }
 
-    async fn read_long<T, R>(&self, snapshot: Snapshot, mut tally: Tally, read: R) -> Result<(T, Tally, R), Status>
+    async fn read_long<T, R>(
+        &self,
+        snapshot: Snapshot,
+        mut tally: Tally,
+        read: R,
+    ) -> Result<(T, Tally, R), Status>
     where
         T: Send + 'static,
         R: Fn(&View<'_, ReadTxn>, &State, &mut Tally) -> Result<T, LayerError> + Send + 'static,
     {
         self.on_thread(move || {
-            let response = read(&snapshot.view(&Budget::unlimited()), &snapshot.state, &mut tally);
+            let response = read(
+                &snapshot.view(&Budget::unlimited()),
+                &snapshot.state,
+                &mut tally,
+            );
             Ok((response.map_err(status_of)?, tally, read))
         })
         .await
     }
 
     /// Waits for the memory of a write's response. A write that returns no keys reads nothing here.
-    pub(super) async fn reserve_for_write(&self, account: &Account, write: &Operation) -> Result<Reservation, Status> {
+    pub(super) async fn reserve_for_write(
+        &self,
+        account: &Account,
+        write: &Operation,
+    ) -> Result<Reservation, Status> {
         if !account.is_limited() || !returns_keys(write) {
             return Ok(Reservation::default());
         }
         let largest_pair = memory_of(1, self.options().max_request_bytes);
-        let bytes = self.estimate(|view| Estimate { view, largest_pair, put_bytes: 0 }.of(write));
-        account.reserve_at_most(bytes).await.map_err(|shortage| status_of_shortage(shortage, false))
+        let bytes = self.estimate(|view| {
+            Estimate {
+                view,
+                largest_pair,
+                put_bytes: 0,
+            }
+            .of(write)
+        });
+        account
+            .reserve_at_most(bytes)
+            .await
+            .map_err(|shortage| status_of_shortage(shortage, false))
     }
 
     /// Waits for the memory of the keys of a lease, if the request asks for them.
@@ -118,20 +155,42 @@ impl Etcd {
             if keys.len() == MEASURED_LEASE_KEYS {
                 return Ok(LARGEST_WRITE_BYTES);
             }
-            Ok(memory_of(keys.len(), keys.iter().map(|key| key.len()).sum()))
+            Ok(memory_of(
+                keys.len(),
+                keys.iter().map(|key| key.len()).sum(),
+            ))
         });
-        account.reserve_at_most(bytes).await.map_err(|shortage| status_of_shortage(shortage, true))
+        account
+            .reserve_at_most(bytes)
+            .await
+            .map_err(|shortage| status_of_shortage(shortage, true))
     }
 
     /// Waits for the memory in which the file of a snapshot is built.
-    pub(super) async fn reserve_for_snapshot(&self, account: &Account) -> Result<Reservation, Status> {
-        let keys = self.node().engine().read().tree(crate::KEYS).ok().flatten().map_or(0, |tree| tree.entries);
+    pub(super) async fn reserve_for_snapshot(
+        &self,
+        account: &Account,
+    ) -> Result<Reservation, Status> {
+        let keys = self
+            .node()
+            .engine()
+            .read()
+            .tree(crate::KEYS)
+            .ok()
+            .flatten()
+            .map_or(0, |tree| tree.entries);
         let bytes = SNAPSHOT_BYTES + keys as usize * SNAPSHOT_KEY_BYTES;
-        account.reserve_at_most(bytes).await.map_err(|shortage| status_of_shortage(shortage, true))
+        account
+            .reserve_at_most(bytes)
+            .await
+            .map_err(|shortage| status_of_shortage(shortage, true))
     }
 
     /// Measures on this thread. If that takes long or fails, the response counts as the largest.
-    fn estimate(&self, measure: impl FnOnce(&View<'_, ReadTxn>) -> Result<usize, LayerError>) -> usize {
+    fn estimate(
+        &self,
+        measure: impl FnOnce(&View<'_, ReadTxn>) -> Result<usize, LayerError>,
+    ) -> usize {
         let txn = self.node().engine().read();
         let budget = Budget::new(true, 0);
         // Revision 0 is the newest of this view, so it reads the keys as they are stored.
@@ -145,9 +204,12 @@ fn returns_keys(operation: &Operation) -> bool {
         Operation::RequestRange(range) => !range.count_only,
         Operation::RequestPut(put) => put.prev_kv,
         Operation::RequestDeleteRange(delete) => delete.prev_kv,
-        Operation::RequestTxn(txn) => {
-            txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref()).any(returns_keys)
-        }
+        Operation::RequestTxn(txn) => txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .filter_map(|one| one.request.as_ref())
+            .any(returns_keys),
     }
 }
 
@@ -164,7 +226,11 @@ impl Estimate<'_> {
         match operation {
             Operation::RequestPut(put) => {
                 self.put_bytes += memory_of(1, put.key.len() + put.value.len());
-                if put.prev_kv { self.of_span(&Span::key(&put.key)) } else { Ok(0) }
+                if put.prev_kv {
+                    self.of_span(&Span::key(&put.key))
+                } else {
+                    Ok(0)
+                }
             }
             Operation::RequestDeleteRange(delete) if delete.prev_kv => {
                 self.of_span(&Span::new(&delete.key, &delete.range_end))
@@ -183,7 +249,11 @@ impl Estimate<'_> {
     }
 
     fn of_branch(&mut self, branch: &[RequestOp]) -> Result<usize, LayerError> {
-        branch.iter().filter_map(|one| one.request.as_ref()).map(|operation| self.of(operation)).sum()
+        branch
+            .iter()
+            .filter_map(|one| one.request.as_ref())
+            .map(|operation| self.of(operation))
+            .sum()
     }
 
     fn of_range(&self, range: &RangeRequest) -> usize {
@@ -191,16 +261,33 @@ impl Estimate<'_> {
             return 0;
         }
         let span = Span::new(&range.key, &range.range_end);
-        let limit = if span.is_one_key() { 1 } else { usize::try_from(range.limit).unwrap_or(0) };
-        let most = if limit > 0 { limit.saturating_mul(self.largest_pair) } else { usize::MAX };
+        let limit = if span.is_one_key() {
+            1
+        } else {
+            usize::try_from(range.limit).unwrap_or(0)
+        };
+        let most = if limit > 0 {
+            limit.saturating_mul(self.largest_pair)
+        } else {
+            usize::MAX
+        };
         // The values of an earlier revision may have had any size.
-        let measured = if range.revision > 0 { None } else { self.of_span(&span).ok() };
-        measured.map_or(most, |bytes| most.min(bytes + self.put_bytes)).min(LARGEST_WRITE_BYTES)
+        let measured = if range.revision > 0 {
+            None
+        } else {
+            self.of_span(&span).ok()
+        };
+        measured
+            .map_or(most, |bytes| most.min(bytes + self.put_bytes))
+            .min(LARGEST_WRITE_BYTES)
     }
 
     fn of_span(&self, span: &Span) -> Result<usize, LayerError> {
         if span.is_one_key() {
-            return Ok(memory_of(1, span.start.len() + self.view.stored_bytes(&span.start)?));
+            return Ok(memory_of(
+                1,
+                span.start.len() + self.view.stored_bytes(&span.start)?,
+            ));
         }
         let mut bytes = 0;
         self.view.scan(span, 0, |key, record| {

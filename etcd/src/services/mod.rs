@@ -52,7 +52,9 @@ impl Etcd {
             .add_service(ElectionServer::new(self.clone()))
             .add_service(ClusterServer::new(self.clone()))
             .add_service(MaintenanceServer::new(self.clone()))
-            .add_service(ImportServer::new(self.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+            .add_service(
+                ImportServer::new(self.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
+            )
     }
 
     /// The service `KV`, for a host that passes its calls by the router.

@@ -9,7 +9,9 @@ use calamus_memory::Account;
 use calamus_proto::etcd::etcdserverpb::SnapshotResponse;
 use calamus_proto::etcd::importpb::import_server::Import;
 use calamus_proto::etcd::importpb::import_step::Step;
-use calamus_proto::etcd::importpb::{Accounts, ImportStep, ImportStepResponse, Lease, Version, Versions};
+use calamus_proto::etcd::importpb::{
+    Accounts, ImportStep, ImportStepResponse, Lease, Version, Versions,
+};
 use calamus_proto::v1::Privilege;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -41,23 +43,31 @@ impl Import for Etcd {
             self.require(&permit, Privilege::Users).await?;
             self.host().check_accounts(&accounts)?;
         }
-        let permit = if matches!(step.step, Some(Step::Begin(_))) { permit } else { Permit::default() };
-        let accounts =
-            if let Some(Step::Accounts(accounts)) = &mut step.step { Some(std::mem::take(accounts)) } else { None };
+        let permit = if matches!(step.step, Some(Step::Begin(_))) {
+            permit
+        } else {
+            Permit::default()
+        };
+        let accounts = if let Some(Step::Accounts(accounts)) = &mut step.step {
+            Some(std::mem::take(accounts))
+        } else {
+            None
+        };
         let (mut steps, mut revision) = (vec![step], 0);
         while let Some(step) = steps.pop() {
-            match (self.call(&permit, Command::Import(step.clone())).await, step.step) {
+            match (
+                self.call(&permit, Command::Import(step.clone())).await,
+                step.step,
+            ) {
                 // A small version may replace a large value, which its change repeats.
                 (Err(status), Some(Step::Versions(Versions { mut versions })))
                     if Refusal::TOO_LARGE.is(&status) && versions.len() > 1 =>
                 {
                     let halves = [versions.split_off(versions.len() / 2), versions];
-                    steps.extend(
-                        halves.map(|versions| ImportStep {
-                            id: step.id,
-                            step: Some(Step::Versions(Versions { versions })),
-                        }),
-                    );
+                    steps.extend(halves.map(|versions| ImportStep {
+                        id: step.id,
+                        step: Some(Step::Versions(Versions { versions })),
+                    }));
                 }
                 (reply, _) => revision = reply?.revision,
             }
@@ -93,13 +103,21 @@ pub(super) async fn snapshot(
     let blobs = futures::stream::try_unfold((file, left), move |(mut file, left)| {
         let etcd = etcd.clone();
         async move {
-            let bytes = if left > HASH_BYTES { BLOB_BYTES.min(left - HASH_BYTES) } else { left };
+            let bytes = if left > HASH_BYTES {
+                BLOB_BYTES.min(left - HASH_BYTES)
+            } else {
+                left
+            };
             let read = move || {
                 let mut blob = vec![0; bytes as usize];
                 file.read_exact(&mut blob).map_err(scratch_failed)?;
                 let remaining_bytes = (left - bytes).saturating_sub(HASH_BYTES);
-                let response =
-                    SnapshotResponse { header: None, remaining_bytes, blob: blob.into(), version: VERSION.to_owned() };
+                let response = SnapshotResponse {
+                    header: None,
+                    remaining_bytes,
+                    blob: blob.into(),
+                    version: VERSION.to_owned(),
+                };
                 Ok((bytes > 0).then_some((response, (file, left - bytes))))
             };
             etcd.on_thread(read).await
@@ -113,17 +131,34 @@ pub(super) async fn snapshot(
 fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, Status> {
     let scratch = || tempfile::tempfile_in(&etcd.options().scratch).map_err(scratch_failed);
     let revision = snapshot.state.revision;
-    let mut leases = snapshot.view(&Budget::unlimited()).leases().map_err(status_of)?;
+    let mut leases = snapshot
+        .view(&Budget::unlimited())
+        .leases()
+        .map_err(status_of)?;
     // A lease whose keys are being deleted still holds them at this revision. It expires after the restore.
-    leases.extend(snapshot.state.deferred.iter().filter_map(|delete| Some((delete.lease?, 1))));
-    let leases = leases.into_iter().map(|(id, ttl_seconds)| Lease { id, ttl_seconds }).collect();
+    leases.extend(
+        snapshot
+            .state
+            .deferred
+            .iter()
+            .filter_map(|delete| Some((delete.lease?, 1))),
+    );
+    let leases = leases
+        .into_iter()
+        .map(|(id, ttl_seconds)| Lease { id, ttl_seconds })
+        .collect();
 
     let (mut pages, mut unsorted) = (Pages::all(snapshot, revision), BufWriter::new(scratch()?));
     let (mut places, mut end) = (Vec::new(), 0);
     while !pages.is_done() {
         for (key, record) in pages.next(etcd)? {
             let at = record.at;
-            let bytes = Version { sub: at.sub, deleted: false, kv: Some(record.into_pair(key)) }.encode_to_vec();
+            let bytes = Version {
+                sub: at.sub,
+                deleted: false,
+                kv: Some(record.into_pair(key)),
+            }
+            .encode_to_vec();
             unsorted.write_all(&bytes).map_err(scratch_failed)?;
             places.push((at, end, bytes.len()));
             end += bytes.len() as u64;
@@ -140,7 +175,12 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
             unsorted.read_exact_at(&mut bytes, offset)?;
             writer.push(&Version::decode(Bytes::from(bytes))?)?;
         }
-        writer.finish(&Contents { revision, compacted: revision, leases, accounts })
+        writer.finish(&Contents {
+            revision,
+            compacted: revision,
+            leases,
+            accounts,
+        })
     };
     write().map_err(scratch_failed)
 }

@@ -28,12 +28,20 @@ pub(super) struct Pages {
 
 impl Pages {
     pub fn new(span: Span, revision: i64, limit: i64) -> Pages {
-        Pages { rest: Some(span), revision, left: limit, held: None }
+        Pages {
+            rest: Some(span),
+            revision,
+            left: limit,
+            held: None,
+        }
     }
 
     /// All keys, for a reader that waits for no client. A compaction does not disturb it.
     pub fn all(snapshot: Snapshot, revision: i64) -> Pages {
-        Pages { held: Some(snapshot), ..Pages::new(Span::ALL, revision, i64::MAX) }
+        Pages {
+            held: Some(snapshot),
+            ..Pages::new(Span::ALL, revision, i64::MAX)
+        }
     }
 
     pub fn is_done(&self) -> bool {
@@ -42,7 +50,9 @@ impl Pages {
 
     /// Blocks. Only the page of an empty range is empty.
     pub fn next(&mut self, etcd: &Etcd) -> Result<Vec<(Bytes, Record)>, Status> {
-        let Some(span) = self.rest.take() else { return Ok(Vec::new()) };
+        let Some(span) = self.rest.take() else {
+            return Ok(Vec::new());
+        };
         if let Some(held) = self.held.take() {
             match self.read(&held, &span) {
                 Err(LayerError::Storage(BatchError::Read(ReadError::Expired))) => {}
@@ -55,21 +65,30 @@ impl Pages {
         self.read(&etcd.applied()?, &span).map_err(status_of)
     }
 
-    fn read(&mut self, snapshot: &Snapshot, span: &Span) -> Result<Vec<(Bytes, Record)>, LayerError> {
+    fn read(
+        &mut self,
+        snapshot: &Snapshot,
+        span: &Span,
+    ) -> Result<Vec<(Bytes, Record)>, LayerError> {
         snapshot.state.check_revision(self.revision)?;
         let (mut page, mut bytes) = (Vec::new(), 0);
-        snapshot.view(&Budget::unlimited()).scan(span, self.revision, |key, record| {
-            if page.len() as i64 == self.left {
-                return Ok(ControlFlow::Break(()));
-            }
-            if bytes >= PAGE_BYTES {
-                self.rest = Some(Span { start: key, end: span.end.clone() });
-                return Ok(ControlFlow::Break(()));
-            }
-            bytes += memory_of(1, key.len() + record.bytes());
-            page.push((key, record));
-            Ok(ControlFlow::Continue(()))
-        })?;
+        snapshot
+            .view(&Budget::unlimited())
+            .scan(span, self.revision, |key, record| {
+                if page.len() as i64 == self.left {
+                    return Ok(ControlFlow::Break(()));
+                }
+                if bytes >= PAGE_BYTES {
+                    self.rest = Some(Span {
+                        start: key,
+                        end: span.end.clone(),
+                    });
+                    return Ok(ControlFlow::Break(()));
+                }
+                bytes += memory_of(1, key.len() + record.bytes());
+                page.push((key, record));
+                Ok(ControlFlow::Continue(()))
+            })?;
         self.left -= page.len() as i64;
         Ok(page)
     }

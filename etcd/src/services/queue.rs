@@ -10,14 +10,14 @@ use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::response_op::Response as Done;
 use calamus_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
-    TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_proto::etcd::v3electionpb::election_server::Election;
 use calamus_proto::etcd::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
-    ResignRequest, ResignResponse,
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
 };
 use calamus_proto::etcd::v3lockpb::lock_server::Lock;
 use calamus_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -40,12 +40,17 @@ impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let (permit, LockRequest { name, lease }) = self.open(request).await?;
         let (place, header) = self.acquire(permit, name, lease, Bytes::new()).await?;
-        Ok(Response::new(LockResponse { header, key: place.key }))
+        Ok(Response::new(LockResponse {
+            header,
+            key: place.key,
+        }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Answer<UnlockResponse> {
         let (permit, UnlockRequest { key }) = self.open(request).await?;
-        Ok(Response::new(UnlockResponse { header: self.write(&permit, delete(key)).await?.1 }))
+        Ok(Response::new(UnlockResponse {
+            header: self.write(&permit, delete(key)).await?.1,
+        }))
     }
 }
 
@@ -54,42 +59,78 @@ impl Election for Etcd {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
         let (permit, CampaignRequest { name, lease, value }) = self.open(request).await?;
         let (place, header) = self.acquire(permit, name, lease, value).await?;
-        Ok(Response::new(CampaignResponse { header, leader: Some(place) }))
+        Ok(Response::new(CampaignResponse {
+            header,
+            leader: Some(place),
+        }))
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Answer<ProclaimResponse> {
         let (permit, ProclaimRequest { leader, value }) = self.open(request).await?;
         let place = leader.ok_or_else(no_leader_key)?;
         match self.if_created(&permit, &place, put(&place, value)).await? {
-            TxnResponse { succeeded: true, header, .. } => Ok(Response::new(ProclaimResponse { header })),
+            TxnResponse {
+                succeeded: true,
+                header,
+                ..
+            } => Ok(Response::new(ProclaimResponse { header })),
             _ => Err(Status::unknown("election: not leader")),
         }
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Answer<LeaderResponse> {
         let (permit, LeaderRequest { name }) = self.open(request).await?;
-        let RangeResponse { header, mut kvs, .. } = self.read_range(&permit, first(&name, 0)).await?;
-        let kv = kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(LeaderResponse { header, kv: Some(kv) }))
+        let RangeResponse {
+            header, mut kvs, ..
+        } = self.read_range(&permit, first(&name, 0)).await?;
+        let kv = kvs
+            .pop()
+            .ok_or_else(|| Status::unknown("election: no leader"))?;
+        Ok(Response::new(LeaderResponse {
+            header,
+            kv: Some(kv),
+        }))
     }
 
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
         let (permit, LeaderRequest { name }) = self.open(request).await?;
-        let now = self.read_range(&permit, first(&name, 0)).await?.header.unwrap_or_default().revision;
+        let now = self
+            .read_range(&permit, first(&name, 0))
+            .await?
+            .header
+            .unwrap_or_default()
+            .revision;
         let later = changes_of(self, &Span::below(&name), now + 1).map_ok(|events| {
-            futures::stream::iter(events.into_iter().filter_map(|event| Some(Ok::<_, Status>(event.kv?.mod_revision))))
+            futures::stream::iter(
+                events
+                    .into_iter()
+                    .filter_map(|event| Some(Ok::<_, Status>(event.kv?.mod_revision))),
+            )
         });
-        let (etcd, revisions) = (self.clone(), futures::stream::iter([Ok(now)]).chain(later.try_flatten()));
+        let (etcd, revisions) = (
+            self.clone(),
+            futures::stream::iter([Ok(now)]).chain(later.try_flatten()),
+        );
         let leaders = revisions.and_then(move |revision| {
             let (etcd, permit, name) = (etcd.clone(), permit.clone(), name.clone());
-            async move { Ok((etcd.header(revision), etcd.leader_at(&permit, &name, revision).await?)) }
+            async move {
+                Ok((
+                    etcd.header(revision),
+                    etcd.leader_at(&permit, &name, revision).await?,
+                ))
+            }
         });
         let mut shown = 0;
         let changed = tokio_stream::StreamExt::filter_map(leaders, move |leader| match leader {
-            Ok((header, Some(kv))) if std::mem::replace(&mut shown, kv.mod_revision) != kv.mod_revision => {
-                Some(Ok(LeaderResponse { header, kv: Some(kv) }))
+            Ok((header, Some(kv)))
+                if std::mem::replace(&mut shown, kv.mod_revision) != kv.mod_revision =>
+            {
+                Some(Ok(LeaderResponse {
+                    header,
+                    kv: Some(kv),
+                }))
             }
             Ok(_) => None,
             Err(status) => Some(Err(status)),
@@ -100,7 +141,10 @@ impl Election for Etcd {
     async fn resign(&self, request: Request<ResignRequest>) -> Answer<ResignResponse> {
         let (permit, ResignRequest { leader }) = self.open(request).await?;
         let place = leader.ok_or_else(no_leader_key)?;
-        let header = self.if_created(&permit, &place, delete(place.key.clone())).await?.header;
+        let header = self
+            .if_created(&permit, &place, delete(place.key.clone()))
+            .await?
+            .header;
         Ok(Response::new(ResignResponse { header }))
     }
 }
@@ -115,23 +159,58 @@ impl Etcd {
         value: Bytes,
     ) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
         if lease == 0 {
-            lease = self.grant(&permit, LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id;
+            lease = self
+                .grant(
+                    &permit,
+                    LeaseGrantRequest {
+                        ttl: DEFAULT_TTL,
+                        id: 0,
+                    },
+                )
+                .await?
+                .id;
         }
         let sign = if lease < 0 { "-" } else { "" };
-        let key = [&name[..], format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
-        let mut place = LeaderKey { name, key, rev: 0, lease };
-        let enter = PutRequest { key: place.key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
+        let key = [
+            &name[..],
+            format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes(),
+        ]
+        .concat()
+        .into();
+        let mut place = LeaderKey {
+            name,
+            key,
+            rev: 0,
+            lease,
+        };
+        let enter = PutRequest {
+            key: place.key.clone(),
+            value,
+            lease,
+            prev_kv: true,
+            ..PutRequest::default()
+        };
         let enter = || self.write(&permit, Operation::RequestPut(enter.clone()));
         let (entered, header) = match enter().await {
             // A second put keeps the place in the queue.
             Err(status) if Refusal::LEADER_FAILED.is(&status) => enter().await?,
             entered => entered?,
         };
-        let existing = if let Done::ResponsePut(put) = entered { put.prev_kv } else { None };
+        let existing = if let Done::ResponsePut(put) = entered {
+            put.prev_kv
+        } else {
+            None
+        };
         let written = header.unwrap_or_default().revision;
-        place.rev = existing.as_ref().map_or(written, |pair| pair.create_revision);
+        place.rev = existing
+            .as_ref()
+            .map_or(written, |pair| pair.create_revision);
         // A contender that had its key before may own the lock through another call.
-        let mut leave = Leave(existing.is_none().then(|| (self.clone(), permit.clone(), place.key.clone(), written)));
+        let mut leave = Leave(
+            existing
+                .is_none()
+                .then(|| (self.clone(), permit.clone(), place.key.clone(), written)),
+        );
         loop {
             match self.await_turn(&permit, &place).await {
                 Ok(Turn::Come(header)) => {
@@ -154,27 +233,62 @@ impl Etcd {
             ..first(&place.name, 0)
         };
         let look = self.if_created(permit, place, Operation::RequestRange(last_before));
-        let TxnResponse { header, mut responses, .. } = look.await?;
-        let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response) else {
+        let TxnResponse {
+            header,
+            mut responses,
+            ..
+        } = look.await?;
+        let Some(Done::ResponseRange(mut before)) = responses.pop().and_then(|done| done.response)
+        else {
             return Err(Status::unknown("mutex: session is expired"));
         };
-        let Some(before) = before.kvs.pop() else { return Ok(Turn::Come(header)) };
+        let Some(before) = before.kvs.pop() else {
+            return Ok(Turn::Come(header));
+        };
         let from = header.unwrap_or_default().revision + 1;
-        let [before, own] = [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
+        let [before, own] =
+            [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
         // An end of either stream, by a compaction, is also a reason to look again.
         let (mut before, mut own) = (pin!(before), pin!(own));
-        futures::future::select(before.next(), own.next()).await.factor_first().0.transpose()?;
+        futures::future::select(before.next(), own.next())
+            .await
+            .factor_first()
+            .0
+            .transpose()?;
         Ok(Turn::LookAgain)
     }
 
     /// Runs `then` if the key of `place` still is the one that was created at its revision.
-    async fn if_created(&self, permit: &Permit, place: &LeaderKey, then: Operation) -> Result<TxnResponse, Status> {
-        let txn = guarded(place.key.clone(), CompareTarget::Create, TargetUnion::CreateRevision(place.rev), then);
+    async fn if_created(
+        &self,
+        permit: &Permit,
+        place: &LeaderKey,
+        then: Operation,
+    ) -> Result<TxnResponse, Status> {
+        let txn = guarded(
+            place.key.clone(),
+            CompareTarget::Create,
+            TargetUnion::CreateRevision(place.rev),
+            then,
+        );
         self.run_txn(permit, txn).await
     }
 
-    async fn leader_at(&self, permit: &Permit, name: &[u8], revision: i64) -> Result<Option<KeyValue>, Status> {
-        let at = |revision| self.read_range(permit, RangeRequest { serializable: true, ..first(name, revision) });
+    async fn leader_at(
+        &self,
+        permit: &Permit,
+        name: &[u8],
+        revision: i64,
+    ) -> Result<Option<KeyValue>, Status> {
+        let at = |revision| {
+            self.read_range(
+                permit,
+                RangeRequest {
+                    serializable: true,
+                    ..first(name, revision)
+                },
+            )
+        };
         match at(revision).await {
             // A later change follows in the stream, or else the newest leader is the same.
             Err(status) if Refusal::COMPACTED.is(&status) => Ok(at(0).await?.kvs.pop()),
@@ -197,7 +311,12 @@ impl Drop for Leave {
         if let (Some((etcd, permit, key, written)), Ok(runtime)) =
             (self.0.take(), tokio::runtime::Handle::try_current())
         {
-            let txn = guarded(key.clone(), CompareTarget::Mod, TargetUnion::ModRevision(written), delete(key));
+            let txn = guarded(
+                key.clone(),
+                CompareTarget::Mod,
+                TargetUnion::ModRevision(written),
+                delete(key),
+            );
             // If this fails too, the key ends with its lease.
             runtime.spawn(async move { etcd.run_txn(&permit, txn).await });
         }
@@ -205,8 +324,19 @@ impl Drop for Leave {
 }
 
 fn guarded(key: Bytes, target: CompareTarget, equals: TargetUnion, then: Operation) -> TxnRequest {
-    let compare = Compare { target: target.into(), key, target_union: Some(equals), ..Compare::default() };
-    TxnRequest { compare: vec![compare], success: vec![RequestOp { request: Some(then) }], failure: Vec::new() }
+    let compare = Compare {
+        target: target.into(),
+        key,
+        target_union: Some(equals),
+        ..Compare::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![RequestOp {
+            request: Some(then),
+        }],
+        failure: Vec::new(),
+    }
 }
 
 /// Reads the first contender.
@@ -225,11 +355,19 @@ fn first(name: &[u8], revision: i64) -> RangeRequest {
 }
 
 fn put(place: &LeaderKey, value: Bytes) -> Operation {
-    Operation::RequestPut(PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() })
+    Operation::RequestPut(PutRequest {
+        key: place.key.clone(),
+        value,
+        lease: place.lease,
+        ..PutRequest::default()
+    })
 }
 
 fn delete(key: Bytes) -> Operation {
-    Operation::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+    Operation::RequestDeleteRange(DeleteRangeRequest {
+        key,
+        ..DeleteRangeRequest::default()
+    })
 }
 
 fn no_leader_key() -> Status {

@@ -11,7 +11,9 @@ use std::os::unix::fs::FileExt;
 use bytes::{Buf, Bytes};
 
 use super::error::{SnapshotError, damaged};
-use super::page::{self, BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, MAGIC, META_END, Meta};
+use super::page::{
+    self, BRANCH, BUCKET, ELEMENT, HEADER, Header, IS_BUCKET, LEAF, MAGIC, META_END, Meta,
+};
 
 /// Every branch has two children or more, so no file holds a deeper tree.
 const MAX_DEPTH: usize = 64;
@@ -49,18 +51,29 @@ impl BoltReader {
         let start = read_start(&file, 0, length)?;
         let first = Meta::decode(&start);
         let mut second = None;
-        for size in page::page_sizes().filter(|&size| first.is_none_or(|first| first.page_size == size)) {
+        for size in
+            page::page_sizes().filter(|&size| first.is_none_or(|first| first.page_size == size))
+        {
             let meta = Meta::decode(&read_start(&file, size.into(), length)?);
             second = second.or(meta.filter(|meta| meta.page_size == size));
         }
-        let Some(meta) = second.into_iter().chain(first).max_by_key(|meta| meta.transaction) else {
+        let Some(meta) = second
+            .into_iter()
+            .chain(first)
+            .max_by_key(|meta| meta.transaction)
+        else {
             return Err(identify(&start));
         };
         let needed = meta.pages.saturating_mul(meta.page_size.into());
         if length < needed {
             return Err(SnapshotError::Truncated { length, needed });
         }
-        Ok(Self { file, page_size: meta.page_size.into(), pages: meta.pages, root: meta.root })
+        Ok(Self {
+            file,
+            page_size: meta.page_size.into(),
+            pages: meta.pages,
+            root: meta.root,
+        })
     }
 
     pub fn file(&self) -> &File {
@@ -75,7 +88,14 @@ impl BoltReader {
                 found = Some(entry);
             }
         }
-        let Some(Entry { mut value, is_bucket, .. }) = found else { return Ok(None) };
+        let Some(Entry {
+            mut value,
+            is_bucket,
+            ..
+        }) = found
+        else {
+            return Ok(None);
+        };
         let bad = || damaged(format!("the bucket `{name}` is malformed"));
         if !is_bucket || value.len() < BUCKET {
             return Err(bad());
@@ -84,7 +104,9 @@ impl BoltReader {
         if root != 0 {
             return Ok(Some(Bucket::Paged(root)));
         }
-        let header = Header::decode(&value).filter(|header| header.kind == LEAF).ok_or_else(bad)?;
+        let header = Header::decode(&value)
+            .filter(|header| header.kind == LEAF)
+            .ok_or_else(bad)?;
         let places = places(&value, header.count, value.len() as u64).ok_or_else(bad)?;
         Ok(Some(Bucket::Inline(cut(&value, places))))
     }
@@ -95,7 +117,13 @@ impl BoltReader {
             Bucket::Paged(root) => (vec![vec![*root].into_iter()], Vec::new()),
             Bucket::Inline(entries) => (Vec::new(), entries.clone()),
         };
-        Walk { reader: self, branches, leaf: leaf.into_iter(), previous: None, budget: self.pages }
+        Walk {
+            reader: self,
+            branches,
+            leaf: leaf.into_iter(),
+            previous: None,
+            budget: self.pages,
+        }
     }
 
     /// The entry with the highest key.
@@ -108,7 +136,10 @@ impl BoltReader {
     /// Takes the node's pages off `budget`.
     fn node(&self, id: u64, budget: &mut u64) -> Result<Node, SnapshotError> {
         if !(2..self.pages).contains(&id) {
-            return Err(damaged(format!("a tree refers to page {id} of {}", self.pages)));
+            return Err(damaged(format!(
+                "a tree refers to page {id} of {}",
+                self.pages
+            )));
         }
         let bad = |what| damaged(format!("page {id} {what}"));
         let mut bytes = Vec::new();
@@ -120,7 +151,9 @@ impl BoltReader {
         if pages > self.pages - id {
             return Err(bad("continues beyond the last page"));
         }
-        *budget = budget.checked_sub(pages).ok_or_else(|| damaged("a tree uses the same pages again and again"))?;
+        *budget = budget
+            .checked_sub(pages)
+            .ok_or_else(|| damaged("a tree uses the same pages again and again"))?;
 
         let room = pages * self.page_size;
         let table_end = HEADER + usize::from(header.count) * ELEMENT;
@@ -129,11 +162,18 @@ impl BoltReader {
         }
         self.extend(&mut bytes, id, table_end)?;
         if header.kind == BRANCH {
-            let children = bytes[HEADER..table_end].chunks(ELEMENT).map(|element| (&element[8..]).get_u64_le());
+            let children = bytes[HEADER..table_end]
+                .chunks(ELEMENT)
+                .map(|element| (&element[8..]).get_u64_le());
             return Ok(Node::Branch(children.collect()));
         }
-        let places = places(&bytes, header.count, room).ok_or_else(|| bad("has a misplaced element"))?;
-        self.extend(&mut bytes, id, places.last().map_or(0, |place| place.value.end))?;
+        let places =
+            places(&bytes, header.count, room).ok_or_else(|| bad("has a misplaced element"))?;
+        self.extend(
+            &mut bytes,
+            id,
+            places.last().map_or(0, |place| place.value.end),
+        )?;
         Ok(Node::Leaf(cut(&bytes.into(), places)))
     }
 
@@ -143,7 +183,8 @@ impl BoltReader {
         if length > read {
             let mut longer = vec![0; length];
             longer[..read].copy_from_slice(bytes);
-            self.file.read_exact_at(&mut longer[read..], id * self.page_size + read as u64)?;
+            self.file
+                .read_exact_at(&mut longer[read..], id * self.page_size + read as u64)?;
             *bytes = longer;
         }
         Ok(())
@@ -162,7 +203,10 @@ pub(super) struct Walk<'a> {
 
 impl Walk<'_> {
     /// Loads a leaf, choosing children by `pick`. False if none is left.
-    fn next_leaf(&mut self, pick: fn(&mut std::vec::IntoIter<u64>) -> Option<u64>) -> Result<bool, SnapshotError> {
+    fn next_leaf(
+        &mut self,
+        pick: fn(&mut std::vec::IntoIter<u64>) -> Option<u64>,
+    ) -> Result<bool, SnapshotError> {
         while let Some(children) = self.branches.last_mut() {
             let Some(id) = pick(children) else {
                 self.branches.pop();
@@ -170,7 +214,9 @@ impl Walk<'_> {
             };
             match self.reader.node(id, &mut self.budget)? {
                 Node::Branch(_) if self.branches.len() >= MAX_DEPTH => {
-                    return Err(damaged(format!("the branches around page {id} form a cycle")));
+                    return Err(damaged(format!(
+                        "the branches around page {id} form a cycle"
+                    )));
                 }
                 Node::Branch(children) => self.branches.push(children.into_iter()),
                 Node::Leaf(entries) => {
@@ -184,8 +230,14 @@ impl Walk<'_> {
 
     fn step(&mut self) -> Result<Option<Entry>, SnapshotError> {
         while self.leaf.len() == 0 && self.next_leaf(Iterator::next)? {}
-        let Some(entry) = self.leaf.next() else { return Ok(None) };
-        if self.previous.replace(entry.key.clone()).is_some_and(|previous| previous >= entry.key) {
+        let Some(entry) = self.leaf.next() else {
+            return Ok(None);
+        };
+        if self
+            .previous
+            .replace(entry.key.clone())
+            .is_some_and(|previous| previous >= entry.key)
+        {
             return Err(damaged("the keys of a tree are out of order"));
         }
         Ok(Some(entry))
@@ -226,13 +278,25 @@ fn places(leaf: &[u8], count: u16, room: u64) -> Option<Vec<Place>> {
             return None;
         }
         end = value.end;
-        places.push(Place { key, value, is_bucket });
+        places.push(Place {
+            key,
+            value,
+            is_bucket,
+        });
     }
     Some(places)
 }
 
 fn cut(leaf: &Bytes, places: Vec<Place>) -> Vec<Entry> {
-    let entry = |Place { key, value, is_bucket }| Entry { key: leaf.slice(key), value: leaf.slice(value), is_bucket };
+    let entry = |Place {
+                     key,
+                     value,
+                     is_bucket,
+                 }| Entry {
+        key: leaf.slice(key),
+        value: leaf.slice(value),
+        is_bucket,
+    };
     places.into_iter().map(entry).collect()
 }
 
@@ -253,20 +317,36 @@ fn identify(start: &[u8]) -> SnapshotError {
         ("bzip2", 0, b"BZh"),
         ("tar", 257, b"ustar"),
     ];
-    let has = |offset: usize, mark: &[u8]| start.get(offset..).is_some_and(|rest| rest.starts_with(mark));
+    let has = |offset: usize, mark: &[u8]| {
+        start
+            .get(offset..)
+            .is_some_and(|rest| rest.starts_with(mark))
+    };
     if start.is_empty() {
         SnapshotError::Empty
     } else if has(HEADER, &MAGIC.to_le_bytes()) && start.len() < META_END {
-        SnapshotError::Truncated { length: start.len() as u64, needed: META_END as u64 }
+        SnapshotError::Truncated {
+            length: start.len() as u64,
+            needed: META_END as u64,
+        }
     } else if has(HEADER, &MAGIC.to_le_bytes()) {
         damaged("neither of its two meta pages is intact")
     } else if has(HEADER, &MAGIC.to_be_bytes()) {
-        SnapshotError::Unsupported { reason: "was written on a big-endian machine".into() }
+        SnapshotError::Unsupported {
+            reason: "was written on a big-endian machine".into(),
+        }
     } else if let Some(&(format, ..)) = PACKED.iter().find(|(_, offset, mark)| has(*offset, mark)) {
         SnapshotError::Packed { format }
-    } else if start.iter().all(|&byte| byte >= b' ' || byte.is_ascii_whitespace()) {
-        SnapshotError::NotASnapshot { reason: "it is text" }
+    } else if start
+        .iter()
+        .all(|&byte| byte >= b' ' || byte.is_ascii_whitespace())
+    {
+        SnapshotError::NotASnapshot {
+            reason: "it is text",
+        }
     } else {
-        SnapshotError::NotASnapshot { reason: "it is not a bbolt database" }
+        SnapshotError::NotASnapshot {
+            reason: "it is not a bbolt database",
+        }
     }
 }

@@ -44,20 +44,41 @@ impl BoltWriter {
     pub fn new(file: File, page_size: usize) -> Self {
         // The meta pages are filled in last.
         let mut buffer = vec![0; 2 * page_size];
-        Header { id: FREE_LIST_PAGE, kind: FREE_LIST, count: 0, overflow: 0 }.encode(&mut buffer);
+        Header {
+            id: FREE_LIST_PAGE,
+            kind: FREE_LIST,
+            count: 0,
+            overflow: 0,
+        }
+        .encode(&mut buffer);
         buffer.resize(3 * page_size, 0);
         let (data, lengths, leaves, buckets) = Default::default();
-        Self { file, page_size, buffer, flushed: 0, data, lengths, leaves, buckets, flags: 0 }
+        Self {
+            file,
+            page_size,
+            buffer,
+            flushed: 0,
+            data,
+            lengths,
+            leaves,
+            buckets,
+            flags: 0,
+        }
     }
 
     /// Adds an entry to the unfinished bucket. Keys must ascend.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if key.is_empty() || key.len() > MAX_KEY_BYTES || value.len() > MAX_VALUE_BYTES {
-            return Err(invalid(format!("a name of {} bytes with {} bytes of data", key.len(), value.len())));
+            return Err(invalid(format!(
+                "a name of {} bytes with {} bytes of data",
+                key.len(),
+                value.len()
+            )));
         }
         // A leaf that has spilled over fills its last page too.
         let used = HEADER + self.lengths.len() * ELEMENT + self.data.len();
-        if !self.lengths.is_empty() && used + ELEMENT + key.len() + value.len() > used.next_multiple_of(self.page_size)
+        if !self.lengths.is_empty()
+            && used + ELEMENT + key.len() + value.len() > used.next_multiple_of(self.page_size)
         {
             self.end_leaf()?;
         }
@@ -86,8 +107,15 @@ impl BoltWriter {
         let (page_size, pages) = (self.page_size as u32, self.next_page());
         for id in 0..2 {
             // Transaction n writes meta page n % 2.
-            let meta = Meta { page_size, root, free_list: FREE_LIST_PAGE, pages, transaction: id + 2 };
-            self.file.write_all_at(&meta.encode(id), id * u64::from(page_size))?;
+            let meta = Meta {
+                page_size,
+                root,
+                free_list: FREE_LIST_PAGE,
+                pages,
+                transaction: id + 2,
+            };
+            self.file
+                .write_all_at(&meta.encode(id), id * u64::from(page_size))?;
         }
         self.file.set_len(self.flushed)?;
         Ok((self.file, self.flushed))
@@ -125,7 +153,11 @@ impl BoltWriter {
     }
 
     fn write_branch(&mut self, children: &[Child]) -> io::Result<Child> {
-        let page = self.begin_node(BRANCH, children.len(), children.iter().map(|child| child.first_key.len()).sum());
+        let page = self.begin_node(
+            BRANCH,
+            children.len(),
+            children.iter().map(|child| child.first_key.len()).sum(),
+        );
         let mut distance = children.len() * ELEMENT;
         for child in children {
             self.buffer.put_u32_le(distance as u32);
@@ -137,7 +169,10 @@ impl BoltWriter {
             self.buffer.extend_from_slice(&child.first_key);
         }
         self.end_node()?;
-        Ok(Child { first_key: children[0].first_key.clone(), page })
+        Ok(Child {
+            first_key: children[0].first_key.clone(),
+            page,
+        })
     }
 
     fn end_leaf(&mut self) -> io::Result<()> {
@@ -159,13 +194,24 @@ impl BoltWriter {
     fn begin_node(&mut self, kind: u16, count: usize, bytes: usize) -> u64 {
         let id = self.next_page();
         let overflow = (HEADER + count * ELEMENT + bytes).div_ceil(self.page_size) - 1;
-        Header { id, kind, count: count as u16, overflow: overflow as u32 }.encode(&mut self.buffer);
+        Header {
+            id,
+            kind,
+            count: count as u16,
+            overflow: overflow as u32,
+        }
+        .encode(&mut self.buffer);
         id
     }
 
     fn end_node(&mut self) -> io::Result<()> {
-        self.buffer.resize(self.buffer.len().next_multiple_of(self.page_size), 0);
-        if self.buffer.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
+        self.buffer
+            .resize(self.buffer.len().next_multiple_of(self.page_size), 0);
+        if self.buffer.len() >= FLUSH_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     fn next_page(&self) -> u64 {
@@ -181,5 +227,8 @@ impl BoltWriter {
 }
 
 pub(super) fn invalid(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("a snapshot of etcd cannot hold {what}"))
+    io::Error::new(
+        io::ErrorKind::InvalidInput,
+        format!("a snapshot of etcd cannot hold {what}"),
+    )
 }

@@ -21,9 +21,13 @@ fn bare() -> Vec<u8> {
 /// The offsets of the nodes of one kind.
 fn nodes(bytes: &[u8], page_size: usize, kind: u16) -> Vec<usize> {
     let is_node = |&at: &usize| {
-        Header::decode(&bytes[at..]).is_some_and(|header| header.id == (at / page_size) as u64 && header.kind == kind)
+        Header::decode(&bytes[at..])
+            .is_some_and(|header| header.id == (at / page_size) as u64 && header.kind == kind)
     };
-    (0..bytes.len()).step_by(page_size).filter(is_node).collect()
+    (0..bytes.len())
+        .step_by(page_size)
+        .filter(is_node)
+        .collect()
 }
 
 fn changed(bytes: &[u8], at: usize, to: &[u8]) -> Vec<u8> {
@@ -45,19 +49,35 @@ fn other_files_are_named() {
     assert_refused(&changed(&[0; 1024], 257, b"ustar"), "tar format");
     assert_refused(b"{\"kvs\": []}\n", "it is text");
     assert_refused(&[0; 8192], "not a bbolt database");
-    assert_refused(&changed(&[0; 8192], HEADER, &MAGIC.to_be_bytes()), "big-endian");
+    assert_refused(
+        &changed(&[0; 8192], HEADER, &MAGIC.to_be_bytes()),
+        "big-endian",
+    );
 
     let mut other = BoltWriter::new(file_of(b""), 4096);
     other.end_bucket("photos").unwrap();
-    assert!(matches!(read_file(other.finish().unwrap().0), Err(SnapshotError::NotASnapshot { .. })));
+    assert!(matches!(
+        read_file(other.finish().unwrap().0),
+        Err(SnapshotError::NotASnapshot { .. })
+    ));
     let folder = tempfile::tempdir().unwrap();
-    assert!(matches!(read_file(File::open(folder.path()).unwrap()), Err(SnapshotError::NotAFile)));
+    assert!(matches!(
+        read_file(File::open(folder.path()).unwrap()),
+        Err(SnapshotError::NotAFile)
+    ));
 }
 
 #[test]
 fn a_cut_or_changed_snapshot_is_refused() {
     let bytes = real();
-    for length in [20, 80, 4096, 8192 + 32, bytes.len() - 4096, bytes.len() - 33] {
+    for length in [
+        20,
+        80,
+        4096,
+        8192 + 32,
+        bytes.len() - 4096,
+        bytes.len() - 33,
+    ] {
         assert_refused(&bytes[..length], "cut off");
     }
     assert_refused(&bytes[..bytes.len() - 1], "31 bytes that are neither");
@@ -72,11 +92,24 @@ fn one_intact_meta_page_is_enough_and_the_newer_one_wins() {
         let mut bytes = write(&history(20), page_size);
         bytes.truncate(bytes.len() - 32);
         for at in [0, page_size] {
-            assert_eq!(read(&changed(&bytes, at, &[0xAA; 80])).unwrap(), history(20));
-            let older = Meta { root: 2, transaction: 1, ..Meta::decode(&bytes).unwrap() };
-            assert_eq!(read(&changed(&bytes, at, &older.encode(0))).unwrap(), history(20));
+            assert_eq!(
+                read(&changed(&bytes, at, &[0xAA; 80])).unwrap(),
+                history(20)
+            );
+            let older = Meta {
+                root: 2,
+                transaction: 1,
+                ..Meta::decode(&bytes).unwrap()
+            };
+            assert_eq!(
+                read(&changed(&bytes, at, &older.encode(0))).unwrap(),
+                history(20)
+            );
         }
-        assert_refused(&changed(&changed(&bytes, 40, &[9]), page_size + 40, &[9]), "neither of its two meta pages");
+        assert_refused(
+            &changed(&changed(&bytes, 40, &[9]), page_size + 40, &[9]),
+            "neither of its two meta pages",
+        );
     }
 }
 
@@ -85,7 +118,11 @@ fn impossible_trees_are_refused() {
     let bytes = bare();
     let (leaf, branch) = (nodes(&bytes, PAGE, LEAF)[0], nodes(&bytes, PAGE, BRANCH)[0]);
     let child = |index: usize, page: usize| {
-        changed(&bytes, branch + HEADER + index * ELEMENT + 8, &(page as u64).to_le_bytes())
+        changed(
+            &bytes,
+            branch + HEADER + index * ELEMENT + 8,
+            &(page as u64).to_le_bytes(),
+        )
     };
     assert_refused(&child(0, branch / PAGE), "cycle");
     assert_refused(&child(1, leaf / PAGE), "out of order");
@@ -94,9 +131,15 @@ fn impossible_trees_are_refused() {
     assert_refused(&child(0, usize::MAX), "refers to page");
     assert_refused(&changed(&bytes, branch + 10, &[0; 2]), "impossible number");
     assert_refused(&changed(&bytes, leaf + 10, &[0xFF; 2]), "impossible number");
-    assert_refused(&changed(&bytes, leaf + 12, &[0xFF; 4]), "beyond the last page");
+    assert_refused(
+        &changed(&bytes, leaf + 12, &[0xFF; 4]),
+        "beyond the last page",
+    );
     for field in [4, 8, 12] {
-        assert_refused(&changed(&bytes, leaf + HEADER + field, &[0xFF; 4]), "misplaced element");
+        assert_refused(
+            &changed(&bytes, leaf + HEADER + field, &[0xFF; 4]),
+            "misplaced element",
+        );
     }
 }
 
@@ -105,11 +148,24 @@ fn impossible_trees_are_refused() {
 fn branches_that_share_their_children_are_not_walked_for_ever() {
     let mut bytes = bare();
     let root = *nodes(&bytes, PAGE, BRANCH).last().unwrap() / PAGE;
-    for (id, child) in [(root, 3)].into_iter().chain((3..=30).map(|id| (id, id + 1))) {
+    for (id, child) in [(root, 3)]
+        .into_iter()
+        .chain((3..=30).map(|id| (id, id + 1)))
+    {
         let mut page = Vec::new();
         let (kind, count) = if id == 30 { (LEAF, 0) } else { (BRANCH, 20) };
-        Header { id: id as u64, kind, count, overflow: 0 }.encode(&mut page);
-        page.extend([[0; 8], u64::to_le_bytes(child as u64)].as_flattened().repeat(20));
+        Header {
+            id: id as u64,
+            kind,
+            count,
+            overflow: 0,
+        }
+        .encode(&mut page);
+        page.extend(
+            [[0; 8], u64::to_le_bytes(child as u64)]
+                .as_flattened()
+                .repeat(20),
+        );
         bytes = changed(&bytes, id * PAGE, &page);
     }
     assert_refused(&bytes, "again and again");
@@ -124,15 +180,25 @@ fn random_damage_gives_an_error_or_an_ordered_history() {
     let real = real();
     // The real file has inline buckets.
     for (bytes, page_size) in [(&bare()[..], PAGE), (&real[..real.len() - 32], 4096)] {
-        let starts = [nodes(bytes, page_size, LEAF), nodes(bytes, page_size, BRANCH)].concat();
+        let starts = [
+            nodes(bytes, page_size, LEAF),
+            nodes(bytes, page_size, BRANCH),
+        ]
+        .concat();
         let file = file_of(bytes);
         let mut refused = 0;
         for _ in 0..1500 {
             for _ in 0..random.random_range(1..4) {
                 let reach = [HEADER, 80, page_size / 4, page_size - 8][random.random_range(0..4)];
-                let at = starts[random.random_range(0..starts.len())] + random.random_range(0..reach);
-                let number = [0, u64::MAX, random.random(), random.random_range(0..200)][random.random_range(0..4)];
-                file.write_all_at(&number.to_le_bytes()[..1 << random.random_range(0..4)], at as u64).unwrap();
+                let at =
+                    starts[random.random_range(0..starts.len())] + random.random_range(0..reach);
+                let number = [0, u64::MAX, random.random(), random.random_range(0..200)]
+                    [random.random_range(0..4)];
+                file.write_all_at(
+                    &number.to_le_bytes()[..1 << random.random_range(0..4)],
+                    at as u64,
+                )
+                .unwrap();
             }
             refused += usize::from(!survives(file.try_clone().unwrap()));
             file.write_all_at(bytes, 0).unwrap();
@@ -143,14 +209,24 @@ fn random_damage_gives_an_error_or_an_ordered_history() {
 
 /// Whether all of the file can be read. Checks what can be read either way.
 fn survives(file: File) -> bool {
-    let Ok(file) = SnapshotFile::open(file) else { return false };
+    let Ok(file) = SnapshotFile::open(file) else {
+        return false;
+    };
     let contents = file.contents();
     let mut versions: Vec<_> = file.versions().collect();
     let failed = versions.pop_if(|version| version.is_err()).is_some();
     let place = |version: super::importpb::Version| (version.kv.unwrap().mod_revision, version.sub);
-    let places: Vec<_> = versions.into_iter().map(|version| place(version.unwrap())).collect();
+    let places: Vec<_> = versions
+        .into_iter()
+        .map(|version| place(version.unwrap()))
+        .collect();
     assert!(places.is_sorted_by(|a, b| a < b));
-    let Some(contents) = contents.ok().filter(|_| !failed) else { return false };
-    assert!(places.last().is_none_or(|last| last.0 <= contents.revision) && contents.compacted <= contents.revision);
+    let Some(contents) = contents.ok().filter(|_| !failed) else {
+        return false;
+    };
+    assert!(
+        places.last().is_none_or(|last| last.0 <= contents.revision)
+            && contents.compacted <= contents.revision
+    );
     true
 }

@@ -9,7 +9,9 @@ pub enum SnapshotError {
     #[error("the file cannot be read: {0}")]
     Io(#[from] io::Error),
     /// It is a folder, a pipe or a device.
-    #[error("it is not a regular file; name a saved snapshot, or `member/snap/db` in the folder of a stopped member")]
+    #[error(
+        "it is not a regular file; name a saved snapshot, or `member/snap/db` in the folder of a stopped member"
+    )]
     NotAFile,
     /// It has no bytes.
     #[error("the file is empty; take a snapshot with `etcdctl snapshot save`")]
@@ -33,7 +35,9 @@ pub enum SnapshotError {
         reason: String,
     },
     /// Its end is missing.
-    #[error("the file is cut off: it has {length} bytes and needs {needed}; copy it again, or take a new snapshot")]
+    #[error(
+        "the file is cut off: it has {length} bytes and needs {needed}; copy it again, or take a new snapshot"
+    )]
     Truncated {
         /// In bytes.
         length: u64,
@@ -44,7 +48,9 @@ pub enum SnapshotError {
     #[error("the file does not match its SHA-256; copy it again, or take a new snapshot")]
     Checksum,
     /// Its pages or records make no sense.
-    #[error("the file is damaged: {0}; take a new snapshot, or stop the member before you copy its `db` file")]
+    #[error(
+        "the file is damaged: {0}; take a new snapshot, or stop the member before you copy its `db` file"
+    )]
     Damaged(String),
 }
 

@@ -71,21 +71,40 @@ impl Meta {
     /// `None` unless `page` begins with a header and an intact meta.
     pub fn decode(page: &[u8]) -> Option<Self> {
         let (mut fields, mut sum) = page.get(HEADER..META_END)?.split_at(56);
-        if sum.get_u64_le() != fnv1a(fields) || fields.get_u32_le() != MAGIC || fields.get_u32_le() != FORMAT {
+        if sum.get_u64_le() != fnv1a(fields)
+            || fields.get_u32_le() != MAGIC
+            || fields.get_u32_le() != FORMAT
+        {
             return None;
         }
         let page_size = fields.get_u32_le();
         fields.advance(4);
         let root = fields.get_u64_le();
         fields.advance(8);
-        let (free_list, pages, transaction) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
-        page_sizes().any(|size| size == page_size).then_some(Self { page_size, root, free_list, pages, transaction })
+        let (free_list, pages, transaction) = (
+            fields.get_u64_le(),
+            fields.get_u64_le(),
+            fields.get_u64_le(),
+        );
+        page_sizes().any(|size| size == page_size).then_some(Self {
+            page_size,
+            root,
+            free_list,
+            pages,
+            transaction,
+        })
     }
 
     /// The start of page `id`.
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(META_END);
-        Header { id, kind: META, count: 0, overflow: 0 }.encode(&mut out);
+        Header {
+            id,
+            kind: META,
+            count: 0,
+            overflow: 0,
+        }
+        .encode(&mut out);
         for field in [MAGIC, FORMAT, self.page_size, 0] {
             out.put_u32_le(field);
         }
@@ -103,5 +122,7 @@ pub(super) fn page_sizes() -> impl Iterator<Item = u32> {
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xCBF2_9CE4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3))
+    bytes.iter().fold(0xCBF2_9CE4_8422_2325, |hash, &byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3)
+    })
 }

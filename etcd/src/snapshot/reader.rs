@@ -34,11 +34,17 @@ impl SnapshotFile {
         match length % checksum::SECTOR {
             0 => {}
             checksum::LENGTH => verify(bolt.file(), length - checksum::LENGTH)?,
-            extra => return Err(damaged(format!("it ends with {extra} bytes that are neither a page nor a SHA-256"))),
+            extra => {
+                return Err(damaged(format!(
+                    "it ends with {extra} bytes that are neither a page nor a SHA-256"
+                )));
+            }
         }
         match (bolt.bucket(schema::VERSIONS)?, bolt.bucket(schema::META)?) {
             (Some(versions), Some(_)) => Ok(Self { bolt, versions }),
-            _ => Err(SnapshotError::NotASnapshot { reason: "it is a bbolt database without etcd's buckets" }),
+            _ => Err(SnapshotError::NotASnapshot {
+                reason: "it is a bbolt database without etcd's buckets",
+            }),
         }
     }
 
@@ -56,7 +62,9 @@ impl SnapshotFile {
                 // It is empty in the middle of an upgrade.
                 schema::STORAGE_VERSION if !value.is_empty() && !value.starts_with(b"3.") => {
                     let version = value[..value.len().min(20)].escape_ascii();
-                    return Err(SnapshotError::Unsupported { reason: format!("was written by etcd {version}") });
+                    return Err(SnapshotError::Unsupported {
+                        reason: format!("was written by etcd {version}"),
+                    });
                 }
                 _ => {}
             }
@@ -76,11 +84,22 @@ impl SnapshotFile {
                 };
             }
         }
-        let leases = self.records(schema::LEASES, |lease: &importpb::Lease, key| key == lease.id.to_be_bytes())?;
+        let leases = self.records(schema::LEASES, |lease: &importpb::Lease, key| {
+            key == lease.id.to_be_bytes()
+        })?;
         let users = self.records(schema::USERS, |user: &authpb::User, key| user.name == key)?;
         let roles = self.records(schema::ROLES, |role: &authpb::Role, key| role.name == key)?;
-        let accounts = importpb::Accounts { enabled, users, roles };
-        Ok(Contents { revision: newest.max(compacted).max(1), compacted, leases, accounts })
+        let accounts = importpb::Accounts {
+            enabled,
+            users,
+            roles,
+        };
+        Ok(Contents {
+            revision: newest.max(compacted).max(1),
+            compacted,
+            leases,
+            accounts,
+        })
     }
 
     /// Every put and delete that the file holds, in ascending order of revision and `sub`.
@@ -90,13 +109,24 @@ impl SnapshotFile {
         let mut previous = None;
         let mut failed = false;
         let entries = self.bolt.entries(&self.versions);
-        let versions = entries.filter_map(move |entry| entry.and_then(|it| version(it, &mut previous)).transpose());
-        versions.take_while(move |version| !std::mem::replace(&mut failed, version.is_err())).fuse()
+        let versions = entries
+            .filter_map(move |entry| entry.and_then(|it| version(it, &mut previous)).transpose());
+        versions
+            .take_while(move |version| !std::mem::replace(&mut failed, version.is_err()))
+            .fuse()
     }
 
     /// None if the bucket is missing.
-    fn entries(&self, name: &str) -> Result<impl Iterator<Item = Result<Entry, SnapshotError>>, SnapshotError> {
-        Ok(self.bolt.bucket(name)?.map(|bucket| self.bolt.entries(&bucket)).into_iter().flatten())
+    fn entries(
+        &self,
+        name: &str,
+    ) -> Result<impl Iterator<Item = Result<Entry, SnapshotError>>, SnapshotError> {
+        Ok(self
+            .bolt
+            .bucket(name)?
+            .map(|bucket| self.bolt.entries(&bucket))
+            .into_iter()
+            .flatten())
     }
 
     fn records<T: Message + Default>(
@@ -108,7 +138,9 @@ impl SnapshotFile {
             let record = T::decode(value).ok().filter(|record| has_key(record, &key));
             record.ok_or_else(|| damaged(format!("a record in the bucket `{bucket}` is malformed")))
         };
-        self.entries(bucket)?.map(|entry| entry.and_then(decode)).collect()
+        self.entries(bucket)?
+            .map(|entry| entry.and_then(decode))
+            .collect()
     }
 }
 
@@ -116,7 +148,11 @@ impl SnapshotFile {
 fn verify(file: &File, length: u64) -> Result<(), SnapshotError> {
     let mut stored = [0; checksum::LENGTH as usize];
     file.read_exact_at(&mut stored, length)?;
-    if checksum::of(file, length)?.as_ref() == stored { Ok(()) } else { Err(SnapshotError::Checksum) }
+    if checksum::of(file, length)?.as_ref() == stored {
+        Ok(())
+    } else {
+        Err(SnapshotError::Checksum)
+    }
 }
 
 fn position(bytes: &[u8]) -> Result<Position, SnapshotError> {
@@ -124,8 +160,15 @@ fn position(bytes: &[u8]) -> Result<Position, SnapshotError> {
 }
 
 /// `None` for an entry that only raises the revision.
-fn version(entry: Entry, previous: &mut Option<(i64, u32)>) -> Result<Option<importpb::Version>, SnapshotError> {
-    let Position { revision, sub, deleted } = position(&entry.key)?;
+fn version(
+    entry: Entry,
+    previous: &mut Option<(i64, u32)>,
+) -> Result<Option<importpb::Version>, SnapshotError> {
+    let Position {
+        revision,
+        sub,
+        deleted,
+    } = position(&entry.key)?;
     let bad = || damaged(format!("change {sub} of revision {revision} is malformed"));
     if revision == 0 || previous.replace((revision, sub)) == Some((revision, sub)) {
         return Err(bad());
@@ -133,11 +176,25 @@ fn version(entry: Entry, previous: &mut Option<(i64, u32)>) -> Result<Option<imp
     if entry.value.is_empty() && !deleted {
         return Ok(None);
     }
-    let mut kv = mvccpb::KeyValue::decode(entry.value).ok().filter(|kv| !kv.key.is_empty()).ok_or_else(bad)?;
+    let mut kv = mvccpb::KeyValue::decode(entry.value)
+        .ok()
+        .filter(|kv| !kv.key.is_empty())
+        .ok_or_else(bad)?;
     if deleted {
-        kv = mvccpb::KeyValue { key: kv.key, mod_revision: revision, ..Default::default() };
-    } else if kv.mod_revision != revision || !(1..=revision).contains(&kv.create_revision) || kv.version < 1 {
+        kv = mvccpb::KeyValue {
+            key: kv.key,
+            mod_revision: revision,
+            ..Default::default()
+        };
+    } else if kv.mod_revision != revision
+        || !(1..=revision).contains(&kv.create_revision)
+        || kv.version < 1
+    {
         return Err(bad());
     }
-    Ok(Some(importpb::Version { sub, deleted, kv: Some(kv) }))
+    Ok(Some(importpb::Version {
+        sub,
+        deleted,
+        kv: Some(kv),
+    }))
 }

@@ -40,14 +40,22 @@ pub(super) struct Position {
 
 impl Position {
     pub fn start_of(revision: i64) -> Self {
-        Self { revision, sub: 0, deleted: false }
+        Self {
+            revision,
+            sub: 0,
+            deleted: false,
+        }
     }
 
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let revision = bytes.try_get_i64().ok().filter(|&revision| revision >= 0)?;
         bytes = bytes.strip_prefix(b"_")?;
         let sub = bytes.try_get_u64().ok()?.try_into().ok()?;
-        matches!(bytes, b"" | b"t").then_some(Self { revision, sub, deleted: !bytes.is_empty() })
+        matches!(bytes, b"" | b"t").then_some(Self {
+            revision,
+            sub,
+            deleted: !bytes.is_empty(),
+        })
     }
 
     pub fn encode(self) -> Vec<u8> {

@@ -37,7 +37,9 @@ const LENGTH_BYTES: u64 = 8;
 const ENTRY_RECORD: i64 = 2;
 const REQUEST_ENTRY: i32 = 0;
 /// The requests that change keys, leases, the switch of authentication, users or roles.
-const WRITES: [u32; 16] = [4, 5, 6, 8, 9, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
+const WRITES: [u32; 16] = [
+    4, 5, 6, 8, 9, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204,
+];
 
 #[derive(Message)]
 struct Record {
@@ -78,7 +80,9 @@ impl Backlog {
     pub fn read(db: &Path, wal: &Path) -> Result<Backlog, SnapshotError> {
         let (saved_index, is_always_moved) = saved_index(db)?;
         let files = log_files(wal)?;
-        let Some(last) = files.last() else { return Err(damaged("its write-ahead log has no files")) };
+        let Some(last) = files.last() else {
+            return Err(damaged("its write-ahead log has no files"));
+        };
         let mut unsaved = BTreeMap::new();
         for path in &files {
             let is_whole = read_entries(path, |entry| {
@@ -98,7 +102,11 @@ impl Backlog {
         }
         let has_put = unsaved.values().any(|operation| *operation == PUT_REQUEST);
         let is_doubtful = !unsaved.is_empty() && !is_always_moved && !has_put;
-        Ok(Backlog { saved_index, writes: unsaved.len() as u64, is_doubtful })
+        Ok(Backlog {
+            saved_index,
+            writes: unsaved.len() as u64,
+            is_doubtful,
+        })
     }
 }
 
@@ -109,11 +117,17 @@ fn saved_index(db: &Path) -> Result<(u64, bool), SnapshotError> {
     let bolt = BoltReader::open(file, length)?;
     let mut index = 0;
     let mut has_term = false;
-    for entry in bolt.bucket(schema::META)?.iter().flat_map(|meta| bolt.entries(meta)) {
+    for entry in bolt
+        .bucket(schema::META)?
+        .iter()
+        .flat_map(|meta| bolt.entries(meta))
+    {
         let entry = entry?;
         has_term |= entry.key == TERM;
         if entry.key == CONSISTENT_INDEX {
-            let bytes = entry.value[..].try_into().map_err(|_| damaged("the index of its last entry is malformed"))?;
+            let bytes = entry.value[..]
+                .try_into()
+                .map_err(|_| damaged("the index of its last entry is malformed"))?;
             index = u64::from_be_bytes(bytes);
         }
     }
@@ -155,9 +169,13 @@ fn read_entries(path: &Path, mut visit: impl FnMut(&Entry)) -> Result<bool, Snap
         reader.read_exact(&mut frame)?;
         left -= length + padding;
         frame.truncate(length as usize);
-        let Ok(record) = Record::decode(Bytes::from(frame)) else { return Ok(false) };
+        let Ok(record) = Record::decode(Bytes::from(frame)) else {
+            return Ok(false);
+        };
         if record.kind == ENTRY_RECORD {
-            let Ok(entry) = Entry::decode(record.data) else { return Ok(false) };
+            let Ok(entry) = Entry::decode(record.data) else {
+                return Ok(false);
+            };
             visit(&entry);
         }
     }
@@ -171,7 +189,9 @@ fn write_in(entry: &Entry) -> Option<u32> {
     }
     let mut rest = &entry.data[..];
     while !rest.is_empty() {
-        let Ok((number, wire_type)) = decode_key(&mut rest) else { return Some(PUT_REQUEST) };
+        let Ok((number, wire_type)) = decode_key(&mut rest) else {
+            return Some(PUT_REQUEST);
+        };
         // A request of the v2 API, with which a member publishes its URLs, has a method's name in field 2.
         if number == 2 {
             return None;
@@ -196,11 +216,28 @@ mod tests {
     const PUBLISH: &[u8] = b"\x08\x01\x12\x03PUT\x1a\x01/\x22\x02{}";
 
     fn frame(index: u64, request: &'static [u8]) -> Vec<u8> {
-        let entry = Entry { kind: REQUEST_ENTRY, index, data: request.into() };
-        let record = Record { kind: ENTRY_RECORD, data: entry.encode_to_vec().into() }.encode_to_vec();
+        let entry = Entry {
+            kind: REQUEST_ENTRY,
+            index,
+            data: request.into(),
+        };
+        let record = Record {
+            kind: ENTRY_RECORD,
+            data: entry.encode_to_vec().into(),
+        }
+        .encode_to_vec();
         let padding = record.len().next_multiple_of(8) - record.len();
-        let mark = if padding > 0 { (0x80 | padding as u64) << 56 } else { 0 };
-        [&(record.len() as u64 | mark).to_le_bytes()[..], &record, &vec![0; padding]].concat()
+        let mark = if padding > 0 {
+            (0x80 | padding as u64) << 56
+        } else {
+            0
+        };
+        [
+            &(record.len() as u64 | mark).to_le_bytes()[..],
+            &record,
+            &vec![0; padding],
+        ]
+        .concat()
     }
 
     fn lacking(files: &[Vec<u8>]) -> Result<u64, SnapshotError> {
@@ -232,15 +269,24 @@ mod tests {
         assert_eq!(lacking(&[saved.clone(), harmless]).unwrap(), 0);
         let unsaved = [frame(6, PUT), frame(7, PUT)].concat();
         assert_eq!(lacking(&[saved.clone(), unsaved.clone()]).unwrap(), 2);
-        assert_eq!(lacking(&[saved, unsaved, frame(7, b"")]).unwrap(), 1, "a new leader has overwritten one");
+        assert_eq!(
+            lacking(&[saved, unsaved, frame(7, b"")]).unwrap(),
+            1,
+            "a new leader has overwritten one"
+        );
     }
 
     #[test]
     fn only_a_put_proves_that_the_file_of_an_old_version_lags() {
-        let is_doubtful = |request, has_term| compare(&[frame(6, request)], has_term).unwrap().is_doubtful;
+        let is_doubtful =
+            |request, has_term| compare(&[frame(6, request)], has_term).unwrap().is_doubtful;
         let grant: &[u8] = b"\x42\x02\x08\x05";
         assert_eq!(
-            [is_doubtful(grant, false), is_doubtful(grant, true), is_doubtful(PUT, false)],
+            [
+                is_doubtful(grant, false),
+                is_doubtful(grant, true),
+                is_doubtful(PUT, false)
+            ],
             [true, false, false]
         );
     }

@@ -30,7 +30,10 @@ impl SnapshotWriter {
     }
 
     pub(super) fn with_page_size(file: File, page_size: usize) -> Self {
-        Self { bolt: BoltWriter::new(file, page_size), last: (0, u32::MAX) }
+        Self {
+            bolt: BoltWriter::new(file, page_size),
+            last: (0, u32::MAX),
+        }
     }
 
     /// Adds a put or a delete.
@@ -43,15 +46,29 @@ impl SnapshotWriter {
         };
         let (revision, sub, deleted) = (kv.mod_revision, version.sub, version.deleted);
         if (revision, sub) <= self.last {
-            return Err(invalid(format!("change {sub} of revision {revision} out of order")));
+            return Err(invalid(format!(
+                "change {sub} of revision {revision} out of order"
+            )));
         }
         self.last = (revision, sub);
         let value = if deleted {
-            mvccpb::KeyValue { key: kv.key.clone(), ..Default::default() }.encode_to_vec()
+            mvccpb::KeyValue {
+                key: kv.key.clone(),
+                ..Default::default()
+            }
+            .encode_to_vec()
         } else {
             kv.encode_to_vec()
         };
-        self.bolt.push(&Position { revision, sub, deleted }.encode(), &value)
+        self.bolt.push(
+            &Position {
+                revision,
+                sub,
+                deleted,
+            }
+            .encode(),
+            &value,
+        )
     }
 
     /// Completes the database and appends its SHA-256. Returns the file, positioned at its start and not synced.
@@ -59,21 +76,34 @@ impl SnapshotWriter {
     /// Fails if the file cannot be written or read, or with [`io::ErrorKind::InvalidInput`] if a version or the
     /// compaction is above `contents.revision`, or the name of a user or role is empty or longer than 32 KiB.
     pub fn finish(mut self, contents: &Contents) -> io::Result<File> {
-        let Contents { revision, compacted, leases, accounts } = contents;
+        let Contents {
+            revision,
+            compacted,
+            leases,
+            accounts,
+        } = contents;
         let highest = self.last.0.max(*compacted);
         if highest > *revision {
-            return Err(invalid(format!("revision {highest} when the current one is {revision}")));
+            return Err(invalid(format!(
+                "revision {highest} when the current one is {revision}"
+            )));
         }
         // Also if the compaction would imply the revision: `snapshot status` and `--bump-revision` look only here.
         if *revision > self.last.0.max(1) {
-            self.bolt.push(&Position::start_of(*revision).encode(), &[])?;
+            self.bolt
+                .push(&Position::start_of(*revision).encode(), &[])?;
         }
         self.bolt.end_bucket(schema::VERSIONS)?;
 
         let compaction = [schema::COMPACTION_FINISHED, schema::COMPACTION_SCHEDULED].into_iter();
         let compaction = compaction.map(|key| (key, Position::start_of(*compacted).encode()));
         self.bucket(schema::META, compaction.filter(|_| *compacted > 0))?;
-        self.bucket(schema::LEASES, leases.iter().map(|lease| (lease.id.to_be_bytes(), lease.encode_to_vec())))?;
+        self.bucket(
+            schema::LEASES,
+            leases
+                .iter()
+                .map(|lease| (lease.id.to_be_bytes(), lease.encode_to_vec())),
+        )?;
         self.accounts(accounts)?;
         for name in schema::CLUSTER_BUCKETS {
             self.bolt.end_bucket(name)?;
@@ -86,15 +116,30 @@ impl SnapshotWriter {
     }
 
     fn accounts(&mut self, accounts: &importpb::Accounts) -> io::Result<()> {
-        let importpb::Accounts { enabled, mut users, mut roles } = accounts.clone();
+        let importpb::Accounts {
+            enabled,
+            mut users,
+            mut roles,
+        } = accounts.clone();
         // etcd finds a user's roles and a role's permissions by binary search.
         users.iter_mut().for_each(|user| user.roles.sort_unstable());
-        roles.iter_mut().for_each(|role| role.key_permission.sort_by(|a, b| a.key.cmp(&b.key)));
+        roles
+            .iter_mut()
+            .for_each(|role| role.key_permission.sort_by(|a, b| a.key.cmp(&b.key)));
         // To etcd, a token of auth revision 0 is no token.
-        let auth = [(schema::AUTH_ENABLED, vec![enabled.into()]), (schema::AUTH_REVISION, 1u64.to_be_bytes().into())];
+        let auth = [
+            (schema::AUTH_ENABLED, vec![enabled.into()]),
+            (schema::AUTH_REVISION, 1u64.to_be_bytes().into()),
+        ];
         self.bucket(schema::AUTH, auth)?;
-        self.bucket(schema::USERS, users.iter().map(|user| (&user.name, user.encode_to_vec())))?;
-        self.bucket(schema::ROLES, roles.iter().map(|role| (&role.name, role.encode_to_vec())))
+        self.bucket(
+            schema::USERS,
+            users.iter().map(|user| (&user.name, user.encode_to_vec())),
+        )?;
+        self.bucket(
+            schema::ROLES,
+            roles.iter().map(|role| (&role.name, role.encode_to_vec())),
+        )
     }
 
     /// Writes a whole bucket from entries in any order.

@@ -52,9 +52,15 @@ impl Position {
 
     pub fn decode(mut bytes: &[u8]) -> Result<Position, LayerError> {
         if bytes.len() != 12 {
-            return Err(LayerError::unreadable(LOG, "a position is not 12 bytes long"));
+            return Err(LayerError::unreadable(
+                LOG,
+                "a position is not 12 bytes long",
+            ));
         }
-        Ok(Position { revision: bytes.get_i64(), sub: bytes.get_u32() })
+        Ok(Position {
+            revision: bytes.get_i64(),
+            sub: bytes.get_u32(),
+        })
     }
 }
 
@@ -85,15 +91,40 @@ impl Record {
         let end = value.len().checked_sub(TRAILER_BYTES);
         let end = end.ok_or_else(|| LayerError::unreadable(KEYS, "a record is too short"))?;
         let mut trailer = &value[end..];
-        let (created, at) = (trailer.get_i64(), Position { revision: trailer.get_i64(), sub: trailer.get_u32() });
+        let (created, at) = (
+            trailer.get_i64(),
+            Position {
+                revision: trailer.get_i64(),
+                sub: trailer.get_u32(),
+            },
+        );
         let (version, lease) = (trailer.get_i64(), trailer.get_i64());
         value.truncate(end);
-        Ok(Record { value, created, at, version, lease })
+        Ok(Record {
+            value,
+            created,
+            at,
+            version,
+            lease,
+        })
     }
 
     pub fn into_pair(self, key: Bytes) -> KeyValue {
-        let Record { value, created, at, version, lease } = self;
-        KeyValue { key, create_revision: created, mod_revision: at.revision, version, value, lease }
+        let Record {
+            value,
+            created,
+            at,
+            version,
+            lease,
+        } = self;
+        KeyValue {
+            key,
+            create_revision: created,
+            mod_revision: at.revision,
+            version,
+            value,
+            lease,
+        }
     }
 }
 
@@ -108,22 +139,37 @@ pub(crate) struct Change {
 
 impl Change {
     pub fn bytes(&self) -> usize {
-        CHANGE_HEADER_BYTES + self.key.len() + self.new.iter().chain(&self.previous).map(Record::bytes).sum::<usize>()
+        CHANGE_HEADER_BYTES
+            + self.key.len()
+            + self
+                .new
+                .iter()
+                .chain(&self.previous)
+                .map(Record::bytes)
+                .sum::<usize>()
     }
 
     pub fn has_mark(&self) -> bool {
-        self.new.as_ref().is_none_or(|new| new.version % MARK_EVERY == 0)
+        self.new
+            .as_ref()
+            .is_none_or(|new| new.version % MARK_EVERY == 0)
     }
 
     /// Returns the bytes, and the place of the new record in them.
     pub fn encode(&self) -> (Vec<u8>, std::ops::Range<usize>) {
-        let (mut to, new_bytes) = (Vec::with_capacity(self.bytes()), self.new.as_ref().map_or(0, Record::bytes));
+        let (mut to, new_bytes) = (
+            Vec::with_capacity(self.bytes()),
+            self.new.as_ref().map_or(0, Record::bytes),
+        );
         to.put_u8(self.has_mark().into());
         to.put_u16(u16::try_from(self.key.len()).expect("the key fits"));
         to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
         to.put_slice(&self.key);
         let new = to.len()..to.len() + new_bytes;
-        self.new.iter().chain(&self.previous).for_each(|record| record.encode(&mut to));
+        self.new
+            .iter()
+            .chain(&self.previous)
+            .for_each(|record| record.encode(&mut to));
         (to, new)
     }
 
@@ -135,16 +181,34 @@ impl Change {
         if bytes.len() < key_bytes + new_bytes {
             return Err(short());
         }
-        let record = |bytes: Bytes| (!bytes.is_empty()).then(|| Record::decode(bytes)).transpose();
+        let record = |bytes: Bytes| {
+            (!bytes.is_empty())
+                .then(|| Record::decode(bytes))
+                .transpose()
+        };
         let (key, new) = (bytes.split_to(key_bytes), bytes.split_to(new_bytes));
-        Ok(Change { at, key, new: record(new)?, previous: record(bytes)? })
+        Ok(Change {
+            at,
+            key,
+            new: record(new)?,
+            previous: record(bytes)?,
+        })
     }
 
     pub fn to_event(&self, with_previous: bool) -> Event {
         let pair = |record: &Record| record.clone().into_pair(self.key.clone());
-        let deleted = || KeyValue { key: self.key.clone(), mod_revision: self.at.revision, ..KeyValue::default() };
+        let deleted = || KeyValue {
+            key: self.key.clone(),
+            mod_revision: self.at.revision,
+            ..KeyValue::default()
+        };
         Event {
-            r#type: if self.new.is_some() { EventType::Put } else { EventType::Delete }.into(),
+            r#type: if self.new.is_some() {
+                EventType::Put
+            } else {
+                EventType::Delete
+            }
+            .into(),
             kv: Some(self.new.as_ref().map_or_else(deleted, pair)),
             prev_kv: self.previous.as_ref().filter(|_| with_previous).map(pair),
         }
@@ -164,7 +228,10 @@ pub(crate) fn mark(key: &[u8], at: Position) -> Vec<u8> {
 }
 
 pub(crate) fn decode_mark(mark: &[u8]) -> Result<(Bytes, Position), LayerError> {
-    let end = mark.len().checked_sub(14).ok_or_else(|| LayerError::unreadable(MARKS, "a mark is too short"))?;
+    let end = mark
+        .len()
+        .checked_sub(14)
+        .ok_or_else(|| LayerError::unreadable(MARKS, "a mark is too short"))?;
     let (mut key, mut escaped) = (Vec::with_capacity(end), mark[..end].iter());
     while let Some(byte) = escaped.next() {
         key.push(*byte);
@@ -187,26 +254,61 @@ mod tests {
     /// Stored data must stay readable, so these bytes never change.
     #[test]
     fn a_change_has_its_documented_bytes() {
-        let at = Position { revision: 5, sub: 1 };
-        let new = Record { value: "v".into(), created: 2, at, version: 32, lease: 7 };
-        let change = Change { at, key: "k".into(), new: Some(new), previous: None };
+        let at = Position {
+            revision: 5,
+            sub: 1,
+        };
+        let new = Record {
+            value: "v".into(),
+            created: 2,
+            at,
+            version: 32,
+            lease: 7,
+        };
+        let change = Change {
+            at,
+            key: "k".into(),
+            new: Some(new),
+            previous: None,
+        };
         let number = |last: u8| [0, 0, 0, 0, 0, 0, 0, last];
-        let bytes =
-            [&[1, 0, 1, 0, 0, 0, 37][..], b"kv", &number(2), &number(5), &[0, 0, 0, 1], &number(32), &number(7)]
-                .concat();
+        let bytes = [
+            &[1, 0, 1, 0, 0, 0, 37][..],
+            b"kv",
+            &number(2),
+            &number(5),
+            &[0, 0, 0, 1],
+            &number(32),
+            &number(7),
+        ]
+        .concat();
         assert_eq!(change.encode(), (bytes.clone(), 8..45));
         assert_eq!(Change::decode(at, bytes.clone().into()).unwrap(), change);
-        assert!((0..bytes.len()).all(|length| Change::decode(at, bytes[..length].to_vec().into()).is_err()));
+        assert!(
+            (0..bytes.len())
+                .all(|length| Change::decode(at, bytes[..length].to_vec().into()).is_err())
+        );
     }
 
     #[test]
     fn marks_sort_as_their_keys_and_the_longest_fits() {
         let keys: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"a\0\0", b"a\0\xff", b"a\x01"];
         let positions = [Position::start_of(1), Position::start_of(1 << 60)];
-        let marks: Vec<_> = keys.iter().flat_map(|key| positions.map(|at| mark(key, at))).collect();
+        let marks: Vec<_> = keys
+            .iter()
+            .flat_map(|key| positions.map(|at| mark(key, at)))
+            .collect();
         assert!(marks.is_sorted());
-        assert_eq!(decode_mark(&marks[9]).unwrap(), (keys[4].into(), positions[1]));
-        assert!(key_fits(&[0; 1016]) && !key_fits(&[0; 1017]) && key_fits(&[1; 2032]) && !key_fits(&[1; 2033]));
+        assert_eq!(
+            decode_mark(&marks[9]).unwrap(),
+            (keys[4].into(), positions[1])
+        );
+        assert!(
+            key_fits(&[0; 1016])
+                && !key_fits(&[0; 1017])
+                && key_fits(&[1; 2032])
+                && !key_fits(&[1; 2033])
+        );
         assert!(mark(&[0; 1016], positions[1]).len() <= MAX_KEY_BYTES);
     }
 }

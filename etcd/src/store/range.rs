@@ -28,7 +28,10 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub fn new(meter: Meter) -> Tally {
-        Tally { meter, earlier_bytes: 0 }
+        Tally {
+            meter,
+            earlier_bytes: 0,
+        }
     }
 
     /// For a read that begins again.
@@ -56,7 +59,11 @@ struct Dropped {
 
 impl Dropped {
     fn new(most_kept: usize) -> Dropped {
-        Dropped { memory_bytes: 0, most_kept, largest: BinaryHeap::new() }
+        Dropped {
+            memory_bytes: 0,
+            most_kept,
+            largest: BinaryHeap::new(),
+        }
     }
 
     fn add(&mut self, pair: &KeyValue) {
@@ -76,7 +83,12 @@ impl Dropped {
 
 impl<T: Trees> View<'_, T> {
     /// Answers a request whose revision is checked, without a header. `room` is what is left of the response, in bytes.
-    pub fn range(&self, request: &RangeRequest, current: i64, room: &mut usize) -> Result<RangeResponse, LayerError> {
+    pub fn range(
+        &self,
+        request: &RangeRequest,
+        current: i64,
+        room: &mut usize,
+    ) -> Result<RangeResponse, LayerError> {
         self.metered_range(request, current, room, &mut Tally::default())
     }
 
@@ -89,17 +101,33 @@ impl<T: Trees> View<'_, T> {
         tally: &mut Tally,
     ) -> Result<RangeResponse, LayerError> {
         let span = Span::new(&request.key, &request.range_end);
-        let revision = if request.revision > 0 { request.revision } else { current };
+        let revision = if request.revision > 0 {
+            request.revision
+        } else {
+            current
+        };
         if request.count_only {
-            return Ok(RangeResponse { count: self.count(&span, revision)?, ..RangeResponse::default() });
+            return Ok(RangeResponse {
+                count: self.count(&span, revision)?,
+                ..RangeResponse::default()
+            });
         }
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX);
         let (target, order) = (request.sort_target(), request.sort_order());
         let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
         // Without an order and a filter, etcd sorts only the keys that the limit has let through, and one more.
         let reads_all = is_sorted && (order != SortOrder::None || has_filter(request));
         let sort = |pairs: &mut Vec<KeyValue>| {
-            pairs.sort_by(|a, b| if order == SortOrder::Descend { by(target, b, a) } else { by(target, a, b) });
+            pairs.sort_by(|a, b| {
+                if order == SortOrder::Descend {
+                    by(target, b, a)
+                } else {
+                    by(target, a, b)
+                }
+            });
         };
 
         let mut kvs = Vec::new();
@@ -118,7 +146,9 @@ impl<T: Trees> View<'_, T> {
                 bytes += size(&pair);
                 kvs.push(pair);
                 if !tally.cover(memory_of(kvs.len(), bytes) + dropped.memory_bytes) {
-                    std::mem::take(&mut kvs).iter().for_each(|pair| dropped.add(pair));
+                    std::mem::take(&mut kvs)
+                        .iter()
+                        .for_each(|pair| dropped.add(pair));
                     bytes = 0;
                 }
             }
@@ -131,7 +161,11 @@ impl<T: Trees> View<'_, T> {
                 kvs.truncate(limit + 1);
                 bytes = kvs.iter().map(size).sum();
             }
-            if bytes > *room { Err(Refusal::RESPONSE_TOO_LARGE.into()) } else { Ok(ControlFlow::Continue(())) }
+            if bytes > *room {
+                Err(Refusal::RESPONSE_TOO_LARGE.into())
+            } else {
+                Ok(ControlFlow::Continue(()))
+            }
         })?;
         if tally.meter.is_short() {
             tally.earlier_bytes += dropped.memory_bytes;
@@ -142,23 +176,45 @@ impl<T: Trees> View<'_, T> {
         }
         let more = kvs.len() > limit;
         kvs.truncate(limit);
-        kvs.iter_mut().filter(|_| request.keys_only).for_each(|pair| pair.value = bytes::Bytes::new());
+        kvs.iter_mut()
+            .filter(|_| request.keys_only)
+            .for_each(|pair| pair.value = bytes::Bytes::new());
         bytes = kvs.iter().map(size).sum();
         *room = room.saturating_sub(bytes);
         tally.earlier_bytes += memory_of(kvs.len(), bytes);
-        Ok(RangeResponse { header: None, kvs, more, count: if is_whole { seen } else { self.count(&span, revision)? } })
+        Ok(RangeResponse {
+            header: None,
+            kvs,
+            more,
+            count: if is_whole {
+                seen
+            } else {
+                self.count(&span, revision)?
+            },
+        })
     }
 
     /// Whether all compares hold at `revision`.
     pub fn all_hold(&self, compares: &[Compare], revision: i64) -> Result<bool, LayerError> {
         for compare in compares {
             let mut holds = None;
-            self.scan(&Span::new(&compare.key, &compare.range_end), revision, |_, record| {
-                let goes_on = *holds.insert(satisfies(compare, &record));
-                Ok(if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-            })?;
+            self.scan(
+                &Span::new(&compare.key, &compare.range_end),
+                revision,
+                |_, record| {
+                    let goes_on = *holds.insert(satisfies(compare, &record));
+                    Ok(if goes_on {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
+                    })
+                },
+            )?;
             // A missing key has zeros, but no value.
-            let missing = || compare.target != CompareTarget::Value as i32 && satisfies(compare, &Record::default());
+            let missing = || {
+                compare.target != CompareTarget::Value as i32
+                    && satisfies(compare, &Record::default())
+            };
             if !holds.unwrap_or_else(missing) {
                 return Ok(false);
             }
@@ -183,26 +239,47 @@ fn by(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
 }
 
 pub(crate) fn has_filter(request: &RangeRequest) -> bool {
-    [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision]
-        != [0; 4]
+    [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ] != [0; 4]
 }
 
 fn passes(request: &RangeRequest, record: &Record) -> bool {
-    let within = |revision: i64, least: i64, most: i64| revision >= least && (most == 0 || revision <= most);
-    within(record.at.revision, request.min_mod_revision, request.max_mod_revision)
-        && within(record.created, request.min_create_revision, request.max_create_revision)
+    let within =
+        |revision: i64, least: i64, most: i64| revision >= least && (most == 0 || revision <= most);
+    within(
+        record.at.revision,
+        request.min_mod_revision,
+        request.max_mod_revision,
+    ) && within(
+        record.created,
+        request.min_create_revision,
+        request.max_create_revision,
+    )
 }
 
 /// An operand of another kind than the target counts as zero, or as empty.
 fn satisfies(compare: &Compare, record: &Record) -> bool {
-    let ordering = match (CompareTarget::try_from(compare.target), &compare.target_union) {
+    let ordering = match (
+        CompareTarget::try_from(compare.target),
+        &compare.target_union,
+    ) {
         (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => record.value.cmp(value),
         (Ok(CompareTarget::Value), _) => record.value.len().cmp(&0),
-        (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => record.version.cmp(version),
+        (Ok(CompareTarget::Version), Some(TargetUnion::Version(version))) => {
+            record.version.cmp(version)
+        }
         (Ok(CompareTarget::Version), _) => record.version.cmp(&0),
-        (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(created))) => record.created.cmp(created),
+        (Ok(CompareTarget::Create), Some(TargetUnion::CreateRevision(created))) => {
+            record.created.cmp(created)
+        }
         (Ok(CompareTarget::Create), _) => record.created.cmp(&0),
-        (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(revision))) => record.at.revision.cmp(revision),
+        (Ok(CompareTarget::Mod), Some(TargetUnion::ModRevision(revision))) => {
+            record.at.revision.cmp(revision)
+        }
         (Ok(CompareTarget::Mod), _) => record.at.revision.cmp(&0),
         (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => record.lease.cmp(lease),
         (Ok(CompareTarget::Lease), _) => record.lease.cmp(&0),

@@ -71,22 +71,40 @@ pub(crate) struct Deferred {
 
 impl Deferred {
     pub fn span(&self) -> Span {
-        Span { start: self.start.clone(), end: self.end.clone() }
+        Span {
+            start: self.start.clone(),
+            end: self.end.clone(),
+        }
     }
 
     /// Whether it deletes this record as a part of `revision`.
     pub fn deletes(&self, revision: i64, key: &[u8], record: &Record) -> bool {
-        let is_inside = self.start[..] <= *key && self.end.as_ref().is_none_or(|end| *key < end[..]);
-        is_inside && record.at < Position { revision, sub: self.sub }
+        let is_inside =
+            self.start[..] <= *key && self.end.as_ref().is_none_or(|end| *key < end[..]);
+        is_inside
+            && record.at
+                < Position {
+                    revision,
+                    sub: self.sub,
+                }
     }
 }
 
 impl State {
     pub fn read(trees: &impl Trees) -> Result<State, LayerError> {
-        let Some(bytes) = trees.value(STATE, KEY)? else { return Ok(State { revision: 1, ..State::default() }) };
-        let mut state = State::decode(bytes).map_err(|error| LayerError::unreadable(STATE, error))?;
+        let Some(bytes) = trees.value(STATE, KEY)? else {
+            return Ok(State {
+                revision: 1,
+                ..State::default()
+            });
+        };
+        let mut state =
+            State::decode(bytes).map_err(|error| LayerError::unreadable(STATE, error))?;
         if state.format != FORMAT {
-            return Err(LayerError::unreadable(STATE, format_args!("it has format {}", state.format)));
+            return Err(LayerError::unreadable(
+                STATE,
+                format_args!("it has format {}", state.format),
+            ));
         }
         if state.deferred.is_empty()
             && let Some(mut log) = trees.cursor(LOG)?
@@ -107,7 +125,11 @@ impl State {
     /// Whether the database was restored from a backup, and the revision has not jumped yet.
     pub fn must_jump(&self, timeline: u64) -> bool {
         // A backup from before the first write has no state, but clients may have seen revisions after it.
-        let stored_on = if self.format == 0 { FIRST_TIMELINE } else { self.timeline };
+        let stored_on = if self.format == 0 {
+            FIRST_TIMELINE
+        } else {
+            self.timeline
+        };
         stored_on != timeline && self.importing.is_none()
     }
 
@@ -127,7 +149,11 @@ impl State {
 
     /// The same within a transaction, where etcd also compares a negative revision with the compacted one.
     pub fn check_txn_revision(&self, revision: i64) -> Result<(), Refusal> {
-        if revision != 0 && revision < self.oldest() { Err(Refusal::COMPACTED) } else { self.check_revision(revision) }
+        if revision != 0 && revision < self.oldest() {
+            Err(Refusal::COMPACTED)
+        } else {
+            self.check_revision(revision)
+        }
     }
 
     /// Fails while the keys may not be used.

@@ -26,7 +26,10 @@ pub(crate) struct Budget {
 impl Budget {
     /// A short one ends with [`LayerError::TakesLong`], and any other after `bytes`.
     pub fn new(is_short: bool, bytes: usize) -> Budget {
-        Budget { left: Cell::new(if is_short { SHORT_BYTES } else { bytes }), is_short }
+        Budget {
+            left: Cell::new(if is_short { SHORT_BYTES } else { bytes }),
+            is_short,
+        }
     }
 
     pub fn unlimited() -> Budget {
@@ -50,10 +53,18 @@ impl Trees for ReadTxn {
     }
 
     fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        Ok(self.get(tree, key)?.map(|entry| entry.value.to_vec()).transpose()?.map(Bytes::from))
+        Ok(self
+            .get(tree, key)?
+            .map(|entry| entry.value.to_vec())
+            .transpose()?
+            .map(Bytes::from))
     }
 
-    fn count(&self, tree: &str, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError> {
+    fn count(
+        &self,
+        tree: &str,
+        (start, end): (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> Result<u64, LayerError> {
         Ok(self.count_range(tree, start, end)?.unwrap_or(0))
     }
 }
@@ -66,11 +77,23 @@ impl Trees for Batch {
     }
 
     fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        Ok(self.get(tree, key)?.map(|entry| entry.value.to_vec()).transpose()?.map(Bytes::from))
+        Ok(self
+            .get(tree, key)?
+            .map(|entry| entry.value.to_vec())
+            .transpose()?
+            .map(Bytes::from))
     }
 
-    fn count(&self, tree: &str, (start, end): (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError> {
-        Ok(if self.tree_exists(tree)? { self.count_range(tree, start, end)? } else { 0 })
+    fn count(
+        &self,
+        tree: &str,
+        (start, end): (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> Result<u64, LayerError> {
+        Ok(if self.tree_exists(tree)? {
+            self.count_range(tree, start, end)?
+        } else {
+            0
+        })
     }
 }
 
@@ -89,17 +112,28 @@ pub(crate) type Flow = Result<ControlFlow<()>, LayerError>;
 
 impl<'a, T: Trees> View<'a, T> {
     pub fn new(trees: &'a T, newest: i64, deferred: &'a [Deferred], budget: &'a Budget) -> Self {
-        View { trees, newest, deferred, budget }
+        View {
+            trees,
+            newest,
+            deferred,
+            budget,
+        }
     }
 
     /// Fails if the budget is short.
     pub fn may_take_long(&self) -> Result<(), LayerError> {
-        if self.budget.is_short { Err(LayerError::TakesLong) } else { Ok(()) }
+        if self.budget.is_short {
+            Err(LayerError::TakesLong)
+        } else {
+            Ok(())
+        }
     }
 
     fn spend(&self, bytes: usize) -> Result<(), LayerError> {
         let Some(left) = self.budget.left.get().checked_sub(bytes.max(1024)) else {
-            return self.may_take_long().and(Err(Refusal::READS_TOO_MUCH.into()));
+            return self
+                .may_take_long()
+                .and(Err(Refusal::READS_TOO_MUCH.into()));
         };
         self.budget.left.set(left);
         Ok(())
@@ -113,7 +147,11 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The newest record of a key, even if a deferred delete will remove it.
     pub fn stored(&self, key: &[u8]) -> Result<Option<Record>, LayerError> {
-        let record = self.trees.value(KEYS, key)?.map(Record::decode).transpose()?;
+        let record = self
+            .trees
+            .value(KEYS, key)?
+            .map(Record::decode)
+            .transpose()?;
         self.spend(record.as_ref().map_or(0, Record::bytes))?;
         Ok(record)
     }
@@ -121,13 +159,17 @@ impl<'a, T: Trees> View<'a, T> {
     /// The size of a key's newest record, or 0. It copies nothing.
     pub fn stored_bytes(&self, key: &[u8]) -> Result<usize, LayerError> {
         self.spend(0)?;
-        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(0) };
+        let Some(mut keys) = self.trees.cursor(KEYS)? else {
+            return Ok(0);
+        };
         let is_found = keys.seek(key)? && keys.key() == key;
         Ok(if is_found { keys.value().len() } else { 0 })
     }
 
     pub fn is_deferred(&self, key: &[u8], record: &Record) -> bool {
-        self.deferred.iter().any(|delete| delete.deletes(self.newest, key, record))
+        self.deferred
+            .iter()
+            .any(|delete| delete.deletes(self.newest, key, record))
     }
 
     /// Visits the keys that existed at `revision`, in order.
@@ -144,14 +186,20 @@ impl<'a, T: Trees> View<'a, T> {
             return self.scan_past(span, revision, &mut visit);
         }
         if span.is_one_key() {
-            let record = self.stored(&span.start)?.filter(|record| !self.is_deferred(&span.start, record));
+            let record = self
+                .stored(&span.start)?
+                .filter(|record| !self.is_deferred(&span.start, record));
             return record.map_or(Ok(()), |record| visit(span.start.clone(), record).map(drop));
         }
-        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(()) };
+        let Some(mut keys) = self.trees.cursor(KEYS)? else {
+            return Ok(());
+        };
         let mut found = keys.seek(&span.start)?;
         while found && span.contains(keys.key()) {
             let record = Record::decode(self.copy(&keys)?)?;
-            if !self.is_deferred(keys.key(), &record) && visit(Bytes::copy_from_slice(keys.key()), record)?.is_break() {
+            if !self.is_deferred(keys.key(), &record)
+                && visit(Bytes::copy_from_slice(keys.key()), record)?.is_break()
+            {
                 break;
             }
             found = keys.next()?;
@@ -166,12 +214,20 @@ impl<'a, T: Trees> View<'a, T> {
         revision: i64,
         visit: &mut dyn FnMut(Bytes, Record) -> Flow,
     ) -> Result<(), LayerError> {
-        let Some(mut keys) = self.trees.cursor(KEYS)? else { return Ok(()) };
+        let Some(mut keys) = self.trees.cursor(KEYS)? else {
+            return Ok(());
+        };
         let mut found = keys.seek(&span.start)?;
         let mut marked = self.next_marked(span, span.start.clone(), revision)?;
         loop {
-            let existing = (found && span.contains(keys.key())).then(|| Bytes::copy_from_slice(keys.key()));
-            let Some(key) = existing.iter().chain(marked.iter().map(|(key, _)| key)).min().cloned() else {
+            let existing =
+                (found && span.contains(keys.key())).then(|| Bytes::copy_from_slice(keys.key()));
+            let Some(key) = existing
+                .iter()
+                .chain(marked.iter().map(|(key, _)| key))
+                .min()
+                .cloned()
+            else {
                 return Ok(());
             };
             let mut record = match marked.take_if(|(marked, _)| *marked == key) {
@@ -184,7 +240,10 @@ impl<'a, T: Trees> View<'a, T> {
             if existing.as_ref() == Some(&key) {
                 found = keys.next()?;
             }
-            while let Some(later) = record.as_ref().filter(|record| record.at.revision > revision) {
+            while let Some(later) = record
+                .as_ref()
+                .filter(|record| record.at.revision > revision)
+            {
                 record = self.previous(later.at)?;
             }
             if let Some(record) = record
@@ -196,8 +255,15 @@ impl<'a, T: Trees> View<'a, T> {
     }
 
     /// The first key of `span`, from `key` on, that has a mark after `revision`, and the first such mark.
-    fn next_marked(&self, span: &Span, mut key: Bytes, revision: i64) -> Result<Option<(Bytes, Position)>, LayerError> {
-        let Some(mut marks) = self.trees.cursor(MARKS)? else { return Ok(None) };
+    fn next_marked(
+        &self,
+        span: &Span,
+        mut key: Bytes,
+        revision: i64,
+    ) -> Result<Option<(Bytes, Position)>, LayerError> {
+        let Some(mut marks) = self.trees.cursor(MARKS)? else {
+            return Ok(None);
+        };
         while marks.seek(&mark(&key, Position::start_of(revision + 1)))? {
             self.spend(0)?;
             let at;
@@ -214,12 +280,20 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The record that a change has replaced.
     fn previous(&self, at: Position) -> Result<Option<Record>, LayerError> {
-        let missing = || LayerError::unreadable(LOG, format_args!("it lacks a change of revision {}", at.revision));
+        let missing = || {
+            LayerError::unreadable(
+                LOG,
+                format_args!("it lacks a change of revision {}", at.revision),
+            )
+        };
         let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
         self.spend(bytes.len())?;
         let previous = Change::decode(at, bytes)?.previous;
         // A slice would keep the newer value in memory too.
-        Ok(previous.map(|record| Record { value: Bytes::copy_from_slice(&record.value), ..record }))
+        Ok(previous.map(|record| Record {
+            value: Bytes::copy_from_slice(&record.value),
+            ..record
+        }))
     }
 
     /// Counts the keys that existed at `revision`.
@@ -232,12 +306,17 @@ impl<'a, T: Trees> View<'a, T> {
             self.spend(0)?;
             let mut count = self.trees.count(KEYS, span.bounds())? as i64;
             // It has visited each leaf. One count of any size is allowed, and half of the budget stays for the rest.
-            self.spend((count as usize).saturating_mul(16).min(self.budget.left.get() / 2))?;
+            self.spend(
+                (count as usize)
+                    .saturating_mul(16)
+                    .min(self.budget.left.get() / 2),
+            )?;
             // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats reading every key.
             if self.newest - revision <= count {
                 self.changes(Position::start_of(revision + 1), |change| {
                     if span.contains(&change.key) {
-                        count += i64::from(change.previous.is_some()) - i64::from(change.new.is_some());
+                        count +=
+                            i64::from(change.previous.is_some()) - i64::from(change.new.is_some());
                     }
                     Ok(ControlFlow::Continue(()))
                 })?;
@@ -253,10 +332,22 @@ impl<'a, T: Trees> View<'a, T> {
     }
 
     /// Visits the changes from a position on, in order.
-    pub fn changes(&self, from: Position, mut visit: impl FnMut(Change) -> Flow) -> Result<(), LayerError> {
-        let Some(mut log) = self.trees.cursor(LOG)? else { return Ok(()) };
+    pub fn changes(
+        &self,
+        from: Position,
+        mut visit: impl FnMut(Change) -> Flow,
+    ) -> Result<(), LayerError> {
+        let Some(mut log) = self.trees.cursor(LOG)? else {
+            return Ok(());
+        };
         let mut found = log.seek(&from.encode())?;
-        while found && visit(Change::decode(Position::decode(log.key())?, self.copy(&log)?)?)?.is_continue() {
+        while found
+            && visit(Change::decode(
+                Position::decode(log.key())?,
+                self.copy(&log)?,
+            )?)?
+            .is_continue()
+        {
             found = log.next()?;
         }
         Ok(())
@@ -264,19 +355,28 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The oldest change that compaction has not removed yet.
     pub fn first_change(&self) -> Result<Option<Position>, LayerError> {
-        let Some(mut log) = self.trees.cursor(LOG)? else { return Ok(None) };
-        log.first()?.then(|| Position::decode(log.key())).transpose()
+        let Some(mut log) = self.trees.cursor(LOG)? else {
+            return Ok(None);
+        };
+        log.first()?
+            .then(|| Position::decode(log.key()))
+            .transpose()
     }
 
     /// The time to live of a lease, in seconds.
     pub fn lease(&self, id: i64) -> Result<Option<i64>, LayerError> {
-        self.trees.value(LEASES, &id.to_be_bytes())?.map(|ttl| number(&ttl)).transpose()
+        self.trees
+            .value(LEASES, &id.to_be_bytes())?
+            .map(|ttl| number(&ttl))
+            .transpose()
     }
 
     /// All leases, with their times to live.
     pub fn leases(&self) -> Result<Vec<(i64, i64)>, LayerError> {
         let mut all = Vec::new();
-        let Some(mut leases) = self.trees.cursor(LEASES)? else { return Ok(all) };
+        let Some(mut leases) = self.trees.cursor(LEASES)? else {
+            return Ok(all);
+        };
         let mut found = leases.first()?;
         while found {
             all.push((number(leases.key())?, number(&self.copy(&leases)?)?));
@@ -288,7 +388,9 @@ impl<'a, T: Trees> View<'a, T> {
     /// The first `limit` keys of a lease, in order.
     pub fn leased_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, LayerError> {
         let (prefix, mut keys) = (leased(id, &[]), Vec::new());
-        let Some(mut entries) = self.trees.cursor(LEASED)? else { return Ok(keys) };
+        let Some(mut entries) = self.trees.cursor(LEASED)? else {
+            return Ok(keys);
+        };
         let mut found = entries.seek(&prefix)?;
         while found
             && keys.len() < limit
@@ -303,5 +405,8 @@ impl<'a, T: Trees> View<'a, T> {
 }
 
 fn number(bytes: &[u8]) -> Result<i64, LayerError> {
-    bytes.try_into().map(i64::from_be_bytes).map_err(|error| LayerError::unreadable(LEASES, error))
+    bytes
+        .try_into()
+        .map(i64::from_be_bytes)
+        .map_err(|error| LayerError::unreadable(LEASES, error))
 }

@@ -40,7 +40,11 @@ pub(super) struct Selection {
 
 impl Selection {
     fn wants(&self, change: &Change) -> bool {
-        let wants_kind = if change.new.is_some() { self.wants_puts } else { self.wants_deletes };
+        let wants_kind = if change.new.is_some() {
+            self.wants_puts
+        } else {
+            self.wants_deletes
+        };
         wants_kind && self.span.contains(&change.key)
     }
 
@@ -135,7 +139,8 @@ impl Batch {
             self.next = added.at;
         }
         let size = field_bytes(&self.selection.event(added));
-        let weight = self.last.encoded_bytes + size + (self.last.events + 1) * FRAGMENT_MARGIN_BYTES;
+        let weight =
+            self.last.encoded_bytes + size + (self.last.events + 1) * FRAGMENT_MARGIN_BYTES;
         if self.last.events > 0 && self.fragment_bytes.is_some_and(|limit| weight >= limit) {
             self.fragments.push(std::mem::take(&mut self.last));
         }
@@ -194,8 +199,15 @@ impl Batch {
     }
 
     fn advance(&mut self) {
-        let sent = self.cache.changes.pop_front().expect("the caller has seen it");
-        self.next = Position { revision: sent.at.revision, sub: sent.at.sub + 1 };
+        let sent = self
+            .cache
+            .changes
+            .pop_front()
+            .expect("the caller has seen it");
+        self.next = Position {
+            revision: sent.at.revision,
+            sub: sent.at.sub + 1,
+        };
         self.sent_bytes = 0;
     }
 
@@ -208,7 +220,9 @@ impl Batch {
             let size = field_bytes(&event);
             if self.sent_bytes == 0 && piece.len() + size <= length {
                 piece.push(EVENTS_KEY);
-                event.encode_length_delimited(piece).expect("a vector grows");
+                event
+                    .encode_length_delimited(piece)
+                    .expect("a vector grows");
                 self.advance();
                 continue;
             }
@@ -242,7 +256,10 @@ fn segments(mut event: Event) -> Vec<Bytes> {
     let mut segments = Vec::new();
     let mut head = Vec::new();
     begin_field(&mut head, EVENTS_KEY, event.encoded_len());
-    let pairs = [(PAIR_KEY, event.kv.take()), (PREVIOUS_KEY, event.prev_kv.take())];
+    let pairs = [
+        (PAIR_KEY, event.kv.take()),
+        (PREVIOUS_KEY, event.prev_kv.take()),
+    ];
     event.encode(&mut head).expect("a vector grows");
     for (key, pair) in pairs {
         let Some(mut pair) = pair else { continue };
@@ -268,20 +285,37 @@ mod tests {
 
     #[test]
     fn pieces_of_any_size_add_up_to_the_announced_response() {
-        let record =
-            |length: usize| Record { value: vec![7; length].into(), version: 3, lease: 9, ..Record::default() };
-        let shapes = [(Some(300), None), (Some(0), Some(20_000)), (None, Some(5)), (Some(1), Some(0))];
-        let changes = shapes.into_iter().zip(2..).map(|((new, previous), revision)| Change {
-            at: Position::start_of(revision),
-            key: "key".into(),
-            new: new.map(record),
-            previous: previous.map(record),
-        });
+        let record = |length: usize| Record {
+            value: vec![7; length].into(),
+            version: 3,
+            lease: 9,
+            ..Record::default()
+        };
+        let shapes = [
+            (Some(300), None),
+            (Some(0), Some(20_000)),
+            (None, Some(5)),
+            (Some(1), Some(0)),
+        ];
+        let changes = shapes
+            .into_iter()
+            .zip(2..)
+            .map(|((new, previous), revision)| Change {
+                at: Position::start_of(revision),
+                key: "key".into(),
+                new: new.map(record),
+                previous: previous.map(record),
+            });
         let changes: Vec<Change> = changes.collect();
         let expected: Vec<Event> = changes.iter().map(|change| change.to_event(true)).collect();
 
         for piece_bytes in [1, 7, 333, 1 << 20] {
-            let selection = Selection { span: Span::ALL, wants_puts: true, wants_deletes: true, previous_after: 0 };
+            let selection = Selection {
+                span: Span::ALL,
+                wants_puts: true,
+                wants_deletes: true,
+                previous_after: 0,
+            };
             let mut batch = Batch::new(selection, None);
             for change in &changes {
                 assert!(batch.add(change.clone(), usize::MAX));
@@ -293,7 +327,10 @@ mod tests {
                 encoded.extend(piece);
             }
             assert_eq!(encoded.len(), batch.last.encoded_bytes);
-            assert_eq!(WatchResponse::decode(&encoded[..]).unwrap().events, expected);
+            assert_eq!(
+                WatchResponse::decode(&encoded[..]).unwrap().events,
+                expected
+            );
         }
     }
 }

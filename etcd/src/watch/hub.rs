@@ -81,7 +81,10 @@ impl Mailbox {
 
     fn has_stale_changes(&self, now: Instant) -> bool {
         let (letters, held) = &*self.letters.lock();
-        *held > 0 && letters.front().is_some_and(|oldest| now >= oldest.sent + MAIL_LIFE)
+        *held > 0
+            && letters
+                .front()
+                .is_some_and(|oldest| now >= oldest.sent + MAIL_LIFE)
     }
 }
 
@@ -114,7 +117,11 @@ pub(crate) struct Hub {
 /// The result of reading the log.
 enum Read {
     /// Whole revisions, or a part of a large one, and the position after them.
-    Changes { changes: Vec<Change>, next: Position, is_part: bool },
+    Changes {
+        changes: Vec<Change>,
+        next: Position,
+        is_part: bool,
+    },
     /// The log no longer has the position, or cannot be read.
     Gap,
 }
@@ -136,7 +143,13 @@ impl Hub {
 
     /// Takes over a watcher that needs the revision `from` next, unless the hub has begun that. `seen` is the revision of
     /// a snapshot, and is below `from`.
-    pub(super) fn join(&self, token: Token, span: &Span, (seen, from): (i64, i64), mailbox: &Arc<Mailbox>) -> bool {
+    pub(super) fn join(
+        &self,
+        token: Token,
+        span: &Span,
+        (seen, from): (i64, i64),
+        mailbox: &Arc<Mailbox>,
+    ) -> bool {
         let mut watchers = self.watchers.lock();
         if watchers.all.is_empty() {
             watchers.next = Position::start_of(seen + 1);
@@ -146,11 +159,22 @@ impl Hub {
             return false;
         }
         if span.is_one_key() {
-            watchers.by_key.entry(span.start.clone()).or_default().insert(token);
+            watchers
+                .by_key
+                .entry(span.start.clone())
+                .or_default()
+                .insert(token);
         } else {
             watchers.by_range.insert(token, span.clone());
         }
-        watchers.all.insert(token, Joined { span: span.clone(), from, mailbox: mailbox.clone() });
+        watchers.all.insert(
+            token,
+            Joined {
+                span: span.clone(),
+                from,
+                mailbox: mailbox.clone(),
+            },
+        );
         true
     }
 
@@ -175,8 +199,9 @@ impl Hub {
         let mut applied = etcd.node().applied();
         loop {
             applied.mark_unchanged();
-            let next =
-                Some(self.watchers.lock()).filter(|watchers| !watchers.all.is_empty()).map(|watchers| watchers.next);
+            let next = Some(self.watchers.lock())
+                .filter(|watchers| !watchers.all.is_empty())
+                .map(|watchers| watchers.next);
             let Some(next) = next else {
                 self.first_joined.notified().await;
                 continue;
@@ -205,14 +230,30 @@ impl Hub {
         if watchers.next != from {
             return;
         }
-        let Read::Changes { changes, next, is_part } = read else {
+        let Read::Changes {
+            changes,
+            next,
+            is_part,
+        } = read
+        else {
             let all: Vec<Token> = watchers.all.keys().copied().collect();
-            return all.into_iter().for_each(|token| watchers.dismiss(token, from.revision));
+            return all
+                .into_iter()
+                .for_each(|token| watchers.dismiss(token, from.revision));
         };
         let mut matches: HashMap<Token, Vec<Arc<Change>>> = HashMap::new();
         for change in changes.into_iter().map(Arc::new) {
-            let ranges = watchers.by_range.iter().filter(|(_, span)| span.contains(&change.key));
-            for token in watchers.by_key.get(&change.key).into_iter().flatten().chain(ranges.map(|(token, _)| token)) {
+            let ranges = watchers
+                .by_range
+                .iter()
+                .filter(|(_, span)| span.contains(&change.key));
+            for token in watchers
+                .by_key
+                .get(&change.key)
+                .into_iter()
+                .flatten()
+                .chain(ranges.map(|(token, _)| token))
+            {
                 if watchers.all[token].from <= change.at.revision {
                     matches.entry(*token).or_default().push(change.clone());
                 }
@@ -220,13 +261,26 @@ impl Hub {
         }
         let sent = Instant::now();
         for (token, changes) in matches {
-            if let Some(stale) = watchers.all.get(&token).filter(|joined| joined.mailbox.has_stale_changes(sent)) {
+            if let Some(stale) = watchers
+                .all
+                .get(&token)
+                .filter(|joined| joined.mailbox.has_stale_changes(sent))
+            {
                 let mailbox = stale.mailbox.clone();
                 watchers.set_aside(&mailbox);
             }
-            let Some(joined) = watchers.all.get(&token) else { continue };
+            let Some(joined) = watchers.all.get(&token) else {
+                continue;
+            };
             let bytes = changes.iter().map(|change| change.bytes() + 64).sum();
-            if is_part || !joined.mailbox.put(Letter { token, mail: Mail::Changes(changes), bytes, sent }) {
+            if is_part
+                || !joined.mailbox.put(Letter {
+                    token,
+                    mail: Mail::Changes(changes),
+                    bytes,
+                    sent,
+                })
+            {
                 watchers.dismiss(token, from.revision);
             }
         }
@@ -238,7 +292,11 @@ impl Hub {
 impl Watchers {
     fn remove(&mut self, token: Token) -> Option<Joined> {
         let joined = self.all.remove(&token)?;
-        match self.by_key.get_mut(&joined.span.start).filter(|_| joined.span.is_one_key()) {
+        match self
+            .by_key
+            .get_mut(&joined.span.start)
+            .filter(|_| joined.span.is_one_key())
+        {
             Some(tokens) if tokens.len() > 1 => drop(tokens.remove(&token)),
             Some(_) => drop(self.by_key.remove(&joined.span.start)),
             None => drop(self.by_range.remove(&token)),
@@ -249,7 +307,12 @@ impl Watchers {
     fn dismiss(&mut self, token: Token, revision: i64) {
         if let Some(joined) = self.remove(token) {
             let mail = Mail::Behind(revision.max(joined.from));
-            joined.mailbox.put(Letter { token, mail, bytes: 0, sent: Instant::now() });
+            joined.mailbox.put(Letter {
+                token,
+                mail,
+                bytes: 0,
+                sent: Instant::now(),
+            });
         }
     }
 
@@ -278,7 +341,9 @@ async fn read_new(etcd: &Etcd, from: Position) -> Result<Option<Read>, Status> {
     if snapshot.state.revision < from.revision || snapshot.state.importing.is_some() {
         return Ok(None);
     }
-    etcd.read(snapshot, move |view, state| read(view, state, from)).await.map(Some)
+    etcd.read(snapshot, move |view, state| read(view, state, from))
+        .await
+        .map(Some)
 }
 
 fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read, LayerError> {
@@ -286,9 +351,17 @@ fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read,
     if from.revision < state.oldest() && view.first_change()?.is_none_or(|first| first > from) {
         return Ok(Read::Gap);
     }
-    let (mut changes, mut bytes, mut next) = (Vec::<Change>::new(), 0, Position::start_of(state.revision + 1));
+    let (mut changes, mut bytes, mut next) = (
+        Vec::<Change>::new(),
+        0,
+        Position::start_of(state.revision + 1),
+    );
     view.changes(from, |change| {
-        let is_full = if change.at.sub == 0 { bytes >= READ_BYTES || from.sub > 0 } else { bytes >= 4 * READ_BYTES };
+        let is_full = if change.at.sub == 0 {
+            bytes >= READ_BYTES || from.sub > 0
+        } else {
+            bytes >= 4 * READ_BYTES
+        };
         if is_full || change.at.revision > state.revision {
             next = next.min(change.at);
             return Ok(ControlFlow::Break(()));
@@ -301,7 +374,11 @@ fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read,
         next.sub = 0;
         changes.retain(|change| change.at < next);
     }
-    Ok(Read::Changes { changes, next, is_part: from.sub > 0 || next.sub > 0 })
+    Ok(Read::Changes {
+        changes,
+        next,
+        is_part: from.sub > 0 || next.sub > 0,
+    })
 }
 
 #[cfg(test)]
@@ -312,18 +389,42 @@ mod tests {
     fn a_watcher_that_ends_leaves_the_others_of_its_key_and_no_trace() {
         let (hub, mailbox) = (Hub::default(), Arc::<Mailbox>::default());
         let (key, range) = (Span::key(&"k".into()), Span::new(&"k".into(), &"l".into()));
-        let mut tokens: Vec<Token> = [&key, &range, &key, &range].map(|span| join(&hub, span, &mailbox)).into();
+        let mut tokens: Vec<Token> = [&key, &range, &key, &range]
+            .map(|span| join(&hub, span, &mailbox))
+            .into();
         for revision in 2..6 {
             let at = Position::start_of(revision);
-            let changes = vec![Change { at, key: "k".into(), new: None, previous: None }];
-            hub.hand_out(at, Read::Changes { changes, next: Position::start_of(revision + 1), is_part: false });
-            let mut served: Vec<Token> = std::iter::from_fn(|| mailbox.pop()).map(|(token, _)| token).collect();
+            let changes = vec![Change {
+                at,
+                key: "k".into(),
+                new: None,
+                previous: None,
+            }];
+            hub.hand_out(
+                at,
+                Read::Changes {
+                    changes,
+                    next: Position::start_of(revision + 1),
+                    is_part: false,
+                },
+            );
+            let mut served: Vec<Token> = std::iter::from_fn(|| mailbox.pop())
+                .map(|(token, _)| token)
+                .collect();
             served.sort_unstable();
             assert_eq!(served, tokens);
             hub.end_watcher(tokens.remove(0));
         }
         let left = hub.watchers.lock();
-        assert_eq!([hub.count(), left.all.len(), left.by_key.len(), left.by_range.len()], [0; 4]);
+        assert_eq!(
+            [
+                hub.count(),
+                left.all.len(),
+                left.by_key.len(),
+                left.by_range.len()
+            ],
+            [0; 4]
+        );
     }
 
     #[test]
@@ -333,8 +434,20 @@ mod tests {
         let idle = join(&hub, &Span::key(&"other".into()), &mailbox);
         for revision in 2..6 {
             let at = Position::start_of(revision);
-            let changes = vec![Change { at, key: "k".into(), new: None, previous: None }];
-            hub.hand_out(at, Read::Changes { changes, next: Position::start_of(revision + 1), is_part: false });
+            let changes = vec![Change {
+                at,
+                key: "k".into(),
+                new: None,
+                previous: None,
+            }];
+            hub.hand_out(
+                at,
+                Read::Changes {
+                    changes,
+                    next: Position::start_of(revision + 1),
+                    is_part: false,
+                },
+            );
         }
         assert!(matches!(mailbox.pop(), Some((_, Mail::Changes(_)))));
         assert!(mailbox.has_stale_changes(Instant::now() + MAIL_LIFE));

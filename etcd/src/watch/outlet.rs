@@ -33,14 +33,23 @@ pub(super) enum Way {
     /// For this crate's own use, and for a host without a budget.
     Whole(mpsc::Sender<Result<WatchResponse, Status>>),
     /// Each piece holds a part of the window, which bounds the channel.
-    Paced { pieces: mpsc::UnboundedSender<Result<Piece, Status>>, window: Arc<Semaphore> },
+    Paced {
+        pieces: mpsc::UnboundedSender<Result<Piece, Status>>,
+        window: Arc<Semaphore>,
+    },
 }
 
 impl Way {
     pub fn paced() -> (Way, OwnBody) {
         let (pieces, receiver) = mpsc::unbounded_channel();
-        let way = Way::Paced { pieces, window: Arc::new(Semaphore::new(WINDOW_BYTES)) };
-        (way, OwnBody::of_pieces(UnboundedReceiverStream::new(receiver)))
+        let way = Way::Paced {
+            pieces,
+            window: Arc::new(Semaphore::new(WINDOW_BYTES)),
+        };
+        (
+            way,
+            OwnBody::of_pieces(UnboundedReceiverStream::new(receiver)),
+        )
     }
 
     pub async fn closed(&self) {
@@ -76,14 +85,20 @@ struct Sending {
 
 impl Outlet {
     pub fn new(etcd: &Etcd, account: Account, way: Way) -> Outlet {
-        Outlet { etcd: etcd.clone(), account, way, mailbox: Arc::default() }
+        Outlet {
+            etcd: etcd.clone(),
+            account,
+            way,
+            mailbox: Arc::default(),
+        }
     }
 
     /// The memory for a cache that is available at once, and its size in bytes.
     pub fn cache_memory(&self) -> (Reservation, usize) {
         let mut memory = Reservation::default();
         // A translated response gets one reservation for all, and must hold no other while it waits for that.
-        let is_granted = !self.account.is_translated() && self.account.try_cover(&mut memory, CACHE_BYTES);
+        let is_granted =
+            !self.account.is_translated() && self.account.try_cover(&mut memory, CACHE_BYTES);
         (memory, if is_granted { CACHE_BYTES } else { FREE_BYTES })
     }
 
@@ -94,16 +109,26 @@ impl Outlet {
             Way::Paced { pieces, window } => {
                 let piece = begin_message(&response, 0)?;
                 let permit = self.room(window, piece.len(), None).await;
-                pieces.send(Ok(Piece::new(piece, permit))).map_err(|_| gone())
+                pieces
+                    .send(Ok(Piece::new(piece, permit)))
+                    .map_err(|_| gone())
             }
         }
     }
 
     /// Sends the events of a batch. Each of its responses is `head` with some of them.
-    pub async fn send_batch(&self, mut head: WatchResponse, mut batch: Batch) -> Result<(), Status> {
+    pub async fn send_batch(
+        &self,
+        mut head: WatchResponse,
+        mut batch: Batch,
+    ) -> Result<(), Status> {
         let fragments = std::mem::take(&mut batch.fragments);
         let last = batch.last;
-        let mut sending = Sending { batch, cache_expires: Instant::now() + CACHE_LIFE, is_slow: false };
+        let mut sending = Sending {
+            batch,
+            cache_expires: Instant::now() + CACHE_LIFE,
+            is_slow: false,
+        };
         head.fragment = true;
         for fragment in fragments {
             self.send_fragment(&head, fragment, &mut sending).await?;
@@ -146,23 +171,35 @@ impl Outlet {
                 sending.batch.fill(&mut piece, length);
             }
             left_bytes -= length;
-            pieces.send(Ok(Piece::new(std::mem::take(&mut piece), permit))).map_err(|_| gone())?;
+            pieces
+                .send(Ok(Piece::new(std::mem::take(&mut piece), permit)))
+                .map_err(|_| gone())?;
         }
         Ok(())
     }
 
     /// Waits until the window has room for a piece.
-    async fn room(&self, window: &Arc<Semaphore>, bytes: usize, sending: Option<&mut Sending>) -> OwnedSemaphorePermit {
+    async fn room(
+        &self,
+        window: &Arc<Semaphore>,
+        bytes: usize,
+        sending: Option<&mut Sending>,
+    ) -> OwnedSemaphorePermit {
         let permits = bytes.clamp(LEAST_PIECE_BYTES, WINDOW_BYTES) as u32;
         if let Ok(permit) = window.clone().try_acquire_many_owned(permits) {
             return permit;
         }
-        let acquired = Box::pin(self.wait_lightly(window.clone().acquire_many_owned(permits), sending));
+        let acquired =
+            Box::pin(self.wait_lightly(window.clone().acquire_many_owned(permits), sending));
         acquired.await.expect("the semaphore is never closed")
     }
 
     /// Awaits `future`, and meanwhile gives up the changes that can be read again.
-    async fn wait_lightly<T>(&self, future: impl Future<Output = T>, sending: Option<&mut Sending>) -> T {
+    async fn wait_lightly<T>(
+        &self,
+        future: impl Future<Output = T>,
+        sending: Option<&mut Sending>,
+    ) -> T {
         let mut future = std::pin::pin!(future);
         if let Some(sending) = sending {
             if let Ok(done) = timeout_at(sending.cache_expires, &mut future).await {
@@ -180,7 +217,11 @@ impl Outlet {
     }
 
     /// The JSON gateway holds a response whole, in several forms.
-    async fn reserve_translation(&self, fragment: Fragment, sending: &mut Sending) -> Result<(), Status> {
+    async fn reserve_translation(
+        &self,
+        fragment: Fragment,
+        sending: &mut Sending,
+    ) -> Result<(), Status> {
         let bytes = memory_of(2 * fragment.events, fragment.encoded_bytes);
         let turn = async {
             self.account.taken().await;
@@ -191,8 +232,10 @@ impl Outlet {
                 }
             }
         };
-        let memory =
-            self.wait_lightly(turn, Some(sending)).await.map_err(|shortage| status_of_shortage(shortage, true))?;
+        let memory = self
+            .wait_lightly(turn, Some(sending))
+            .await
+            .map_err(|shortage| status_of_shortage(shortage, true))?;
         self.account.queue(memory, || fragment.encoded_bytes);
         Ok(())
     }
@@ -201,10 +244,17 @@ impl Outlet {
     async fn refill(&self, sending: &mut Sending) -> Result<(), Status> {
         sending.batch.drop_cache();
         let small = (Reservation::default(), FREE_BYTES);
-        let (mut memory, mut limit_bytes) = if sending.is_slow { small } else { self.cache_memory() };
+        let (mut memory, mut limit_bytes) = if sending.is_slow {
+            small
+        } else {
+            self.cache_memory()
+        };
         loop {
             let reader = sending.batch.reader(limit_bytes);
-            let cache = self.etcd.read(self.etcd.applied()?, move |view, _| reader(view)).await?;
+            let cache = self
+                .etcd
+                .read(self.etcd.applied()?, move |view, _| reader(view))
+                .await?;
             let cache = cache.ok_or_else(compacted)?;
             if !cache.is_empty() {
                 sending.batch.set_cache(cache, memory);
@@ -216,7 +266,8 @@ impl Outlet {
             memory = if self.account.is_translated() {
                 Reservation::default()
             } else {
-                self.wait_lightly(self.account.wait_for(limit_bytes), None).await
+                self.wait_lightly(self.account.wait_for(limit_bytes), None)
+                    .await
             };
         }
     }
@@ -225,7 +276,9 @@ impl Outlet {
 /// The start of a message: its header, and all fields but `event_bytes` of events.
 fn begin_message(head: &WatchResponse, event_bytes: usize) -> Result<Vec<u8>, Status> {
     let length = head.encoded_len() + event_bytes;
-    let too_large = || Status::resource_exhausted("the events of one revision exceed 4 GiB; watch with fragments");
+    let too_large = || {
+        Status::resource_exhausted("the events of one revision exceed 4 GiB; watch with fragments")
+    };
     let header = message_header(length).ok_or_else(too_large)?;
     let mut piece = Vec::with_capacity(PIECE_BYTES.min(header.len() + length));
     piece.extend_from_slice(&header);
@@ -239,5 +292,7 @@ fn gone() -> Status {
 
 /// etcd's client resumes after this error, and then learns of the compaction in the usual way.
 fn compacted() -> Status {
-    Status::unavailable("the events of a response were compacted while its client did not read; watch again")
+    Status::unavailable(
+        "the events of a response were compacted while its client did not read; watch again",
+    )
 }

@@ -48,9 +48,19 @@ pub(crate) type Responses = ReceiverStream<Result<WatchResponse, Status>>;
 type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
 
 /// Serves a stream of whole responses until they are dropped. The end of `requests` ends no watcher.
-pub(crate) fn start(etcd: &Etcd, permit: Permit, requires_leader: bool, requests: Requests) -> Responses {
+pub(crate) fn start(
+    etcd: &Etcd,
+    permit: Permit,
+    requires_leader: bool,
+    requests: Requests,
+) -> Responses {
     let (sender, responses) = mpsc::channel(SEPARATE_CHANGES);
-    spawn(Outlet::new(etcd, Account::default(), Way::Whole(sender)), permit, requires_leader, requests);
+    spawn(
+        Outlet::new(etcd, Account::default(), Way::Whole(sender)),
+        permit,
+        requires_leader,
+        requests,
+    );
     ReceiverStream::new(responses)
 }
 
@@ -63,7 +73,12 @@ pub(crate) fn start_paced(
     requests: Requests,
 ) -> OwnBody {
     let (way, body) = Way::paced();
-    spawn(Outlet::new(etcd, account, way), permit, requires_leader, requests);
+    spawn(
+        Outlet::new(etcd, account, way),
+        permit,
+        requires_leader,
+        requests,
+    );
     body
 }
 
@@ -101,11 +116,24 @@ pub(crate) fn changes_of(
     from: i64,
 ) -> impl Stream<Item = Result<Vec<Event>, Status>> + use<> {
     let (key, range_end) = (span.start.clone(), span.range_end());
-    let create = WatchCreateRequest { key, range_end, start_revision: from, ..WatchCreateRequest::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let responses = start(etcd, Permit::default(), false, futures::stream::iter([Ok(request)]).boxed());
-    let responses =
-        tokio_stream::StreamExt::take_while(responses, |response| !response.as_ref().is_ok_and(|ok| ok.canceled));
+    let create = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: from,
+        ..WatchCreateRequest::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    let responses = start(
+        etcd,
+        Permit::default(),
+        false,
+        futures::stream::iter([Ok(request)]).boxed(),
+    );
+    let responses = tokio_stream::StreamExt::take_while(responses, |response| {
+        !response.as_ref().is_ok_and(|ok| ok.canceled)
+    });
     tokio_stream::StreamExt::filter_map(responses, |response| match response {
         Ok(response) => (!response.events.is_empty()).then_some(Ok(response.events)),
         Err(status) => Some(Err(status)),
@@ -130,7 +158,11 @@ impl Watcher {
             span: self.span.clone(),
             wants_puts: !self.request.filters.contains(&FilterType::Noput.into()),
             wants_deletes: !self.request.filters.contains(&FilterType::Nodelete.into()),
-            previous_after: if self.request.prev_kv { oldest } else { i64::MAX },
+            previous_after: if self.request.prev_kv {
+                oldest
+            } else {
+                i64::MAX
+            },
         };
         let fragment_bytes = etcd.options().max_request_bytes + (512 << 10);
         Batch::new(selection, self.request.fragment.then_some(fragment_bytes))
@@ -164,15 +196,20 @@ struct WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.watchers.keys().for_each(|token| self.etcd.hub().end_watcher(*token));
+        self.watchers
+            .keys()
+            .for_each(|token| self.etcd.hub().end_watcher(*token));
     }
 }
 
 impl WatchStream {
     async fn run(&mut self, requests: Requests) -> Result<(), Status> {
         let mut requests = pin!(requests.chain(futures::stream::pending()));
-        let (mailbox, mut moved, period) =
-            (self.mailbox.clone(), self.etcd.hub().moved(), self.etcd.options().progress_interval);
+        let (mailbox, mut moved, period) = (
+            self.mailbox.clone(),
+            self.etcd.hub().moved(),
+            self.etcd.options().progress_interval,
+        );
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -197,7 +234,11 @@ impl WatchStream {
     }
 
     fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
-        WatchResponse { header: self.etcd.header(revision), watch_id, ..WatchResponse::default() }
+        WatchResponse {
+            header: self.etcd.header(revision),
+            watch_id,
+            ..WatchResponse::default()
+        }
     }
 
     async fn send(&self, response: WatchResponse) -> Result<(), Status> {
@@ -208,14 +249,24 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
-        request.filters = [0, 1].into_iter().filter(|filter| request.filters.contains(filter)).collect();
+        request.filters = [0, 1]
+            .into_iter()
+            .filter(|filter| request.filters.contains(filter))
+            .collect();
         // A slice would keep the connection's whole buffer for as long as the watcher lives.
-        (request.key, request.range_end) =
-            (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.range_end));
-        let (span, revision) = (Span::new(&request.key, &request.range_end), self.revision().await?);
+        (request.key, request.range_end) = (
+            Bytes::copy_from_slice(&request.key),
+            Bytes::copy_from_slice(&request.range_end),
+        );
+        let (span, revision) = (
+            Span::new(&request.key, &request.range_end),
+            self.revision().await?,
+        );
         let watcher_bytes = self.watcher_bytes + memory_of(&request);
         let refusal = match self.permit.check(|rights| rights.reads(&span)) {
-            _ if request.start_revision < 0 => Status::from(Refusal::COMPACTED).message().to_owned(),
+            _ if request.start_revision < 0 => {
+                Status::from(Refusal::COMPACTED).message().to_owned()
+            }
             Err(status) => reason_of(&self.etcd.refusal_of_watcher(status)?),
             Ok(_) if request.key.len() + request.range_end.len() > MAX_SPAN_BYTES => {
                 reason_of(&Refusal::TOO_LARGE.into())
@@ -224,8 +275,14 @@ impl WatchStream {
             Ok(_) if request.watch_id != 0 && self.tokens.contains_key(&request.watch_id) => {
                 "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
             }
-            Ok(_) if self.watchers.len() >= MAX_WATCHERS => format!("a stream has at most {MAX_WATCHERS} watchers"),
-            Ok(_) => match self.out.account.cover_request(&mut self.watcher_memory, watcher_bytes) {
+            Ok(_) if self.watchers.len() >= MAX_WATCHERS => {
+                format!("a stream has at most {MAX_WATCHERS} watchers")
+            }
+            Ok(_) => match self
+                .out
+                .account
+                .cover_request(&mut self.watcher_memory, watcher_bytes)
+            {
                 Ok(()) => String::new(),
                 Err(_) => NO_MEMORY.to_owned(),
             },
@@ -233,29 +290,60 @@ impl WatchStream {
         if !refusal.is_empty() {
             let response = self.response(NO_ID, revision);
             return self
-                .send(WatchResponse { created: true, canceled: true, cancel_reason: refusal, ..response })
+                .send(WatchResponse {
+                    created: true,
+                    canceled: true,
+                    cancel_reason: refusal,
+                    ..response
+                })
                 .await;
         }
         self.watcher_bytes = watcher_bytes;
         let mut id = request.watch_id;
         if id == 0 {
-            id = (self.next_id..).find(|id| !self.tokens.contains_key(id)).expect("the watchers are limited");
+            id = (self.next_id..)
+                .find(|id| !self.tokens.contains_key(id))
+                .expect("the watchers are limited");
             self.next_id = id + 1;
         }
         let (token, next) = (
             self.etcd.hub().new_watcher(),
-            if request.start_revision > 0 { request.start_revision } else { revision + 1 },
+            if request.start_revision > 0 {
+                request.start_revision
+            } else {
+                revision + 1
+            },
         );
-        let is_joined = next > revision && self.etcd.hub().join(token, &span, (revision, next), &self.mailbox);
+        let is_joined = next > revision
+            && self
+                .etcd
+                .hub()
+                .join(token, &span, (revision, next), &self.mailbox);
         self.behind.extend((!is_joined).then_some(token));
         self.tokens.insert(id, token);
-        self.watchers.insert(token, Watcher { request, id, span, next, is_joined, is_idle: true });
-        self.send(WatchResponse { created: true, ..self.response(id, revision) }).await
+        self.watchers.insert(
+            token,
+            Watcher {
+                request,
+                id,
+                span,
+                next,
+                is_joined,
+                is_idle: true,
+            },
+        );
+        self.send(WatchResponse {
+            created: true,
+            ..self.response(id, revision)
+        })
+        .await
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
         self.deliver(self.mailbox.count()).await?;
-        let Some(token) = self.tokens.get(&id).copied() else { return Ok(()) };
+        let Some(token) = self.tokens.get(&id).copied() else {
+            return Ok(());
+        };
         let response = self.response(id, self.revision().await?);
         self.end(token, response).await
     }
@@ -268,14 +356,22 @@ impl WatchStream {
             self.watcher_memory.shrink(self.watcher_bytes);
         }
         self.tokens.remove(&response.watch_id);
-        self.send(WatchResponse { canceled: true, ..response }).await
+        self.send(WatchResponse {
+            canceled: true,
+            ..response
+        })
+        .await
     }
 
     /// Delivers the oldest `count` letters, or all if some were dropped meanwhile.
     async fn deliver(&mut self, count: usize) -> Result<(), Status> {
         for _ in 0..count {
-            let Some((token, mail)) = self.mailbox.pop() else { break };
-            let Some(watcher) = self.watchers.get_mut(&token) else { continue };
+            let Some((token, mail)) = self.mailbox.pop() else {
+                break;
+            };
+            let Some(watcher) = self.watchers.get_mut(&token) else {
+                continue;
+            };
             let changes = match mail {
                 Mail::Changes(changes) => changes,
                 Mail::Behind(next) => {
@@ -292,7 +388,9 @@ impl WatchStream {
                 && let Some(watcher) = self.watchers.get(&token)
             {
                 let mut batch = watcher.batch(&self.etcd, 0);
-                while let Some(change) = changes.next_if(|change| !is_split || change.at.revision == first) {
+                while let Some(change) =
+                    changes.next_if(|change| !is_split || change.at.revision == first)
+                {
                     batch.through = change.at.revision;
                     batch.add(change, usize::MAX);
                 }
@@ -305,15 +403,20 @@ impl WatchStream {
 
     /// Reads the next part of the log for the watcher whose turn it is.
     async fn catch_up(&mut self) -> Result<(), Status> {
-        let Some((token, watcher)) =
-            self.behind.pop_front().and_then(|token| Some((token, self.watchers.get(&token)?)))
+        let Some((token, watcher)) = self
+            .behind
+            .pop_front()
+            .and_then(|token| Some((token, self.watchers.get(&token)?)))
         else {
             return Ok(());
         };
         let snapshot = self.etcd.snapshot(true).await?;
         let (current, oldest) = (snapshot.state.revision, snapshot.state.oldest());
         if watcher.next < oldest {
-            let response = WatchResponse { compact_revision: oldest, ..self.response(watcher.id, 0) };
+            let response = WatchResponse {
+                compact_revision: oldest,
+                ..self.response(watcher.id, 0)
+            };
             return self.end(token, response).await;
         }
         // The revision before the compacted one is gone, as far as clients know.
@@ -344,15 +447,26 @@ impl WatchStream {
         let through = batch.through;
         // Join before sending, or a busy hub would always be ahead.
         let watcher = self.watchers.get_mut(&token).expect("it was found");
-        watcher.is_joined =
-            through >= current && self.etcd.hub().join(token, &watcher.span, (current, through + 1), &self.mailbox);
+        watcher.is_joined = through >= current
+            && self
+                .etcd
+                .hub()
+                .join(token, &watcher.span, (current, through + 1), &self.mailbox);
         self.behind.extend((!watcher.is_joined).then_some(token));
         self.send_events(token, batch, current).await
     }
 
     /// Sends a batch with `revision` in its header, unless the watcher's user has lost the right to it.
-    async fn send_events(&mut self, token: Token, batch: Batch, revision: i64) -> Result<(), Status> {
-        let watcher = self.watchers.get_mut(&token).expect("the caller has found it");
+    async fn send_events(
+        &mut self,
+        token: Token,
+        batch: Batch,
+        revision: i64,
+    ) -> Result<(), Status> {
+        let watcher = self
+            .watchers
+            .get_mut(&token)
+            .expect("the caller has found it");
         watcher.next = batch.through + 1;
         if batch.is_empty() {
             return Ok(());
@@ -361,9 +475,19 @@ impl WatchStream {
         let id = watcher.id;
         if let Err(status) = self.permit.check(|rights| rights.reads(&watcher.span)) {
             drop(batch);
-            return self.end(token, WatchResponse { cancel_reason: reason_of(&status), ..self.response(id, 0) }).await;
+            return self
+                .end(
+                    token,
+                    WatchResponse {
+                        cancel_reason: reason_of(&status),
+                        ..self.response(id, 0)
+                    },
+                )
+                .await;
         }
-        self.out.send_batch(self.response(id, revision), batch).await
+        self.out
+            .send_batch(self.response(id, revision), batch)
+            .await
     }
 
     /// Delivers the mail, and returns the revision up to which the joined watchers have everything.
@@ -374,12 +498,27 @@ impl WatchStream {
 
     /// Answers a request for progress, as soon as all watchers have the revision at which it came.
     async fn report_progress(&mut self) -> Result<(), Status> {
-        let Some(asked) = self.progress else { return Ok(()) };
-        let revision = if self.watchers.is_empty() { asked } else { self.settle().await? };
-        if self.watchers.values().any(|watcher| watcher.request.start_revision > asked.max(revision)) {
+        let Some(asked) = self.progress else {
+            return Ok(());
+        };
+        let revision = if self.watchers.is_empty() {
+            asked
+        } else {
+            self.settle().await?
+        };
+        if self
+            .watchers
+            .values()
+            .any(|watcher| watcher.request.start_revision > asked.max(revision))
+        {
             // That could take for ever, so the client must ask again.
             self.progress = None;
-        } else if revision >= asked && self.watchers.values().all(|watcher| watcher.has_reached(revision)) {
+        } else if revision >= asked
+            && self
+                .watchers
+                .values()
+                .all(|watcher| watcher.has_reached(revision))
+        {
             self.progress = None;
             self.send(self.response(NO_ID, revision)).await?;
         }
@@ -388,9 +527,13 @@ impl WatchStream {
 
     async fn report_idle(&mut self) -> Result<(), Status> {
         let revision = self.settle().await?;
-        let asked = self.watchers.values_mut().filter(|watcher| watcher.request.progress_notify);
+        let asked = self
+            .watchers
+            .values_mut()
+            .filter(|watcher| watcher.request.progress_notify);
         let idle = asked.filter_map(|watcher| {
-            (std::mem::replace(&mut watcher.is_idle, true) && watcher.has_reached(revision)).then_some(watcher.id)
+            (std::mem::replace(&mut watcher.is_idle, true) && watcher.has_reached(revision))
+                .then_some(watcher.id)
         });
         for id in idle.collect::<Vec<_>>() {
             self.send(self.response(id, revision)).await?;
@@ -401,5 +544,9 @@ impl WatchStream {
 
 /// An error as Go prints it. etcd's client compares this text to decide whether it signs in again.
 fn reason_of(status: &Status) -> String {
-    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+    format!(
+        "rpc error: code = {:?} desc = {}",
+        status.code(),
+        status.message()
+    )
 }

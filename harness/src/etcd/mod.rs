@@ -35,7 +35,12 @@ pub struct Etcd {
 impl Etcd {
     /// Starts `count` members with extra `flags`, and waits until all have caught up.
     pub async fn start(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
-        let mut etcd = Etcd { members: Vec::new(), peers: Vec::new(), flags, home: temporary_home(within)? };
+        let mut etcd = Etcd {
+            members: Vec::new(),
+            peers: Vec::new(),
+            flags,
+            home: temporary_home(within)?,
+        };
         for _ in 0..count {
             etcd.members.push(etcd.next_member()?);
             etcd.peers.push(format!("http://{}", free_address()?));
@@ -47,11 +52,15 @@ impl Etcd {
 
     /// Returns the members' version, and fails unless it is one of etcd 3.6.
     pub async fn require_peer_release(&self) -> Result<String> {
-        let status = wire::status(self.members[0].channel()).await.context("etcd does not tell its version")?;
+        let status = wire::status(self.members[0].channel())
+            .await
+            .context("etcd does not tell its version")?;
         let version = status.version;
         if !version.starts_with(&format!("{PEER_RELEASE}.")) {
             let advice = "run this command by tests/go/with-etcd";
-            return Err(Error::new(format!("the etcd of the PATH is {version}, not {PEER_RELEASE}: {advice}")));
+            return Err(Error::new(format!(
+                "the etcd of the PATH is {version}, not {PEER_RELEASE}: {advice}"
+            )));
         }
         Ok(version)
     }
@@ -61,27 +70,61 @@ impl Etcd {
     }
 
     fn command(&self, member: &Node, peer: &str, peers: &[String], state: &str) -> Command {
-        let cluster: Vec<String> = (1..).zip(peers).map(|(number, peer)| format!("e{number}={peer}")).collect();
+        let cluster: Vec<String> = (1..)
+            .zip(peers)
+            .map(|(number, peer)| format!("e{number}={peer}"))
+            .collect();
         let client = format!("http://{}", member.address());
         let mut command = Command::new("etcd");
-        command.args(["--name", member.name(), "--data-dir"]).arg(member.directory());
-        command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", state]);
-        command.args(["--logger", "zap", "--log-level", "error"]).args(&self.flags);
+        command
+            .args(["--name", member.name(), "--data-dir"])
+            .arg(member.directory());
+        command.args([
+            "--listen-peer-urls",
+            peer,
+            "--initial-advertise-peer-urls",
+            peer,
+        ]);
+        command.args([
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+        ]);
+        command.args([
+            "--initial-cluster",
+            &cluster.join(","),
+            "--initial-cluster-state",
+            state,
+        ]);
+        command
+            .args(["--logger", "zap", "--log-level", "error"])
+            .args(&self.flags);
         command
     }
 
     /// Starts a stopped member.
     pub fn restart(&mut self, member: usize) -> Result<()> {
-        let command = self.command(&self.members[member], &self.peers[member], &self.peers, "new");
-        self.members[member].start(command).context("etcd must be installed (Debian: apt install etcd-server)")
+        let command = self.command(
+            &self.members[member],
+            &self.peers[member],
+            &self.peers,
+            "new",
+        );
+        self.members[member]
+            .start(command)
+            .context("etcd must be installed (Debian: apt install etcd-server)")
     }
 
     /// Starts one extra member, after the caller has added its peer URL to the cluster.
     pub fn start_extra(&self, peer: &str) -> Result<Node> {
         let mut member = self.next_member()?;
-        member.start(self.command(&member, peer, &[&self.peers[..], &[peer.to_owned()]].concat(), "existing"))?;
+        member.start(self.command(
+            &member,
+            peer,
+            &[&self.peers[..], &[peer.to_owned()]].concat(),
+            "existing",
+        ))?;
         Ok(member)
     }
 
@@ -101,18 +144,26 @@ impl Etcd {
         let wait = Wait::until("every etcd member has caught up");
         loop {
             let all = self.statuses().await?;
-            if all.iter().all(|one| one.leader != 0) && caught_up(all.iter().map(|one| one.raft_applied_index)) {
+            if all.iter().all(|one| one.leader != 0)
+                && caught_up(all.iter().map(|one| one.raft_applied_index))
+            {
                 return Ok(());
             }
-            wait.pause().await.map_err(|timeout| self.members[0].error(timeout))?;
+            wait.pause()
+                .await
+                .map_err(|timeout| self.members[0].error(timeout))?;
         }
     }
 
     /// A member that does not respond gets the default status, which names no leader.
     async fn statuses(&mut self) -> Result<Vec<StatusResponse>> {
         self.members.iter_mut().try_for_each(Node::check_running)?;
-        let status = |member: &Node| tokio::time::timeout(STATUS_TIMEOUT, wire::status(member.channel()));
+        let status =
+            |member: &Node| tokio::time::timeout(STATUS_TIMEOUT, wire::status(member.channel()));
         let responses = futures::future::join_all(self.members.iter().map(status)).await;
-        Ok(responses.into_iter().map(|response| response.ok().and_then(Result::ok).unwrap_or_default()).collect())
+        Ok(responses
+            .into_iter()
+            .map(|response| response.ok().and_then(Result::ok).unwrap_or_default())
+            .collect())
     }
 }

@@ -12,13 +12,26 @@ use tonic::transport::Channel;
 /// # Errors
 /// If the member rejects the write or cannot be reached.
 pub async fn put(channel: Channel, key: Bytes, value: Bytes) -> Result<(), Status> {
-    KvClient::new(channel).put(PutRequest { key, value, ..PutRequest::default() }).await.map(drop)
+    KvClient::new(channel)
+        .put(PutRequest {
+            key,
+            value,
+            ..PutRequest::default()
+        })
+        .await
+        .map(drop)
 }
 
 pub(super) async fn status(channel: Channel) -> Result<StatusResponse, Status> {
-    Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
+    Ok(MaintenanceClient::new(channel)
+        .status(StatusRequest {})
+        .await?
+        .into_inner())
 }
 
 pub(super) fn is_leader(status: &StatusResponse) -> bool {
-    status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader)
+    status.leader != 0
+        && status
+            .header
+            .is_some_and(|header| header.member_id == status.leader)
 }

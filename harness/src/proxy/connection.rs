@@ -19,7 +19,10 @@ impl Socket {
     pub(super) fn new(stream: TcpStream) -> Socket {
         // A failure only adds latency.
         let _ = stream.set_nodelay(true);
-        Socket { stream, finished: false }
+        Socket {
+            stream,
+            finished: false,
+        }
     }
 }
 
@@ -70,8 +73,20 @@ async fn relay_to_target(client: &mut Socket, mut wire: Wire, number: u64) -> io
         };
         tokio::try_join!(
             read_target,
-            write_all(to_target, target_write, there.clone(), back.clone(), &counts.bytes_to_target),
-            write_all(to_client, client_write, back.clone(), there.clone(), &counts.bytes_to_client),
+            write_all(
+                to_target,
+                target_write,
+                there.clone(),
+                back.clone(),
+                &counts.bytes_to_target
+            ),
+            write_all(
+                to_client,
+                client_write,
+                back.clone(),
+                there.clone(),
+                &counts.bytes_to_client
+            ),
         )?;
         Ok(target)
     };

@@ -52,7 +52,11 @@ pub(super) struct Direction {
 
 impl Direction {
     pub(super) fn new(fault: watch::Receiver<Fault>, select: fn(&Fault) -> Flow) -> Direction {
-        Direction { select, fault, reserved_until: Arc::new(Mutex::new(Instant::now())) }
+        Direction {
+            select,
+            fault,
+            reserved_until: Arc::new(Mutex::new(Instant::now())),
+        }
     }
 
     /// Returns the current flow and marks it as seen for `changed`.
@@ -83,8 +87,12 @@ impl Direction {
                     self.changed().await;
                     continue;
                 }
-                Flow::Delay { delay, jitter } => (arrived + delayed(delay, jitter, jitter_part), bytes),
-                Flow::Throttle { bytes_per_second } => self.reserve_bandwidth(bytes, bytes_per_second.get()),
+                Flow::Delay { delay, jitter } => {
+                    (arrived + delayed(delay, jitter, jitter_part), bytes)
+                }
+                Flow::Throttle { bytes_per_second } => {
+                    self.reserve_bandwidth(bytes, bytes_per_second.get())
+                }
             };
             tokio::select! {
                 () = sleep_until(due) => return bytes,
@@ -98,8 +106,8 @@ impl Direction {
         let step = (THROTTLE_STEP.as_secs_f64() * bytes_per_second as f64) as usize;
         let bytes = bytes.min(step.max(1));
         let mut reserved_until = self.reserved_until.lock();
-        let through =
-            (*reserved_until).max(Instant::now()) + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+        let through = (*reserved_until).max(Instant::now())
+            + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         *reserved_until = through;
         (through, bytes)
     }
@@ -107,7 +115,11 @@ impl Direction {
 
 fn delayed(delay: Duration, jitter: Duration, part: f64) -> Duration {
     let shift = jitter.mul_f64(part.abs());
-    if part < 0.0 { delay.saturating_sub(shift) } else { delay + shift }
+    if part < 0.0 {
+        delay.saturating_sub(shift)
+    } else {
+        delay + shift
+    }
 }
 
 /// Reads a socket into the queue until the stream ends. `number` seeds the jitter, which makes it repeatable.
@@ -119,7 +131,10 @@ pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>,
             Ok(0) => (Piece::End, true),
             Ok(read) => {
                 let part = random.random_range(-1.0..=1.0);
-                (Piece::Bytes(buffer[..read].to_vec(), Instant::now(), part), false)
+                (
+                    Piece::Bytes(buffer[..read].to_vec(), Instant::now(), part),
+                    false,
+                )
             }
             Err(_) => (Piece::Broken, true),
         };

@@ -81,12 +81,18 @@ impl Fault {
 
     /// Resets existing connections, and resets or refuses new ones.
     pub fn cut(connections: Connections) -> Fault {
-        Fault { connections, ..Fault::pass() }
+        Fault {
+            connections,
+            ..Fault::pass()
+        }
     }
 
     /// Holds all bytes in `directions`, without an error on either side.
     pub fn blackhole(directions: Directions, at_heal: AtHeal) -> Fault {
-        Fault { at_heal, ..Fault::flowing(directions, Flow::Hold) }
+        Fault {
+            at_heal,
+            ..Fault::flowing(directions, Flow::Hold)
+        }
     }
 
     /// Delays both directions.
@@ -105,7 +111,10 @@ impl Fault {
     /// If the interval is zero.
     pub fn flap(every: Duration) -> Fault {
         assert!(!every.is_zero(), "the flap interval must not be zero");
-        Fault { flap: Some(every), ..Fault::pass() }
+        Fault {
+            flap: Some(every),
+            ..Fault::pass()
+        }
     }
 
     /// Applies `flow` to `directions`.
@@ -124,6 +133,7 @@ impl Fault {
     pub(super) fn resets_before(&self, next: &Fault) -> bool {
         let released = |now: Flow, then: Flow| now == Flow::Hold && then != Flow::Hold;
         self.at_heal == AtHeal::Reset
-            && (released(self.to_target, next.to_target) || released(self.to_client, next.to_client))
+            && (released(self.to_target, next.to_target)
+                || released(self.to_client, next.to_client))
     }
 }

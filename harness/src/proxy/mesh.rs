@@ -41,7 +41,11 @@ impl ProxyMesh {
     /// If two nodes have the same name.
     pub async fn start(nodes: &[(&str, &str)], at_heal: AtHeal) -> io::Result<ProxyMesh> {
         let names: BTreeSet<&str> = nodes.iter().map(|(name, _)| *name).collect();
-        assert_eq!(names.len(), nodes.len(), "two nodes have the same name: {nodes:?}");
+        assert_eq!(
+            names.len(),
+            nodes.len(),
+            "two nodes have the same name: {nodes:?}"
+        );
         let mut proxies = BTreeMap::new();
         for from in 0..nodes.len() {
             for (to, (_, target)) in nodes.iter().enumerate().filter(|(to, _)| *to != from) {
@@ -49,7 +53,12 @@ impl ProxyMesh {
             }
         }
         let nodes = nodes.iter().map(|(name, _)| name.to_string()).collect();
-        Ok(ProxyMesh { nodes, proxies, at_heal, cut: Mutex::default() })
+        Ok(ProxyMesh {
+            nodes,
+            proxies,
+            at_heal,
+            cut: Mutex::default(),
+        })
     }
 
     /// The proxy through which `from` connects to `to`.
@@ -58,7 +67,9 @@ impl ProxyMesh {
     /// If a name is unknown or both are the same.
     pub fn proxy(&self, from: &str, to: &str) -> &FaultProxy {
         let pair = (self.number(from), self.number(to));
-        self.proxies.get(&pair).unwrap_or_else(|| panic!("a node needs no proxy to reach itself: {from:?}"))
+        self.proxies
+            .get(&pair)
+            .unwrap_or_else(|| panic!("a node needs no proxy to reach itself: {from:?}"))
     }
 
     /// The address at which `from` reaches `to`.
@@ -84,7 +95,8 @@ impl ProxyMesh {
     pub async fn isolate(&self, node: &str) -> io::Result<()> {
         let node = self.number(node);
         let others = (0..self.nodes.len()).filter(|other| *other != node);
-        self.add(others.flat_map(|other| [(node, other), (other, node)])).await
+        self.add(others.flat_map(|other| [(node, other), (other, node)]))
+            .await
     }
 
     /// Blocks all traffic between nodes of different groups.
@@ -99,7 +111,11 @@ impl ProxyMesh {
                 assert_eq!(before, None, "a node is in two groups: {member:?}");
             }
         }
-        assert!(group_of.iter().all(Option::is_some), "a node is in no group: {groups:?} of {:?}", self.nodes);
+        assert!(
+            group_of.iter().all(Option::is_some),
+            "a node is in no group: {groups:?} of {:?}",
+            self.nodes
+        );
         let apart = |pair: &(usize, usize)| group_of[pair.0] != group_of[pair.1];
         self.add(self.proxies.keys().copied().filter(apart)).await
     }
@@ -119,12 +135,29 @@ impl ProxyMesh {
         let new: Vec<_> = pairs.into_iter().collect();
         cut.extend(&new);
         // A cut affects both proxies of a pair. All other proxies keep their faults.
-        let affected: BTreeSet<_> = new.iter().flat_map(|(from, to)| [(*from, *to), (*to, *from)]).collect();
+        let affected: BTreeSet<_> = new
+            .iter()
+            .flat_map(|(from, to)| [(*from, *to), (*to, *from)])
+            .collect();
         for (from, to) in affected {
-            let flow = |pair| if cut.contains(&pair) { Flow::Hold } else { Flow::Pass };
+            let flow = |pair| {
+                if cut.contains(&pair) {
+                    Flow::Hold
+                } else {
+                    Flow::Pass
+                }
+            };
             let (to_target, to_client) = (flow((from, to)), flow((to, from)));
-            let fault = Fault { to_target, to_client, at_heal: self.at_heal, ..Fault::pass() };
-            let proxy = self.proxies.get(&(from, to)).expect("a node cannot be cut from itself");
+            let fault = Fault {
+                to_target,
+                to_client,
+                at_heal: self.at_heal,
+                ..Fault::pass()
+            };
+            let proxy = self
+                .proxies
+                .get(&(from, to))
+                .expect("a node cannot be cut from itself");
             proxy.set(fault).await?;
         }
         Ok(())

@@ -18,11 +18,27 @@ struct Nodes {
 
 impl Nodes {
     async fn start(at_heal: AtHeal) -> Nodes {
-        let targets = [Target::start().await, Target::start().await, Target::start().await];
-        let addresses: Vec<String> = targets.iter().map(|target| target.address.to_string()).collect();
-        let nodes: Vec<(&str, &str)> = NAMES.into_iter().zip(addresses.iter().map(String::as_str)).collect();
-        let mesh = ProxyMesh::start(&nodes, at_heal).await.expect("there are free ports");
-        let mut nodes = Nodes { mesh, targets: targets.into(), connections: Vec::new() };
+        let targets = [
+            Target::start().await,
+            Target::start().await,
+            Target::start().await,
+        ];
+        let addresses: Vec<String> = targets
+            .iter()
+            .map(|target| target.address.to_string())
+            .collect();
+        let nodes: Vec<(&str, &str)> = NAMES
+            .into_iter()
+            .zip(addresses.iter().map(String::as_str))
+            .collect();
+        let mesh = ProxyMesh::start(&nodes, at_heal)
+            .await
+            .expect("there are free ports");
+        let mut nodes = Nodes {
+            mesh,
+            targets: targets.into(),
+            connections: Vec::new(),
+        };
         nodes.connect().await;
         nodes
     }
@@ -72,11 +88,20 @@ fn pairs() -> Vec<(usize, usize)> {
 #[tokio::test]
 async fn each_ordered_pair_has_a_proxy_of_its_own() {
     let nodes = Nodes::start(AtHeal::Deliver).await;
-    let addresses: BTreeSet<SocketAddr> =
-        pairs().into_iter().map(|(from, to)| nodes.mesh.address(NAMES[from], NAMES[to])).collect();
+    let addresses: BTreeSet<SocketAddr> = pairs()
+        .into_iter()
+        .map(|(from, to)| nodes.mesh.address(NAMES[from], NAMES[to]))
+        .collect();
     assert_eq!(addresses.len(), 6);
     for (from, to) in pairs() {
-        assert_eq!(nodes.mesh.proxy(NAMES[from], NAMES[to]).counters().connections, 1);
+        assert_eq!(
+            nodes
+                .mesh
+                .proxy(NAMES[from], NAMES[to])
+                .counters()
+                .connections,
+            1
+        );
     }
 }
 
@@ -109,7 +134,11 @@ async fn isolating_a_node_leaves_the_others_connected() {
 #[tokio::test]
 async fn a_split_cuts_groups_from_each_other() {
     let mut nodes = Nodes::start(AtHeal::Deliver).await;
-    nodes.mesh.split(&[&["n1", "n2"], &["n3"]]).await.expect("cut");
+    nodes
+        .mesh
+        .split(&[&["n1", "n2"], &["n3"]])
+        .await
+        .expect("cut");
     nodes.assert_cut(&[(0, 2), (2, 0), (1, 2), (2, 1)]).await;
 }
 
@@ -133,5 +162,9 @@ async fn healing_resets_only_the_held_connections() {
 #[should_panic(expected = "a node is in no group")]
 async fn a_split_that_omits_a_node_panics() {
     let nodes = Nodes::start(AtHeal::Deliver).await;
-    nodes.mesh.split(&[&["n1"], &["n3"]]).await.expect("never returns");
+    nodes
+        .mesh
+        .split(&[&["n1"], &["n3"]])
+        .await
+        .expect("never returns");
 }

@@ -90,7 +90,12 @@ impl FaultProxy {
         let counts = Arc::new(AtomicCounters::default());
         let server = Server::bind(target.to_string(), counts.clone())?;
         let address = server.address();
-        Ok(FaultProxy { address, counts, commands, task: tokio::spawn(server.run(receiver)) })
+        Ok(FaultProxy {
+            address,
+            counts,
+            commands,
+            task: tokio::spawn(server.run(receiver)),
+        })
     }
 
     /// The proxy's loopback address. It stays the same even while the proxy refuses connections.
@@ -126,7 +131,9 @@ impl FaultProxy {
         let (done, answer) = oneshot::channel();
         let sent = self.commands.send(command(done)).await;
         assert!(sent.is_ok(), "the proxy's task lives as long as the proxy");
-        answer.await.expect("the proxy's task replies to every command")
+        answer
+            .await
+            .expect("the proxy's task replies to every command")
     }
 }
 

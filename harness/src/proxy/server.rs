@@ -53,9 +53,23 @@ impl Server {
         let fault = watch::Sender::new(Fault::pass());
         let to_target = Direction::new(fault.subscribe(), |fault| fault.to_target);
         let to_client = Direction::new(fault.subscribe(), |fault| fault.to_client);
-        let wire = Wire { target: target.into(), to_target, to_client, counts };
+        let wire = Wire {
+            target: target.into(),
+            to_target,
+            to_client,
+            counts,
+        };
         let (tasks, alive) = (JoinSet::new(), VecDeque::new());
-        Ok(Server { address, _port: port, listener: Some(listener), fault, wire, tasks, alive, next_flap: None })
+        Ok(Server {
+            address,
+            _port: port,
+            listener: Some(listener),
+            fault,
+            wire,
+            tasks,
+            alive,
+            next_flap: None,
+        })
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -91,7 +105,8 @@ impl Server {
         let number = self.wire.counts.connections.fetch_add(1, Ordering::Relaxed);
         let socket = Socket::new(stream);
         if self.fault.borrow().connections == Connections::Accept {
-            self.alive.push_back(self.tasks.spawn(relay(socket, self.wire.clone(), number)));
+            self.alive
+                .push_back(self.tasks.spawn(relay(socket, self.wire.clone(), number)));
         } else {
             self.wire.counts.resets.fetch_add(1, Ordering::Relaxed);
         }
@@ -134,7 +149,10 @@ impl Server {
     }
 
     fn count_reset(&self, was_reset: bool) {
-        self.wire.counts.resets.fetch_add(u64::from(was_reset), Ordering::Relaxed);
+        self.wire
+            .counts
+            .resets
+            .fetch_add(u64::from(was_reset), Ordering::Relaxed);
     }
 }
 

@@ -23,13 +23,18 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) async fn start() -> Target {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("there is a free port");
+        let listener = TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("there is a free port");
         let address = listener.local_addr().expect("it is bound");
         Target { listener, address }
     }
 
     pub(super) async fn accept(&self) -> TcpStream {
-        soon(self.listener.accept()).await.expect("a connection is accepted").0
+        soon(self.listener.accept())
+            .await
+            .expect("a connection is accepted")
+            .0
     }
 
     pub(super) async fn accepts_nothing(&self) {
@@ -41,19 +46,30 @@ impl Target {
 /// Starts a target and a proxy in front of it.
 pub(super) async fn proxy_and_target() -> (FaultProxy, Target) {
     let target = Target::start().await;
-    (FaultProxy::start(target.address).await.expect("there is a free port"), target)
+    (
+        FaultProxy::start(target.address)
+            .await
+            .expect("there is a free port"),
+        target,
+    )
 }
 
 /// Awaits an expected event, with a timeout.
 #[track_caller]
 pub(super) fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
-    async move { timeout(TIMEOUT, what).await.unwrap_or_else(|_| panic!("{caller}: timed out after {TIMEOUT:?}")) }
+    async move {
+        timeout(TIMEOUT, what)
+            .await
+            .unwrap_or_else(|_| panic!("{caller}: timed out after {TIMEOUT:?}"))
+    }
 }
 
 /// Connects through a proxy and returns both ends, after they have exchanged bytes.
 pub(super) async fn connected(address: SocketAddr, target: &Target) -> (TcpStream, TcpStream) {
-    let mut client = soon(TcpStream::connect(address)).await.expect("the proxy accepts");
+    let mut client = soon(TcpStream::connect(address))
+        .await
+        .expect("the proxy accepts");
     let mut server = target.accept().await;
     passes(&mut client, &mut server).await;
     passes(&mut server, &mut client).await;
@@ -66,7 +82,9 @@ pub(super) async fn send(to: &mut TcpStream, bytes: &[u8]) {
 
 pub(super) async fn receives(from: &mut TcpStream, bytes: &[u8]) {
     let mut received = vec![0; bytes.len()];
-    soon(from.read_exact(&mut received)).await.expect("the bytes arrive");
+    soon(from.read_exact(&mut received))
+        .await
+        .expect("the bytes arrive");
     assert!(received == bytes, "different bytes arrived");
 }
 
@@ -85,10 +103,18 @@ pub(super) async fn receives_nothing(from: &mut TcpStream) {
 /// Asserts that the connection was reset, not closed normally.
 pub(super) async fn is_reset(socket: &mut TcpStream) {
     let read = soon(socket.read(&mut [0; 64])).await;
-    assert_eq!(read.expect_err("a reset is an error").kind(), io::ErrorKind::ConnectionReset);
+    assert_eq!(
+        read.expect_err("a reset is an error").kind(),
+        io::ErrorKind::ConnectionReset
+    );
 }
 
 /// Asserts that the connection was closed normally, not reset.
 pub(super) async fn is_ended(socket: &mut TcpStream) {
-    assert_eq!(soon(socket.read(&mut [0; 64])).await.expect("a normal close is not an error"), 0);
+    assert_eq!(
+        soon(socket.read(&mut [0; 64]))
+            .await
+            .expect("a normal close is not an error"),
+        0
+    );
 }

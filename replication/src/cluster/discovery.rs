@@ -60,13 +60,23 @@ struct Met {
 
 /// Chooses the address that overrides a member's listed one, if any. `known` is the previous choice.
 fn place(sought: &Sought, known: Option<&String>, met: &[Met]) -> Option<String> {
-    let answers_at = |address: &String| met.iter().any(|met| met.id == sought.id && met.at == *address);
+    let answers_at = |address: &String| {
+        met.iter()
+            .any(|met| met.id == sought.id && met.at == *address)
+    };
     if answers_at(&sought.listed) {
         return None;
     }
-    let named = met.iter().filter(|met| met.id == sought.id && met.at == met.own).map(|met| &met.own);
+    let named = met
+        .iter()
+        .filter(|met| met.id == sought.id && met.at == met.own)
+        .map(|met| &met.own);
     // If two processes claim one raft id, keep the one that was found first.
-    known.filter(|known| answers_at(known)).or(named.min()).or(known).cloned()
+    known
+        .filter(|known| answers_at(known))
+        .or(named.min())
+        .or(known)
+        .cloned()
 }
 
 /// Runs one round of probes. Returns the number of other members reached, and their total.
@@ -74,35 +84,67 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
     let (sought, mut ask): (Vec<Sought>, BTreeSet<String>) = {
         let members = peers.members();
         let others = members.iter().filter(|(id, _)| *id != peers.this());
-        let sought = others.map(|(id, node)| Sought { id: *id, listed: peers.address_of(node).to_owned() }).collect();
-        (sought, members.iter().map(|(_, node)| peers.address_of(node).to_owned()).collect())
+        let sought = others
+            .map(|(id, node)| Sought {
+                id: *id,
+                listed: peers.address_of(node).to_owned(),
+            })
+            .collect();
+        (
+            sought,
+            members
+                .iter()
+                .map(|(_, node)| peers.address_of(node).to_owned())
+                .collect(),
+        )
     };
     if sought.is_empty() {
         return (0, 0);
     }
     ask.extend(peers.address_book.all());
-    let configured = peers.address_book.configured.iter().map(|configured| resolve_all(configured, LIMIT));
+    let configured = peers
+        .address_book
+        .configured
+        .iter()
+        .map(|configured| resolve_all(configured, LIMIT));
     ask.extend(join_all(configured).await.into_iter().flatten());
     ask.remove(own);
     let mut met = probe_all(peers, own, &ask).await;
-    let named: BTreeSet<String> = met.iter().map(|met| met.own.clone()).filter(|own| is_address(own)).collect();
+    let named: BTreeSet<String> = met
+        .iter()
+        .map(|met| met.own.clone())
+        .filter(|own| is_address(own))
+        .collect();
     met.extend(probe_all(peers, own, &named.difference(&ask).cloned().collect()).await);
     let mut found = peers.address_book.found.lock();
-    for member in sought.iter().filter(|member| !peers.has_address_override(member.id)) {
-        let (known, now) = (found.get(&member.id), place(member, found.get(&member.id), &met));
+    for member in sought
+        .iter()
+        .filter(|member| !peers.has_address_override(member.id))
+    {
+        let (known, now) = (
+            found.get(&member.id),
+            place(member, found.get(&member.id), &met),
+        );
         if known == now.as_ref() {
             continue;
         }
         match now {
             Some(address) => {
                 let peer = format!("{:016x}", member.id.0);
-                tracing::info!(peer, listed = member.listed, address, "a member was found at another address");
+                tracing::info!(
+                    peer,
+                    listed = member.listed,
+                    address,
+                    "a member was found at another address"
+                );
                 found.insert(member.id, address);
             }
             None => drop(found.remove(&member.id)),
         }
     }
-    let reached = sought.iter().filter(|member| met.iter().any(|met| met.id == member.id));
+    let reached = sought
+        .iter()
+        .filter(|member| met.iter().any(|met| met.id == member.id));
     (reached.count(), sought.len())
 }
 
@@ -115,7 +157,10 @@ async fn probe_all(peers: &Peers, own: &str, ask: &BTreeSet<String>) -> Vec<Met>
 
 async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
     let mut client = peers.client_at(at, LIMIT).ok()?;
-    let request = wire::MeetRequest { envelope: peers.envelope(RaftId(0)), addresses };
+    let request = wire::MeetRequest {
+        envelope: peers.envelope(RaftId(0)),
+        addresses,
+    };
     let answer = match tokio::time::timeout(LIMIT, client.meet(request)).await {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(status)) => {
@@ -125,7 +170,11 @@ async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
         Err(_) => return None,
     };
     peers.address_book.add_hints(answer.addresses);
-    Some(Met { at: at.to_owned(), id: RaftId(answer.raft_id), own: answer.address })
+    Some(Met {
+        at: at.to_owned(),
+        id: RaftId(answer.raft_id),
+        own: answer.address,
+    })
 }
 
 /// The advertised address of the member that responds at `at`.
@@ -134,10 +183,16 @@ pub(crate) async fn own_address(peers: &Peers, at: &str) -> Option<String> {
 }
 
 /// Responds to a probe.
-pub(crate) fn answer(core: &Core, request: wire::MeetRequest) -> Result<wire::MeetResponse, Status> {
+pub(crate) fn answer(
+    core: &Core,
+    request: wire::MeetRequest,
+) -> Result<wire::MeetResponse, Status> {
     let peers = &core.peers;
     // A probe has no specific recipient, so check only the cluster and the sender.
-    let envelope = request.envelope.map(|envelope| wire::Envelope { to: peers.this().0, ..envelope });
+    let envelope = request.envelope.map(|envelope| wire::Envelope {
+        to: peers.this().0,
+        ..envelope
+    });
     types::check_envelope(envelope.as_ref(), peers.cluster(), peers.this())?;
     peers.address_book.add_hints(request.addresses);
     let mut addresses = peers.address_book.all();
@@ -191,25 +246,63 @@ mod tests {
     use super::*;
 
     fn met(at: &str, id: u64, own: &str) -> Met {
-        Met { at: at.to_owned(), id: RaftId(id), own: own.to_owned() }
+        Met {
+            at: at.to_owned(),
+            id: RaftId(id),
+            own: own.to_owned(),
+        }
     }
 
     #[test]
     fn an_address_is_adopted_only_if_the_member_advertises_it_and_has_moved() {
-        let sought = Sought { id: RaftId(2), listed: "old:1".to_owned() };
-        let place = |known: Option<&str>, met: &[Met]| place(&sought, known.map(str::to_owned).as_ref(), met);
+        let sought = Sought {
+            id: RaftId(2),
+            listed: "old:1".to_owned(),
+        };
+        let place = |known: Option<&str>, met: &[Met]| {
+            place(&sought, known.map(str::to_owned).as_ref(), met)
+        };
         let at = |address: &str| Some(address.to_owned());
         assert_eq!(place(None, &[]), None);
         assert_eq!(place(None, &[met("new:1", 2, "new:1")]), at("new:1"));
-        assert_eq!(place(None, &[met("new:1", 3, "new:1"), met("old:1", 3, "new:1")]), None, "another node");
-        assert_eq!(place(None, &[met("all:1", 2, "new:1")]), None, "a shared name is not adopted");
-        assert_eq!(place(None, &[met("all:1", 2, "new:1"), met("new:1", 2, "new:1")]), at("new:1"));
+        assert_eq!(
+            place(None, &[met("new:1", 3, "new:1"), met("old:1", 3, "new:1")]),
+            None,
+            "another node"
+        );
+        assert_eq!(
+            place(None, &[met("all:1", 2, "new:1")]),
+            None,
+            "a shared name is not adopted"
+        );
+        assert_eq!(
+            place(None, &[met("all:1", 2, "new:1"), met("new:1", 2, "new:1")]),
+            at("new:1")
+        );
         // A copy of its directory runs elsewhere.
-        assert_eq!(place(None, &[met("old:1", 2, "old:1"), met("copy:1", 2, "copy:1")]), None);
-        assert_eq!(place(at("new:1").as_deref(), &[met("new:1", 2, "new:1"), met("copy:1", 2, "copy:1")]), at("new:1"));
+        assert_eq!(
+            place(
+                None,
+                &[met("old:1", 2, "old:1"), met("copy:1", 2, "copy:1")]
+            ),
+            None
+        );
+        assert_eq!(
+            place(
+                at("new:1").as_deref(),
+                &[met("new:1", 2, "new:1"), met("copy:1", 2, "copy:1")]
+            ),
+            at("new:1")
+        );
         // It moved again, went back, or does not answer now.
-        assert_eq!(place(at("new:1").as_deref(), &[met("newer:1", 2, "newer:1")]), at("newer:1"));
-        assert_eq!(place(at("new:1").as_deref(), &[met("old:1", 2, "old:1")]), None);
+        assert_eq!(
+            place(at("new:1").as_deref(), &[met("newer:1", 2, "newer:1")]),
+            at("newer:1")
+        );
+        assert_eq!(
+            place(at("new:1").as_deref(), &[met("old:1", 2, "old:1")]),
+            None
+        );
         assert_eq!(place(at("new:1").as_deref(), &[]), at("new:1"));
     }
 }

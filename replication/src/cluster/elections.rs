@@ -66,11 +66,18 @@ impl FailedTerms {
 /// Why the elections fail and what to do, if this node is in such a loop.
 pub(crate) fn trouble(core: &Core) -> Option<String> {
     let failed = core.failed_terms.count();
-    (failed >= FAILED_TERMS).then(|| explain(failed, core.vote_saves.longest(), core.config.election_timeout.start))
+    (failed >= FAILED_TERMS).then(|| {
+        explain(
+            failed,
+            core.vote_saves.longest(),
+            core.config.election_timeout.start,
+        )
+    })
 }
 
 fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
-    let what = format!("elections keep failing: {failed} terms in a row have ended without a commit");
+    let what =
+        format!("elections keep failing: {failed} terms in a row have ended without a commit");
     let (save_ms, timeout_ms) = (save.as_millis(), timeout.as_millis());
     let needed = save.saturating_mul(SAVES_PER_ELECTION);
     if needed > timeout {
@@ -91,16 +98,22 @@ fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
 pub(crate) async fn run(core: Core) {
     let quiet = core.config.election_timeout.end * QUIET_TIMEOUTS;
     let mut logged_at: Option<Instant> = None;
-    while core.runs_after(tokio::time::sleep(core.config.heartbeat_interval)).await {
+    while core
+        .runs_after(tokio::time::sleep(core.config.heartbeat_interval))
+        .await
+    {
         let applied = core.applied.borrow().map(|log_id| log_id.term);
-        core.failed_terms.observe(core.term(), applied, Instant::now(), quiet);
+        core.failed_terms
+            .observe(core.term(), applied, Instant::now(), quiet);
         match trouble(&core) {
             Some(why) if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) => {
                 tracing::error!(term = core.term().0, "{why}");
                 logged_at = Some(Instant::now());
             }
             Some(_) => {}
-            None if logged_at.take().is_some() => tracing::warn!("the series of failed elections has ended"),
+            None if logged_at.take().is_some() => {
+                tracing::warn!("the series of failed elections has ended")
+            }
             None => {}
         }
     }
@@ -116,7 +129,12 @@ mod tests {
     fn only_terms_without_a_commit_count() {
         let (terms, start) = (FailedTerms::default(), Instant::now());
         let count = |term, applied, seconds| {
-            terms.observe(Term(term), Some(Term(applied)), start + Duration::from_secs(seconds), QUIET);
+            terms.observe(
+                Term(term),
+                Some(Term(applied)),
+                start + Duration::from_secs(seconds),
+                QUIET,
+            );
             terms.count()
         };
         assert_eq!(count(3, 3, 0), 0);
@@ -124,17 +142,33 @@ mod tests {
         assert_eq!(count(5, 3, 2), 1);
         assert_eq!(count(50, 3, 3), 2, "a jump counts once");
         assert_eq!(count(50, 3, 12), 2);
-        assert_eq!(count(50, 3, 13), 0, "the term lasts, and this node only lags");
+        assert_eq!(
+            count(50, 3, 13),
+            0,
+            "the term lasts, and this node only lags"
+        );
         assert_eq!(count(51, 3, 14), 1);
         assert_eq!(count(51, 51, 15), 0);
     }
 
     #[test]
     fn the_explanation_names_the_slow_disk_or_points_to_the_others() {
-        let explained = |save_ms| explain(7, Duration::from_millis(save_ms), Duration::from_millis(500));
+        let explained = |save_ms| {
+            explain(
+                7,
+                Duration::from_millis(save_ms),
+                Duration::from_millis(500),
+            )
+        };
         let slow = explained(410);
-        assert!(slow.contains("takes 410 ms") && slow.contains("--election-timeout-ms 1700"), "{slow}");
+        assert!(
+            slow.contains("takes 410 ms") && slow.contains("--election-timeout-ms 1700"),
+            "{slow}"
+        );
         let fast = explained(2);
-        assert!(fast.contains("7 terms") && fast.contains("another node's disk"), "{fast}");
+        assert!(
+            fast.contains("7 terms") && fast.contains("another node's disk"),
+            "{fast}"
+        );
     }
 }

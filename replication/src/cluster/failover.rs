@@ -78,13 +78,17 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
         return false;
     }
     let began = Instant::now();
-    let Some(address) = leader_address(core, vote) else { return false };
+    let Some(address) = leader_address(core, vote) else {
+        return false;
+    };
     refused(&address).await && !core.leader_contact.seen_since(began)
 }
 
 fn leader_address(core: &Core, vote: &RaftVote) -> Option<String> {
     let leader = vote.leader_id.voted_for;
-    core.membership().get_node(&leader).and_then(|_| core.peers.way_to(RaftId(leader)))
+    core.membership()
+        .get_node(&leader)
+        .and_then(|_| core.peers.way_to(RaftId(leader)))
 }
 
 /// Whether every connection attempt is refused.
@@ -123,13 +127,19 @@ async fn replace_leader(core: &Core) {
     let vote = metrics.vote;
     let leader = vote.leader_id.voted_for;
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    if core.was_removed() || !voters.contains(&metrics.id) || (vote.committed && leader == metrics.id) {
+    if core.was_removed()
+        || !voters.contains(&metrics.id)
+        || (vote.committed && leader == metrics.id)
+    {
         return;
     }
     if vote.committed {
-        let Some(address) = leader_address(core, &vote) else { return };
+        let Some(address) = leader_address(core, &vote) else {
+            return;
+        };
         if !is_gone(core, &address, &vote).await {
-            let silent = !core.leader_contact.seen_since(began) && matches!(now(core, &vote), VoteState::Same);
+            let silent = !core.leader_contact.seen_since(began)
+                && matches!(now(core, &vote), VoteState::Same);
             if silent && ask(&core.peers, RaftId(leader), &vote).await {
                 // The nodes of the later term campaign already.
                 drop_lease(core, vote).await;
@@ -163,7 +173,10 @@ async fn replace_leader(core: &Core) {
 async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
     // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but such a vote carries
     // no lease.
-    core.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await.is_ok()
+    core.raft
+        .handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None))
+        .await
+        .is_ok()
 }
 
 /// Campaigns until there is a leader or the attempts are used up.
@@ -175,7 +188,11 @@ async fn campaign(core: &Core, vote: &RaftVote) {
             return;
         }
         // Read the limit before the vote. If a save finishes in between, the metrics already show its vote.
-        let limits = Limits::new(&core.config.election_timeout, &core.vote_saves, core.failed_terms.count());
+        let limits = Limits::new(
+            &core.config.election_timeout,
+            &core.vote_saves,
+            core.failed_terms.count(),
+        );
         let metrics = core.metrics();
         if candidacy.may_campaign(&metrics.vote, metrics.id, Instant::now(), limits) {
             attempts += 1;
@@ -203,7 +220,11 @@ impl Limits {
         let for_syncs = saves.longest().saturating_mul(SAVES_PER_ELECTION);
         // One failed term is an ordinary collision.
         let doublings = 2_u32.saturating_pow(failed_terms);
-        let backoff = if failed_terms > 1 { ELECTION_PAUSE.saturating_mul(doublings) } else { Duration::ZERO };
+        let backoff = if failed_terms > 1 {
+            ELECTION_PAUSE.saturating_mul(doublings)
+        } else {
+            Duration::ZERO
+        };
         let other = for_syncs.max(backoff).min(election.end);
         let own = election.start.min(CANDIDACY_LIMIT).max(other);
         (!saves.is_saving()).then_some(Self { own, other })
@@ -217,15 +238,28 @@ struct Candidacy(Option<(RaftVote, Instant)>);
 impl Candidacy {
     /// Whether node `id` may start a new attempt. It may not without `limits`, or while the current attempt is younger
     /// than its limit.
-    fn may_campaign(&mut self, vote: &RaftVote, id: u64, now: Instant, limits: Option<Limits>) -> bool {
+    fn may_campaign(
+        &mut self,
+        vote: &RaftVote,
+        id: u64,
+        now: Instant,
+        limits: Option<Limits>,
+    ) -> bool {
         let Some(limits) = limits else { return false };
         if vote.committed {
             self.0 = None;
             return true;
         }
-        let since = self.0.filter(|(known, _)| known == vote).map_or(now, |(_, since)| since);
+        let since = self
+            .0
+            .filter(|(known, _)| known == vote)
+            .map_or(now, |(_, since)| since);
         self.0 = Some((*vote, since));
-        let limit = if vote.leader_id.voted_for == id { limits.own } else { limits.other };
+        let limit = if vote.leader_id.voted_for == id {
+            limits.own
+        } else {
+            limits.other
+        };
         now - since >= limit
     }
 }
@@ -267,8 +301,11 @@ async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
 /// Whether this node and enough others have lost the leader of `vote`.
 async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
     let id = core.metrics().id;
-    let others: Vec<u64> =
-        voters.iter().copied().filter(|other| *other != id && *other != vote.leader_id.voted_for).collect();
+    let others: Vec<u64> = voters
+        .iter()
+        .copied()
+        .filter(|other| *other != id && *other != vote.leader_id.voted_for)
+        .collect();
     for _ in 0..ASK_ROUNDS {
         // Do not give up during another node's campaign: if its log is shorter, no leader would be elected.
         match now(core, vote) {
@@ -276,7 +313,12 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
             VoteState::Electing => return true,
             VoteState::Led => return false,
         }
-        let answers = join_all(others.iter().map(|other| ask(&core.peers, RaftId(*other), vote))).await;
+        let answers = join_all(
+            others
+                .iter()
+                .map(|other| ask(&core.peers, RaftId(*other), vote)),
+        )
+        .await;
         let lost = 1 + answers.into_iter().filter(|lost| *lost).count();
         if lost > voters.len() / 2 {
             return true;
@@ -287,8 +329,13 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
 }
 
 async fn ask(peers: &Peers, other: RaftId, vote: &RaftVote) -> bool {
-    let Ok(mut client) = peers.client(other, Lane::Control) else { return false };
-    let request = wire::LeaderLostRequest { envelope: peers.envelope(other), vote: Some(types::vote_to_wire(vote)) };
+    let Ok(mut client) = peers.client(other, Lane::Control) else {
+        return false;
+    };
+    let request = wire::LeaderLostRequest {
+        envelope: peers.envelope(other),
+        vote: Some(types::vote_to_wire(vote)),
+    };
     let limit = PROBE_LIMIT * 2;
     matches!(tokio::time::timeout(limit, client.leader_lost(request)).await, Ok(Ok(answer)) if answer.get_ref().lost)
 }
@@ -302,20 +349,33 @@ mod tests {
     use crate::types::LeaderId;
 
     fn vote(term: u64, node: u64) -> RaftVote {
-        RaftVote::from_leader_id(LeaderId { term, voted_for: node }, false)
+        RaftVote::from_leader_id(
+            LeaderId {
+                term,
+                voted_for: node,
+            },
+            false,
+        )
     }
 
     #[test]
     fn an_attempt_is_not_restarted_before_its_timeout() {
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
-        let limits = Some(Limits { own: Duration::from_millis(500), other: Duration::ZERO });
-        let mut may =
-            |vote: &RaftVote, millis| candidacy.may_campaign(vote, 7, start + Duration::from_millis(millis), limits);
+        let limits = Some(Limits {
+            own: Duration::from_millis(500),
+            other: Duration::ZERO,
+        });
+        let mut may = |vote: &RaftVote, millis| {
+            candidacy.may_campaign(vote, 7, start + Duration::from_millis(millis), limits)
+        };
         assert!(may(&vote(4, 3), 0), "a vote for another node");
         assert!(!may(&vote(5, 7), 40), "a new attempt of this node");
         assert!(!may(&vote(5, 7), 539));
         assert!(may(&vote(5, 7), 540), "it took too long");
-        assert!(!may(&vote(6, 7), 580), "the next attempt has its own timeout");
+        assert!(
+            !may(&vote(6, 7), 580),
+            "the next attempt has its own timeout"
+        );
         assert!(may(&vote(7, 3), 600), "another node campaigns");
         assert!(!may(&vote(6, 7), 620));
     }
@@ -326,13 +386,23 @@ mod tests {
         let limit = |election: Range<u64>, save| {
             let saves = VoteSaves::default();
             saves.note(millis(save));
-            Limits::new(&(millis(election.start)..millis(election.end)), &saves, 0).expect("no save is in progress").own
+            Limits::new(&(millis(election.start)..millis(election.end)), &saves, 0)
+                .expect("no save is in progress")
+                .own
         };
         assert_eq!(limit(500..1000, 1), millis(500));
         assert_eq!(limit(500..1000, 125), millis(500));
         assert_eq!(limit(500..1000, 200), millis(800));
-        assert_eq!(limit(500..1000, 400), millis(1000), "openraft waits no longer");
-        assert_eq!(limit(2000..4000, 20), millis(500), "long timeouts are no reason to wait");
+        assert_eq!(
+            limit(500..1000, 400),
+            millis(1000),
+            "openraft waits no longer"
+        );
+        assert_eq!(
+            limit(2000..4000, 20),
+            millis(500),
+            "long timeouts are no reason to wait"
+        );
         assert_eq!(limit(2000..4000, 700), millis(2800));
         assert_eq!(limit(100..200, 20), millis(100));
     }
@@ -342,27 +412,46 @@ mod tests {
     fn a_voter_lets_its_candidate_finish() {
         let millis = Duration::from_millis;
         let first_attempt = |save, failed_terms| {
-            let (saves, mut candidacy, start) = (VoteSaves::default(), Candidacy::default(), Instant::now());
+            let (saves, mut candidacy, start) =
+                (VoteSaves::default(), Candidacy::default(), Instant::now());
             saves.note(millis(save));
             let limits = Limits::new(&(millis(500)..millis(1000)), &saves, failed_terms);
-            (0..).find(|after| candidacy.may_campaign(&vote(5, 3), 7, start + millis(*after), limits)).unwrap()
+            (0..)
+                .find(|after| {
+                    candidacy.may_campaign(&vote(5, 3), 7, start + millis(*after), limits)
+                })
+                .unwrap()
         };
         assert_eq!(first_attempt(150, 0), 600);
         assert_eq!(first_attempt(1, 0), 4, "fast disks do not wait");
-        assert_eq!([1, 2, 3, 4, 40].map(|failed| first_attempt(1, failed)), [4, 160, 320, 640, 1000]);
+        assert_eq!(
+            [1, 2, 3, 4, 40].map(|failed| first_attempt(1, failed)),
+            [4, 160, 320, 640, 1000]
+        );
     }
 
     #[test]
     fn no_attempt_starts_while_a_vote_is_saved() {
-        let (saves, election) = (VoteSaves::default(), Duration::from_millis(500)..Duration::from_millis(1000));
+        let (saves, election) = (
+            VoteSaves::default(),
+            Duration::from_millis(500)..Duration::from_millis(1000),
+        );
         let (mut candidacy, start) = (Candidacy::default(), Instant::now());
         let hour = Duration::from_secs(3600);
-        let mut may = |vote: &RaftVote, now| candidacy.may_campaign(vote, 7, now, Limits::new(&election, &saves, 0));
+        let mut may = |vote: &RaftVote, now| {
+            candidacy.may_campaign(vote, 7, now, Limits::new(&election, &saves, 0))
+        };
         assert!(may(&vote(4, 3), start), "a vote for another node");
         let saving = saves.begin();
-        assert!(!may(&vote(4, 3), start + hour), "the metrics show the old vote during the save");
+        assert!(
+            !may(&vote(4, 3), start + hour),
+            "the metrics show the old vote during the save"
+        );
         drop(saving);
-        assert!(!may(&vote(5, 7), start + hour), "the metrics show the new vote");
+        assert!(
+            !may(&vote(5, 7), start + hour),
+            "the metrics show the new vote"
+        );
         assert!(may(&vote(5, 7), start + hour * 2));
     }
 }

@@ -19,7 +19,11 @@ use crate::types::{self, Membership};
 const LIMIT: Duration = Duration::from_millis(500);
 
 /// Returns the first broken promise that a member reports.
-pub(crate) async fn introduce(engine: &Engine, peers: &Peers, membership: &Membership) -> Option<String> {
+pub(crate) async fn introduce(
+    engine: &Engine,
+    peers: &Peers,
+    membership: &Membership,
+) -> Option<String> {
     peers.learn(membership);
     if peers.address_book.has_configured() {
         discovery::discover(peers, &engine.identity().advertise).await;
@@ -43,9 +47,15 @@ async fn ask(engine: &Engine, peers: &Peers, id: RaftId) -> Option<String> {
     let mut client = peers.client(id, Lane::Control).ok()?;
     let request = wire::IntroduceRequest {
         envelope: peers.envelope(id),
-        vote: engine.vote().map(|vote| types::vote_to_wire(&types::to_raft_vote(vote))),
+        vote: engine
+            .vote()
+            .map(|vote| types::vote_to_wire(&types::to_raft_vote(vote))),
         last_log: engine.log_state().last.map(types::plain_log_id_to_wire),
     };
-    let answer = tokio::time::timeout(LIMIT, client.introduce(request)).await.ok()?.ok()?.into_inner();
+    let answer = tokio::time::timeout(LIMIT, client.introduce(request))
+        .await
+        .ok()?
+        .ok()?
+        .into_inner();
     (!answer.contradiction.is_empty()).then_some(answer.contradiction)
 }

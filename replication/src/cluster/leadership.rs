@@ -82,7 +82,11 @@ pub(crate) async fn run(core: Core, leadership: watch::Sender<Leadership>) {
 
 /// Returns the result of a confirmation, after `pause` if it failed. Returns `false` at once if leadership is lost,
 /// because transactions wait for the new leader to be published.
-async fn decided(confirmed: impl Future<Output = bool>, pause: Duration, lost: impl Future<Output = ()>) -> bool {
+async fn decided(
+    confirmed: impl Future<Output = bool>,
+    pause: Duration,
+    lost: impl Future<Output = ()>,
+) -> bool {
     let asked = async {
         let confirmed = confirmed.await;
         if !confirmed {
@@ -102,11 +106,18 @@ fn publish(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
         if changes {
             match &wanted {
                 Leadership::Leading { term } => tracing::info!(term = term.0, "this node leads"),
-                Leadership::Following { term, leader: Some(leader) } => {
+                Leadership::Following {
+                    term,
+                    leader: Some(leader),
+                } => {
                     tracing::info!(term = term.0, leader = leader.name, "this node follows");
                 }
-                Leadership::Following { term, leader: None } => tracing::info!(term = term.0, "no leader is known"),
-                Leadership::Stopped { why } => tracing::info!(why, "this node has left the consensus"),
+                Leadership::Following { term, leader: None } => {
+                    tracing::info!(term = term.0, "no leader is known")
+                }
+                Leadership::Stopped { why } => {
+                    tracing::info!(why, "this node has left the consensus")
+                }
             }
             *shown = wanted.clone();
         }
@@ -115,7 +126,10 @@ fn publish(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
 }
 
 fn following(core: &Core, term: Term, leader: Option<u64>) -> Leadership {
-    Leadership::Following { term, leader: leader.and_then(|id| core.leader_info(term, id)) }
+    Leadership::Following {
+        term,
+        leader: leader.and_then(|id| core.leader_info(term, id)),
+    }
 }
 
 async fn confirm(core: &Core, term: Term) -> bool {
@@ -125,7 +139,9 @@ async fn confirm(core: &Core, term: Term) -> bool {
     let Ok(((), read)) = tokio::try_join!(accepts_proposals, read_point) else {
         return false;
     };
-    core.wait_applied_within(read, core.config.election_timeout.end).await.is_ok()
+    core.wait_applied_within(read, core.config.election_timeout.end)
+        .await
+        .is_ok()
 }
 
 /// Waits until this node is not the elected leader of `term`.
@@ -143,14 +159,21 @@ async fn lost(core: &Core, term: Term) {
 const FRESH_HEARTBEATS: u32 = 3;
 
 /// Checks that a voter can take over at once. The error continues a sentence that begins with the voter's name.
-fn check_progress(progress: PeerProgress, last: Option<LogIndex>, fresh: Duration, most: u64) -> Result<(), String> {
+fn check_progress(
+    progress: PeerProgress,
+    last: Option<LogIndex>,
+    fresh: Duration,
+    most: u64,
+) -> Result<(), String> {
     if progress.last_answer.is_none_or(|age| age > fresh) {
         return Err("does not answer".to_owned());
     }
     let count = |index: Option<LogIndex>| index.map_or(0, |index| index.0 + 1);
     let lacks = count(last).saturating_sub(count(progress.matched));
     if lacks > most {
-        return Err(format!("lacks {lacks} entries, and may lack {most}; wait until it has them"));
+        return Err(format!(
+            "lacks {lacks} entries, and may lack {most}; wait until it has them"
+        ));
     }
     Ok(())
 }
@@ -158,27 +181,43 @@ fn check_progress(progress: PeerProgress, last: Option<LogIndex>, fresh: Duratio
 /// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns the voter's name.
 pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError> {
     if !core.is_elected() {
-        return Err(NodeError::NotLeader { leader: core.leader() });
+        return Err(NodeError::NotLeader {
+            leader: core.leader(),
+        });
     }
     let members = super::membership::committed_members(core);
     let target = if to.is_empty() {
-        core.successor().ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
+        core.successor()
+            .ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
     } else {
-        let named = members.iter().find(|member| member.name == to && member.voter);
-        named.ok_or_else(|| NodeError::Refused(format!("no voter is called {to:?}")))?.raft_id
+        let named = members
+            .iter()
+            .find(|member| member.name == to && member.voter);
+        named
+            .ok_or_else(|| NodeError::Refused(format!("no voter is called {to:?}")))?
+            .raft_id
     };
-    let name = members.iter().find(|member| member.raft_id == target).map_or_else(String::new, |m| m.name.clone());
+    let name = members
+        .iter()
+        .find(|member| member.raft_id == target)
+        .map_or_else(String::new, |m| m.name.clone());
     if target == core.peers.this().0 {
         return Ok(name);
     }
-    let (fresh, max_lag) = (core.config.heartbeat_interval * FRESH_HEARTBEATS, core.config.promotion_lag_entries);
+    let (fresh, max_lag) = (
+        core.config.heartbeat_interval * FRESH_HEARTBEATS,
+        core.config.promotion_lag_entries,
+    );
     let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
     if !core.config.fail_points().is_set("transfer_blindly") {
         able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
     }
     let limit = core.config.election_timeout.end * 3;
     let moved = core.transfer(target, limit).await;
-    moved.map_err(|_| NodeError::Timeout { waited: limit, what: format!("{name} has not taken over") })?;
+    moved.map_err(|_| NodeError::Timeout {
+        waited: limit,
+        what: format!("{name} has not taken over"),
+    })?;
     Ok(name)
 }
 
@@ -189,7 +228,12 @@ pub(crate) async fn silence_without_quorum(core: Core) {
     let mut tick = tokio::time::interval((longest / 20).max(Duration::from_millis(5)));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while core.runs_after(tick.tick()).await {
-        core.peers.silence.set(loss.is_silent(Instant::now(), core.is_elected(), core.leads_a_quorum(), longest));
+        core.peers.silence.set(loss.is_silent(
+            Instant::now(),
+            core.is_elected(),
+            core.leads_a_quorum(),
+            longest,
+        ));
     }
 }
 
@@ -203,32 +247,69 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
 
     async fn soon(work: impl Future<Output = bool>) -> bool {
-        tokio::time::timeout(LIMIT, work).await.expect("it finishes without waiting")
+        tokio::time::timeout(LIMIT, work)
+            .await
+            .expect("it finishes without waiting")
     }
 
     #[tokio::test]
     async fn losing_leadership_ends_the_wait() {
-        assert!(!soon(decided(ready(false), HOUR, tokio::task::yield_now())).await, "in the pause");
-        assert!(!soon(decided(pending(), HOUR, tokio::task::yield_now())).await, "during the confirmation");
+        assert!(
+            !soon(decided(ready(false), HOUR, tokio::task::yield_now())).await,
+            "in the pause"
+        );
+        assert!(
+            !soon(decided(pending(), HOUR, tokio::task::yield_now())).await,
+            "during the confirmation"
+        );
         assert!(soon(decided(ready(true), HOUR, pending())).await);
-        assert!(!soon(decided(ready(false), Duration::ZERO, pending())).await, "a failure returns after the pause");
+        assert!(
+            !soon(decided(ready(false), Duration::ZERO, pending())).await,
+            "a failure returns after the pause"
+        );
     }
 
     #[test]
     fn an_unresponsive_or_lagging_voter_cannot_take_over() {
         let fresh = Duration::from_millis(300);
         let may = |answered: Option<u64>, matched: Option<u64>| {
-            let progress =
-                PeerProgress { matched: matched.map(LogIndex), last_answer: answered.map(Duration::from_millis) };
+            let progress = PeerProgress {
+                matched: matched.map(LogIndex),
+                last_answer: answered.map(Duration::from_millis),
+            };
             check_progress(progress, Some(LogIndex(1_000)), fresh, 256)
         };
         assert_eq!(may(Some(300), Some(744)), Ok(()));
-        assert!(may(Some(301), Some(1_000)).unwrap_err().contains("does not answer"));
-        assert!(may(None, Some(1_000)).unwrap_err().contains("does not answer"));
-        assert!(may(Some(0), Some(743)).unwrap_err().contains("lacks 257 entries"));
-        assert!(may(Some(0), None).unwrap_err().contains("lacks 1001 entries"));
+        assert!(
+            may(Some(301), Some(1_000))
+                .unwrap_err()
+                .contains("does not answer")
+        );
+        assert!(
+            may(None, Some(1_000))
+                .unwrap_err()
+                .contains("does not answer")
+        );
+        assert!(
+            may(Some(0), Some(743))
+                .unwrap_err()
+                .contains("lacks 257 entries")
+        );
+        assert!(
+            may(Some(0), None)
+                .unwrap_err()
+                .contains("lacks 1001 entries")
+        );
         assert_eq!(
-            check_progress(PeerProgress { matched: None, last_answer: Some(fresh) }, Some(LogIndex(255)), fresh, 256),
+            check_progress(
+                PeerProgress {
+                    matched: None,
+                    last_answer: Some(fresh)
+                },
+                Some(LogIndex(255)),
+                fresh,
+                256
+            ),
             Ok(())
         );
     }

@@ -46,11 +46,20 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         round = round.wrapping_add(1);
         let (mut repaired, mut gone, mut undecided) = (false, None, false);
         for damage in engine.damaged() {
-            let mut members: Vec<RaftId> = core.membership().nodes().map(|(id, _)| RaftId(*id)).collect();
+            let mut members: Vec<RaftId> = core
+                .membership()
+                .nodes()
+                .map(|(id, _)| RaftId(*id))
+                .collect();
             members.retain(|id| *id != core.peers.this());
             let first = round % members.len().max(1);
             members.rotate_left(first);
-            let donors = Donors { engine: &engine, peers: &core.peers, members, round };
+            let donors = Donors {
+                engine: &engine,
+                peers: &core.peers,
+                members,
+                round,
+            };
             repaired |= match damage.part {
                 DamagedPart::Page(number) => {
                     let fetched = donors.page(number).await;
@@ -70,14 +79,21 @@ pub(crate) async fn run(engine: Engine, core: Core) {
                 _ => false,
             };
         }
-        wait = if repaired { REPAIR_POLL } else { (wait * 2).min(MAX_BACKOFF) };
+        wait = if repaired {
+            REPAIR_POLL
+        } else {
+            (wait * 2).min(MAX_BACKOFF)
+        };
         let applied = engine.applied().log_id;
-        let is_stuck = !repaired && !undecided && applied < engine.log_state().last && !core.leads_a_quorum();
+        let is_stuck =
+            !repaired && !undecided && applied < engine.log_state().last && !core.leads_a_quorum();
         match (gone.filter(|_| is_stuck), stalled) {
             (None, _) => stalled = None,
             (Some(number), Some((at, since))) if at == applied => {
                 if since.elapsed() >= STALLED {
-                    let why = format!("page {number} is damaged, and no other node has that version of it any more");
+                    let why = format!(
+                        "page {number} is damaged, and no other node has that version of it any more"
+                    );
                     return core.shutdown(&why).await;
                 }
             }
@@ -119,11 +135,16 @@ impl Donors<'_> {
             // Vary the order, so that pages that are verified together are tried in different combinations. Every other
             // round starts with the oldest copy, from the peer's data file, which a lagging node needs.
             let count = copies.len().max(1);
-            let first = if self.round % 2 == 1 { count - 1 } else { rand::random_range(0..count) };
+            let first = if self.round % 2 == 1 {
+                count - 1
+            } else {
+                rand::random_range(0..count)
+            };
             copies.rotate_left(first);
             for copy in copies {
                 let engine = self.engine.clone();
-                let offered = tokio::task::spawn_blocking(move || engine.repair_page(number, &copy)).await;
+                let offered =
+                    tokio::task::spawn_blocking(move || engine.repair_page(number, &copy)).await;
                 match offered {
                     Ok(Ok(())) => {
                         tracing::warn!(page = %number, from = %member.0, "a damaged page is repaired");
@@ -158,9 +179,18 @@ impl Donors<'_> {
     }
 
     async fn copies(&self, member: RaftId, number: PageNumber) -> Result<Vec<Bytes>, Status> {
-        let mut client = self.peers.client(member, Lane::Data).map_err(types::unavailable)?;
-        let request = wire::FetchPageRequest { envelope: self.peers.envelope(member), page: number.0 };
-        Ok(in_time(client.fetch_page(request)).await?.into_inner().copies)
+        let mut client = self
+            .peers
+            .client(member, Lane::Data)
+            .map_err(types::unavailable)?;
+        let request = wire::FetchPageRequest {
+            envelope: self.peers.envelope(member),
+            page: number.0,
+        };
+        Ok(in_time(client.fetch_page(request))
+            .await?
+            .into_inner()
+            .copies)
     }
 
     async fn frame(&self, log_id: LogId) -> bool {
@@ -173,7 +203,9 @@ impl Donors<'_> {
                     continue;
                 }
             };
-            let Ok(frame) = types::frame_from_wire(raw) else { continue };
+            let Ok(frame) = types::frame_from_wire(raw) else {
+                continue;
+            };
             let engine = self.engine.clone();
             match tokio::task::spawn_blocking(move || engine.repair_frame(&frame)).await {
                 Ok(Ok(())) => {
@@ -190,11 +222,24 @@ impl Donors<'_> {
         false
     }
 
-    async fn raw_frame(&self, member: RaftId, log_id: LogId) -> Result<Option<wire::RawFrame>, Status> {
-        let mut client = self.peers.client(member, Lane::Data).map_err(types::unavailable)?;
+    async fn raw_frame(
+        &self,
+        member: RaftId,
+        log_id: LogId,
+    ) -> Result<Option<wire::RawFrame>, Status> {
+        let mut client = self
+            .peers
+            .client(member, Lane::Data)
+            .map_err(types::unavailable)?;
         let log_id = Some(types::plain_log_id_to_wire(log_id));
-        let request = wire::FetchFrameRequest { envelope: self.peers.envelope(member), log_id };
-        Ok(in_time(client.fetch_frame(request)).await?.into_inner().frame)
+        let request = wire::FetchFrameRequest {
+            envelope: self.peers.envelope(member),
+            log_id,
+        };
+        Ok(in_time(client.fetch_frame(request))
+            .await?
+            .into_inner()
+            .frame)
     }
 }
 
@@ -205,11 +250,17 @@ async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, 
 }
 
 /// Returns all local versions of a page, for a peer's repair.
-pub(crate) async fn copies_of_page(engine: Engine, number: PageNumber) -> Result<Vec<Bytes>, Status> {
+pub(crate) async fn copies_of_page(
+    engine: Engine,
+    number: PageNumber,
+) -> Result<Vec<Bytes>, Status> {
     let copies = tokio::task::spawn_blocking(move || engine.copies_of_page(number)).await;
     let copies = copies.map_err(|panic| Status::internal(panic.to_string()))?;
     let copies = copies.map_err(types::unavailable)?;
-    Ok(copies.iter().map(|page| Bytes::copy_from_slice(page.bytes())).collect())
+    Ok(copies
+        .iter()
+        .map(|page| Bytes::copy_from_slice(page.bytes()))
+        .collect())
 }
 
 /// Returns a frame for a peer's repair, or `None` if the journal does not hold it.
@@ -217,8 +268,14 @@ pub(crate) async fn frame(engine: Engine, log_id: LogId) -> Result<Option<wire::
     if engine.log_id(log_id.index) != Some(log_id) {
         return Ok(None);
     }
-    let read = move || engine.read_frames(log_id.index, LogIndex(log_id.index.0.saturating_add(1)), 1);
-    let frames = tokio::task::spawn_blocking(read).await.map_err(|panic| Status::internal(panic.to_string()))?;
+    let read =
+        move || engine.read_frames(log_id.index, LogIndex(log_id.index.0.saturating_add(1)), 1);
+    let frames = tokio::task::spawn_blocking(read)
+        .await
+        .map_err(|panic| Status::internal(panic.to_string()))?;
     let frames = frames.map_err(types::unavailable)?;
-    Ok(frames.first().filter(|frame| frame.log_id() == log_id).map(types::frame_to_wire))
+    Ok(frames
+        .first()
+        .filter(|frame| frame.log_id() == log_id)
+        .map(types::frame_to_wire))
 }

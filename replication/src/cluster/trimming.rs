@@ -51,7 +51,10 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
     let Some(checkpointed) = engine.checkpointed().log_id else {
         return Ok(());
     };
-    if core.declared_snapshot().is_none_or(|declared| declared.index < checkpointed.index) {
+    if core
+        .declared_snapshot()
+        .is_none_or(|declared| declared.index < checkpointed.index)
+    {
         core.declare_snapshot(checkpointed).await?;
     }
     let Some(limit) = engine.purge_limit() else {
@@ -59,10 +62,22 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
     };
     // When space is short, accepted writes take priority. A seeding can be restarted.
     let has_space = engine.space().level == SpaceLevel::Normal && !engine.is_crowded(0);
-    let most = if has_space { core.config.seed_hold_bytes } else { 0 };
-    let held = core.seed_holds.lowest(most, |held| engine.journal_bytes_from(LogIndex(held.0.saturating_add(1))));
-    let limit = held.map_or(limit.index, |held| held.min(limit.index)).min(checkpointed.index);
-    if engine.log_state().last_purged.is_none_or(|purged| purged.index < limit) {
+    let most = if has_space {
+        core.config.seed_hold_bytes
+    } else {
+        0
+    };
+    let held = core.seed_holds.lowest(most, |held| {
+        engine.journal_bytes_from(LogIndex(held.0.saturating_add(1)))
+    });
+    let limit = held
+        .map_or(limit.index, |held| held.min(limit.index))
+        .min(checkpointed.index);
+    if engine
+        .log_state()
+        .last_purged
+        .is_none_or(|purged| purged.index < limit)
+    {
         core.purge(limit).await?;
     }
     Ok(())

@@ -60,14 +60,25 @@ struct Watchdog {
 
 impl Watchdog {
     /// The age of the oldest pending write, excluding time that the journal spent waiting for resources.
-    fn sync_age(&mut self, now: Instant, queued_for: Option<Duration>, starved: bool) -> Option<Duration> {
+    fn sync_age(
+        &mut self,
+        now: Instant,
+        queued_for: Option<Duration>,
+        starved: bool,
+    ) -> Option<Duration> {
         if starved {
             self.starved_at = Some(now);
         }
         queued_for.map(|age| self.starved_at.map_or(age, |at| age.min(now - at)))
     }
 
-    fn step(&mut self, now: Instant, pending: Option<Duration>, leads: bool, election: Duration) -> Step {
+    fn step(
+        &mut self,
+        now: Instant,
+        pending: Option<Duration>,
+        leads: bool,
+        election: Duration,
+    ) -> Step {
         let hangs = pending.is_some_and(|age| age > election);
         if pending.is_some_and(|age| age > election * GIVE_UP_AFTER) {
             return Step::Stop;
@@ -98,10 +109,15 @@ struct SpaceHandover {
 impl SpaceHandover {
     /// Transfers leadership to a voter with enough space, if there is one. Attempts are rate-limited.
     fn move_leadership(&mut self, core: &Core, election: Duration) {
-        if self.tried.is_some_and(|tried| tried.elapsed() < election * STOP_AFTER) {
+        if self
+            .tried
+            .is_some_and(|tried| tried.elapsed() < election * STOP_AFTER)
+        {
             return;
         }
-        let Some(to) = core.successor_with_space() else { return };
+        let Some(to) = core.successor_with_space() else {
+            return;
+        };
         tracing::warn!(
             "this node is short of space, files or memory, and another voter is not: it hands leadership over"
         );
@@ -134,14 +150,17 @@ pub(crate) async fn run(engine: Engine, core: Core) {
                 core.refuse_proposals(false);
             }
             Step::HandOver => {
-                tracing::error!("a sync hangs: this node takes no proposals and hands leadership over");
+                tracing::error!(
+                    "a sync hangs: this node takes no proposals and hands leadership over"
+                );
                 core.refuse_proposals(true);
                 if let Some(to) = core.successor() {
                     tokio::spawn(core.clone().try_transfer(to));
                 }
             }
             Step::Stop => {
-                core.shutdown("a sync hangs, and the disk has not come back: local reads only").await;
+                core.shutdown("a sync hangs, and the disk has not come back: local reads only")
+                    .await;
                 return;
             }
         }
@@ -149,14 +168,20 @@ pub(crate) async fn run(engine: Engine, core: Core) {
 }
 
 async fn give_up(core: &Core, why: &str) {
-    tracing::error!(why, "storage has failed: this node stops its part in the consensus");
+    tracing::error!(
+        why,
+        "storage has failed: this node stops its part in the consensus"
+    );
     core.refuse_proposals(true);
     if core.leads_a_quorum()
         && let Some(to) = core.successor()
     {
         core.clone().try_transfer(to).await;
     }
-    core.shutdown(&format!("storage has failed: {why}. Local reads only, until the node has started again")).await;
+    core.shutdown(&format!(
+        "storage has failed: {why}. Local reads only, until the node has started again"
+    ))
+    .await;
 }
 
 #[cfg(test)]
@@ -175,8 +200,14 @@ mod tests {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.step(start, None, true, ELECTION), Step::Nothing);
         assert_eq!(dog.step(start, pending(499), true, ELECTION), Step::Nothing);
-        assert_eq!(dog.step(start, pending(501), true, ELECTION), Step::HandOver);
-        assert_eq!(dog.step(start + ELECTION * 10, pending(5501), true, ELECTION), Step::Nothing);
+        assert_eq!(
+            dog.step(start, pending(501), true, ELECTION),
+            Step::HandOver
+        );
+        assert_eq!(
+            dog.step(start + ELECTION * 10, pending(5501), true, ELECTION),
+            Step::Nothing
+        );
         let later = start + ELECTION * 10 + Duration::from_millis(1);
         assert_eq!(dog.step(later, pending(5502), true, ELECTION), Step::Stop);
     }
@@ -184,8 +215,14 @@ mod tests {
     #[test]
     fn a_recovered_leader_resumes_and_a_follower_is_unaffected() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
-        assert_eq!(dog.step(start, pending(900), false, ELECTION), Step::Nothing);
-        assert_eq!(dog.step(start, pending(900), true, ELECTION), Step::HandOver);
+        assert_eq!(
+            dog.step(start, pending(900), false, ELECTION),
+            Step::Nothing
+        );
+        assert_eq!(
+            dog.step(start, pending(900), true, ELECTION),
+            Step::HandOver
+        );
         assert_eq!(dog.step(start, pending(1), true, ELECTION), Step::Recovered);
         assert_eq!(dog.step(start, pending(1), true, ELECTION), Step::Nothing);
     }
@@ -195,21 +232,39 @@ mod tests {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
         assert_eq!(dog.sync_age(start, pending(900), false), pending(900));
         assert_eq!(dog.sync_age(start, pending(60_000), true), pending(0));
-        assert_eq!(dog.sync_age(start + ELECTION / 10, pending(60_050), false), pending(50));
+        assert_eq!(
+            dog.sync_age(start + ELECTION / 10, pending(60_050), false),
+            pending(50)
+        );
     }
 
     #[test]
     fn a_disk_that_never_recovers_stops_the_node_in_any_role() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
-        assert_eq!(dog.step(start, pending(15_000), false, ELECTION), Step::Nothing);
-        assert_eq!(dog.step(start, pending(15_001), false, ELECTION), Step::Stop);
+        assert_eq!(
+            dog.step(start, pending(15_000), false, ELECTION),
+            Step::Nothing
+        );
+        assert_eq!(
+            dog.step(start, pending(15_001), false, ELECTION),
+            Step::Stop
+        );
     }
 
     #[test]
     fn a_former_leader_accepts_proposals_only_after_its_disk_recovers() {
         let (mut dog, start) = (Watchdog::default(), Instant::now());
-        assert_eq!(dog.step(start, pending(900), true, ELECTION), Step::HandOver);
-        assert_eq!(dog.step(start + ELECTION * 3, pending(2400), false, ELECTION), Step::Nothing);
-        assert_eq!(dog.step(start + ELECTION * 4, None, false, ELECTION), Step::Recovered);
+        assert_eq!(
+            dog.step(start, pending(900), true, ELECTION),
+            Step::HandOver
+        );
+        assert_eq!(
+            dog.step(start + ELECTION * 3, pending(2400), false, ELECTION),
+            Step::Nothing
+        );
+        assert_eq!(
+            dog.step(start + ELECTION * 4, None, false, ELECTION),
+            Step::Recovered
+        );
     }
 }

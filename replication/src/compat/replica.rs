@@ -37,10 +37,13 @@ impl Replica {
     }
     pub fn service(&self) -> RaftServer<RaftService> {
         let slot = Arc::clone(&self.1);
-        self.0.raft_server_with(Arc::new(move |request| match slot.get() {
-            Some(forwarder) => forwarder(request),
-            None => Box::pin(async { Err(tonic::Status::unavailable("this node runs no transactions")) }),
-        }))
+        self.0
+            .raft_server_with(Arc::new(move |request| match slot.get() {
+                Some(forwarder) => forwarder(request),
+                None => Box::pin(async {
+                    Err(tonic::Status::unavailable("this node runs no transactions"))
+                }),
+            }))
     }
     pub fn engine(&self) -> &Engine {
         self.0.engine()
@@ -54,13 +57,22 @@ impl Replica {
     pub async fn remove(&self, request: &proto::RemoveRequest) -> Result<Vec<Member>, NodeError> {
         Ok(self.0.remove(request.clone()).await?.members)
     }
-    pub async fn promote(&self, request: &proto::PromoteRequest) -> Result<ChangeResponse, NodeError> {
+    pub async fn promote(
+        &self,
+        request: &proto::PromoteRequest,
+    ) -> Result<ChangeResponse, NodeError> {
         self.0.promote(request.clone()).await
     }
-    pub async fn observe(&self, request: &proto::ObserveRequest) -> Result<ChangeResponse, NodeError> {
+    pub async fn observe(
+        &self,
+        request: &proto::ObserveRequest,
+    ) -> Result<ChangeResponse, NodeError> {
         self.0.observe(request.clone()).await
     }
-    pub async fn replace(&self, request: &proto::ReplaceRequest) -> Result<ChangeResponse, NodeError> {
+    pub async fn replace(
+        &self,
+        request: &proto::ReplaceRequest,
+    ) -> Result<ChangeResponse, NodeError> {
         self.0.replace(request.clone()).await
     }
     pub fn members(&self) -> Vec<Member> {
@@ -108,10 +120,16 @@ impl Consensus for Replica {
     fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed> {
         self.0.core().propose(term, payload)
     }
-    fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
+    fn read_index(
+        &self,
+        term: Option<Term>,
+    ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
         self.0.core().read_index(term)
     }
-    fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>> {
+    fn wait_applied(
+        &self,
+        log_id: Option<LogId>,
+    ) -> BoxFuture<'static, Result<(), ReadIndexError>> {
         self.0.core().wait_applied(log_id)
     }
     fn leadership(&self) -> watch::Receiver<Leadership> {

@@ -93,21 +93,32 @@ impl LeaseClock {
     /// Notes that the transaction `txn` ends a lease. It is forgotten once that is applied.
     pub fn end(&mut self, id: u64, txn: TxnId) {
         if let Some(times) = self.leases.get(&id).copied() {
-            self.set(id, Times { check_at: self.now, changed_by: txn, ..times });
+            self.set(
+                id,
+                Times {
+                    check_at: self.now,
+                    changed_by: txn,
+                    ..times
+                },
+            );
         }
     }
 
     /// How much is left of `ttl`.
     pub fn remaining(&mut self, reading: Duration, id: u64, ttl: Duration) -> Duration {
         self.advance(reading);
-        let Some(times) = self.leases.get(&id) else { return ttl };
+        let Some(times) = self.leases.get(&id) else {
+            return ttl;
+        };
         time_left(ttl, times.inherited).saturating_sub(self.now - times.renewed)
     }
 
     /// Whether a lease with this time to live may be ended now.
     pub fn has_expired(&mut self, reading: Duration, id: u64, ttl: Duration) -> bool {
         self.advance(reading);
-        self.leases.get(&id).is_some_and(|times| times.deadline(ttl) <= self.now)
+        self.leases
+            .get(&id)
+            .is_some_and(|times| times.deadline(ttl) <= self.now)
     }
 
     /// Returns leases that have expired. `ttl_of` reads a lease in the state after the transaction `applied`.
@@ -124,7 +135,11 @@ impl LeaseClock {
         let (now, mut due) = (self.now, Vec::new());
         let soon = now + Duration::from_millis(1);
         for _ in 0..LOOKED_AT {
-            let Some(&(at, id)) = self.checks.first().filter(|(at, _)| *at <= now && due.len() < RETURNED) else {
+            let Some(&(at, id)) = self
+                .checks
+                .first()
+                .filter(|(at, _)| *at <= now && due.len() < RETURNED)
+            else {
                 break;
             };
             let times = self.leases[&id];
@@ -134,10 +149,22 @@ impl LeaseClock {
                     self.checks.remove(&(at, id));
                     self.leases.remove(&id);
                 }
-                Some(deadline) if deadline > now && is_settled => self.set(id, Times { check_at: deadline, ..times }),
+                Some(deadline) if deadline > now && is_settled => self.set(
+                    id,
+                    Times {
+                        check_at: deadline,
+                        ..times
+                    },
+                ),
                 deadline => {
                     due.extend(deadline.filter(|deadline| *deadline <= now).map(|_| id));
-                    self.set(id, Times { check_at: soon, ..times });
+                    self.set(
+                        id,
+                        Times {
+                            check_at: soon,
+                            ..times
+                        },
+                    );
                 }
             }
         }
@@ -163,13 +190,20 @@ impl LeaseClock {
 
 impl Times {
     fn new(now: Duration, changed_by: TxnId) -> Self {
-        Self { renewed: now, inherited: Duration::ZERO, check_at: now, changed_by }
+        Self {
+            renewed: now,
+            inherited: Duration::ZERO,
+            check_at: now,
+            changed_by,
+        }
     }
 
     fn deadline(&self, ttl: Duration) -> Duration {
         // The extra time counts from the last renewal, also if that was under an earlier leader.
         let inherited = self.inherited.saturating_sub(ttl / 1000);
         let extra = (ttl / 1000).saturating_sub(self.inherited);
-        self.renewed.saturating_add(time_left(ttl, inherited)).saturating_add(extra)
+        self.renewed
+            .saturating_add(time_left(ttl, inherited))
+            .saturating_add(extra)
     }
 }

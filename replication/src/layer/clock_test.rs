@@ -13,7 +13,10 @@ fn at(millis: u64) -> Duration {
 /// The first of the readings, a tenth of a second apart, at which lease 1 is due.
 fn first_due(clock: &mut LeaseClock, from: u64) -> u64 {
     let is_due = |millis: &u64| clock.due(at(*millis), TxnId(9), |_| Ok(Some(TTL))).unwrap() == [1];
-    (from..from + 60_000).step_by(100).find(is_due).expect("it expires")
+    (from..from + 60_000)
+        .step_by(100)
+        .find(is_due)
+        .expect("it expires")
 }
 
 #[test]
@@ -24,7 +27,10 @@ fn a_lease_ends_just_after_its_time_from_the_last_renewal() {
     assert_eq!(clock.remaining(at(900), 1, TTL), at(1500));
     assert_eq!(first_due(&mut clock, 900), 2500);
     clock.renew(at(2500), 1);
-    assert!(!clock.has_expired(at(2500), 1, TTL), "a renewal that overtakes the expiry counts");
+    assert!(
+        !clock.has_expired(at(2500), 1, TTL),
+        "a renewal that overtakes the expiry counts"
+    );
 }
 
 #[test]
@@ -47,7 +53,12 @@ fn a_new_leader_gives_the_full_time_again() {
 fn an_id_that_another_leader_has_granted_again_gets_its_new_time() {
     let mut clock = LeaseClock::default();
     clock.grant(at(0), 1, TxnId(1));
-    assert!(clock.due(at(100), TxnId(1), |_| Ok(Some(1000 * TTL))).unwrap().is_empty());
+    assert!(
+        clock
+            .due(at(100), TxnId(1), |_| Ok(Some(1000 * TTL)))
+            .unwrap()
+            .is_empty()
+    );
     clock.restart(at(200), [1]);
     assert_eq!(first_due(&mut clock, 200), 2300);
 }
@@ -56,16 +67,29 @@ fn an_id_that_another_leader_has_granted_again_gets_its_new_time() {
 fn a_lease_is_remembered_until_its_end_is_applied() {
     let mut clock = LeaseClock::default();
     let known = |clock: &mut LeaseClock, millis, applied, stored: bool| {
-        assert!(clock.due(at(millis), TxnId(applied), |_| Ok(stored.then_some(TTL))).unwrap().is_empty());
+        assert!(
+            clock
+                .due(at(millis), TxnId(applied), |_| Ok(stored.then_some(TTL)))
+                .unwrap()
+                .is_empty()
+        );
         clock.known()
     };
     clock.grant(at(0), 1, TxnId(5));
-    assert_eq!(known(&mut clock, 100, 4, false), 1, "the grant is only staged");
+    assert_eq!(
+        known(&mut clock, 100, 4, false),
+        1,
+        "the grant is only staged"
+    );
     clock.end(1, TxnId(6));
     assert_eq!(known(&mut clock, 200, 5, true), 1, "the end is only staged");
     assert_eq!(known(&mut clock, 300, 6, false), 0);
 
     clock.grant(at(300), 1, TxnId(7));
     clock.end(1, TxnId(8));
-    assert_eq!(first_due(&mut clock, 300), 2400, "the end was lost, so the lease expires");
+    assert_eq!(
+        first_due(&mut clock, 300),
+        2400,
+        "the end was lost, so the lease expires"
+    );
 }

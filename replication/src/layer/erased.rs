@@ -30,7 +30,10 @@ pub(crate) trait Erased: Send {
 impl<L: Layer> Erased for L {
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError> {
         let request = L::Request::decode(request).map_err(|error| {
-            TxnError::invalid(reason::BAD_OPERATION, format!("the layer {} cannot read the request: {error}", L::NAME))
+            TxnError::invalid(
+                reason::BAD_OPERATION,
+                format!("the layer {} cannot read the request: {error}", L::NAME),
+            )
         })?;
         Ok(Layer::run(self, txn, request)?.encode_to_vec().into())
     }
@@ -56,7 +59,10 @@ impl<L: Layer> Erased for L {
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Bytes>, LayerError> {
-        Ok(Layer::chores(self, state, now)?.iter().map(|request| request.encode_to_vec().into()).collect())
+        Ok(Layer::chores(self, state, now)?
+            .iter()
+            .map(|request| request.encode_to_vec().into())
+            .collect())
     }
 
     fn reader(&mut self) -> Option<Box<dyn FeedReader>> {
@@ -96,11 +102,16 @@ impl<L: Layer> Slot<L> {
 
 impl<L: Erased + ?Sized> Slot<L> {
     /// Calls the layer. A panic becomes an error, and clears the layer's caches.
-    pub(crate) fn guarded<T>(&mut self, call: impl FnOnce(&mut L) -> Result<T, LayerError>) -> Result<T, LayerError> {
+    pub(crate) fn guarded<T>(
+        &mut self,
+        call: impl FnOnce(&mut L) -> Result<T, LayerError>,
+    ) -> Result<T, LayerError> {
         catch_unwind(AssertUnwindSafe(|| call(&mut self.layer))).unwrap_or_else(|_| {
             self.forget();
-            let text =
-                format!("the layer {} panicked, which is a bug: see the leader's log; nothing was changed", self.name);
+            let text = format!(
+                "the layer {} panicked, which is a bug: see the leader's log; nothing was changed",
+                self.name
+            );
             Err(TxnError::invalid(reason::LAYER_PANICKED, text).into())
         })
     }
@@ -120,7 +131,12 @@ impl<L: Erased + ?Sized> Slot<L> {
             return Err(TxnError::not_committed(reason::RECOVERING, text).into());
         }
         let (name, mut has_written) = (self.name, self.has_written);
-        let result = self.guarded(|layer| call(layer, &mut LayerTxn::new(batch, name, setting, &mut has_written)));
+        let result = self.guarded(|layer| {
+            call(
+                layer,
+                &mut LayerTxn::new(batch, name, setting, &mut has_written),
+            )
+        });
         self.has_written = has_written;
         result
     }

@@ -33,16 +33,22 @@ impl Feeding {
     ) -> std::io::Result<Self> {
         let (engine, stop) = (engine.clone(), Arc::new(AtomicBool::new(false)));
         let feeding = Self(stop.clone());
-        std::thread::Builder::new().name("layer-feed".to_owned()).spawn(move || {
-            while !stop.load(Ordering::Relaxed) {
-                match catch_unwind(AssertUnwindSafe(|| feed(&engine, &mut *reader, &stop))) {
-                    Ok(Ok(())) => return,
-                    Ok(Err(error)) => tracing::debug!(layer, %error, "a layer's feed starts over"),
-                    Err(_) => tracing::error!(layer, "a layer's feed starts over after its panic"),
+        std::thread::Builder::new()
+            .name("layer-feed".to_owned())
+            .spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    match catch_unwind(AssertUnwindSafe(|| feed(&engine, &mut *reader, &stop))) {
+                        Ok(Ok(())) => return,
+                        Ok(Err(error)) => {
+                            tracing::debug!(layer, %error, "a layer's feed starts over")
+                        }
+                        Err(_) => {
+                            tracing::error!(layer, "a layer's feed starts over after its panic")
+                        }
+                    }
+                    std::thread::sleep(PAUSE);
                 }
-                std::thread::sleep(PAUSE);
-            }
-        })?;
+            })?;
         Ok(feeding)
     }
 }
@@ -53,7 +59,11 @@ impl Drop for Feeding {
     }
 }
 
-fn feed(engine: &Engine, reader: &mut dyn FeedReader, stop: &AtomicBool) -> Result<(), Box<dyn std::error::Error>> {
+fn feed(
+    engine: &Engine,
+    reader: &mut dyn FeedReader,
+    stop: &AtomicBool,
+) -> Result<(), Box<dyn std::error::Error>> {
     let state = engine.read();
     let mut place = engine.feed_after(state.txn_id())?;
     reader.reset(&state);

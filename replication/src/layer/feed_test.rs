@@ -11,14 +11,24 @@ struct Reporter(Sender<String>);
 
 impl FeedReader for Reporter {
     fn reset(&mut self, state: &ReadTxn) {
-        self.0.send(format!("reset at {}", state.txn_id().0)).unwrap();
+        self.0
+            .send(format!("reset at {}", state.txn_id().0))
+            .unwrap();
     }
 
     fn changed(&mut self, trees: &[String], changes: &[Change]) {
         for change in changes {
-            let ChangeKind::Put { key, .. } = &change.kind else { continue };
+            let ChangeKind::Put { key, .. } = &change.kind else {
+                continue;
+            };
             assert_ne!(key, "poison", "a planted fault");
-            self.0.send(format!("{} {} {key:?}", change.txn.0, trees[usize::from(change.tree)])).unwrap();
+            self.0
+                .send(format!(
+                    "{} {} {key:?}",
+                    change.txn.0,
+                    trees[usize::from(change.tree)]
+                ))
+                .unwrap();
         }
     }
 }
@@ -31,8 +41,14 @@ fn a_reader_gets_every_change_and_starts_over_after_its_panic() {
     let feeding = Feeding::start(database.engine(), "test", Box::new(Reporter(reports))).unwrap();
     let next = || reported.recv_timeout(Duration::from_secs(60));
     assert_eq!(next().unwrap(), "reset at 1");
-    for (key, expected) in [("a", "2 t b\"a\""), ("poison", "reset at 3"), ("b", "4 t b\"b\"")] {
-        database.write(|txn| txn.put("t", key.as_bytes(), b"")).unwrap();
+    for (key, expected) in [
+        ("a", "2 t b\"a\""),
+        ("poison", "reset at 3"),
+        ("b", "4 t b\"b\""),
+    ] {
+        database
+            .write(|txn| txn.put("t", key.as_bytes(), b""))
+            .unwrap();
         assert_eq!(next().unwrap(), expected);
     }
     drop(feeding);

@@ -164,7 +164,10 @@ impl IdleTimes {
         self.unmarked.clear();
         let note = self.decode_note(state.get(self.tree, NOTE_KEY)?)?;
         let timeline = state.view().superblock.timeline;
-        if self.previous_term.is_some_and(|previous| note.is_from(previous, timeline)) {
+        if self
+            .previous_term
+            .is_some_and(|previous| note.is_from(previous, timeline))
+        {
             for &id in ids {
                 if let Some(mark) = state.get(self.tree, &id.to_be_bytes())? {
                     let since = self.decode_mark(&mark)?;
@@ -188,7 +191,11 @@ impl IdleTimes {
     }
 
     /// As [`Self::clear`], between two transactions of `batch`. The delete is a transaction of its own.
-    pub(crate) fn clear_between_txns(&mut self, batch: &mut Batch, id: u64) -> Result<(), LayerError> {
+    pub(crate) fn clear_between_txns(
+        &mut self,
+        batch: &mut Batch,
+        id: u64,
+    ) -> Result<(), LayerError> {
         if !self.wake(batch, id)? {
             return Ok(());
         }
@@ -220,19 +227,25 @@ impl IdleTimes {
     /// Whether [`Self::store`] should run. Call it with each call for chores, because it also advances the led time.
     pub fn is_due(&mut self, applied: &ReadTxn, reading: Duration) -> Result<bool, LayerError> {
         self.led_time.now(reading);
-        let Some(term) = self.term else { return Ok(false) };
+        let Some(term) = self.term else {
+            return Ok(false);
+        };
         if self.idle_since.is_empty() {
             self.unmarked.clear();
             return Ok(false);
         }
         let note = self.decode_note(applied.get(self.tree, NOTE_KEY)?)?;
-        let is_worth_storing = self.led_time.is_worth_storing(reading, note.led_time(), self.least_step);
+        let is_worth_storing =
+            self.led_time
+                .is_worth_storing(reading, note.led_time(), self.least_step);
         if !note.is_from(term, applied.view().superblock.timeline) {
             // Without a note of this term, the next leader would not trust the marks.
             return Ok(is_worth_storing || self.continues_marks);
         }
         while let Some(id) = self.unmarked.last() {
-            if self.idle_since.contains_key(id) && applied.get(self.tree, &id.to_be_bytes())?.is_none() {
+            if self.idle_since.contains_key(id)
+                && applied.get(self.tree, &id.to_be_bytes())?.is_none()
+            {
                 return Ok(true);
             }
             self.unmarked.pop();
@@ -260,20 +273,28 @@ impl IdleTimes {
             }
         }
         let led_micros = micros(self.led_time.now(txn.now()));
-        let note = Note { led_micros, term: term.0, timeline: timeline.0 };
+        let note = Note {
+            led_micros,
+            term: term.0,
+            timeline: timeline.0,
+        };
         txn.put(self.tree, NOTE_KEY, &note.encode_to_vec())
     }
 
     /// A missing note is from no term.
     fn decode_note(&self, entry: Option<Entry<'_>>) -> Result<Note, LayerError> {
-        let Some(entry) = entry else { return Ok(Note::default()) };
+        let Some(entry) = entry else {
+            return Ok(Note::default());
+        };
         let bytes = entry.value.to_vec()?;
         Note::decode(&bytes[..]).map_err(|error| LayerError::unreadable(self.tree, error))
     }
 
     fn decode_mark(&self, entry: &Entry<'_>) -> Result<Duration, LayerError> {
         let bytes = entry.value.to_vec()?;
-        let bytes = bytes.try_into().map_err(|_| LayerError::unreadable(self.tree, "a mark is not 8 bytes long"))?;
+        let bytes = bytes
+            .try_into()
+            .map_err(|_| LayerError::unreadable(self.tree, "a mark is not 8 bytes long"))?;
         Ok(Duration::from_micros(u64::from_be_bytes(bytes)))
     }
 }

@@ -42,7 +42,10 @@ impl LedTime {
     pub fn resume(stored: Duration, reading: Duration) -> Self {
         let mut clock = SteadyClock::default();
         clock.advance(reading);
-        Self { resumed_at: stored, clock }
+        Self {
+            resumed_at: stored,
+            clock,
+        }
     }
 
     /// The led time. Call it at least twice a second, because longer gaps are not counted in full.
@@ -54,7 +57,12 @@ impl LedTime {
     ///
     /// The steps grow with the time for which this node has led. So a leader loses at most a fifth of its time, or
     /// `least_step`, and writes about 40 times in its first hour and 15 times in the rest of its first day.
-    pub fn is_worth_storing(&mut self, reading: Duration, stored: Duration, least_step: Duration) -> bool {
+    pub fn is_worth_storing(
+        &mut self,
+        reading: Duration,
+        stored: Duration,
+        least_step: Duration,
+    ) -> bool {
         let saved = stored.saturating_sub(self.resumed_at);
         let step = least_step.max(saved / 4);
         self.now(reading) >= stored + step

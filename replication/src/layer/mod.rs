@@ -100,7 +100,11 @@ pub trait Layer: Send + 'static {
     ///
     /// # Errors
     /// An error rolls the transaction back, and reaches the caller.
-    fn run(&mut self, txn: &mut LayerTxn<'_>, request: Self::Request) -> Result<Self::Response, LayerError>;
+    fn run(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        request: Self::Request,
+    ) -> Result<Self::Response, LayerError>;
 
     /// Called on every node at its start, with the state that recovery has found.
     ///
@@ -134,7 +138,11 @@ pub trait Layer: Send + 'static {
     ///
     /// # Errors
     /// An error is logged, and the call is repeated later.
-    fn chores(&mut self, _state: &ReadTxn, _now: Duration) -> Result<Vec<Self::Request>, LayerError> {
+    fn chores(
+        &mut self,
+        _state: &ReadTxn,
+        _now: Duration,
+    ) -> Result<Vec<Self::Request>, LayerError> {
         Ok(Vec::new())
     }
 
@@ -167,7 +175,8 @@ impl LayerError {
 
     /// An entry of `tree` is not what the layer writes.
     pub fn unreadable(tree: &str, what: impl std::fmt::Display) -> Self {
-        let text = format!("the tree {tree} cannot be read: {what}; was it written by a later version?");
+        let text =
+            format!("the tree {tree} cannot be read: {what}; was it written by a later version?");
         TxnError::not_committed(reason::STORAGE, text).into()
     }
 }
@@ -185,7 +194,9 @@ impl From<LayerError> for TxnError {
             LayerError::Storage(BatchError::Read(ReadError::Expired)) => {
                 Self::not_committed(reason::READER_EXPIRED, error.to_string())
             }
-            LayerError::Storage(_) | LayerError::TakesLong => Self::not_committed(reason::STORAGE, error.to_string()),
+            LayerError::Storage(_) | LayerError::TakesLong => {
+                Self::not_committed(reason::STORAGE, error.to_string())
+            }
         }
     }
 }
@@ -195,8 +206,18 @@ impl From<LayerError> for TxnError {
 pub struct Layers(pub(crate) Vec<Box<Slot>>);
 
 /// The names of the system's own trees.
-const RESERVED: [&str; 10] =
-    ["sessions", "leases", "previous", "auth", "backup", "backup-care", "clock", "links", "timelines", "withheld"];
+const RESERVED: [&str; 10] = [
+    "sessions",
+    "leases",
+    "previous",
+    "auth",
+    "backup",
+    "backup-care",
+    "clock",
+    "links",
+    "timelines",
+    "withheld",
+];
 
 impl Layers {
     /// Adds a layer.
@@ -205,8 +226,13 @@ impl Layers {
     /// Panics if its name is taken, is empty, or contains a dot.
     #[must_use]
     pub fn with<L: Layer>(mut self, layer: L) -> Self {
-        let is_taken = RESERVED.contains(&L::NAME) || self.0.iter().any(|slot| slot.name == L::NAME);
-        assert!(!is_taken && !L::NAME.is_empty() && !L::NAME.contains('.'), "{:?} cannot name a layer", L::NAME);
+        let is_taken =
+            RESERVED.contains(&L::NAME) || self.0.iter().any(|slot| slot.name == L::NAME);
+        assert!(
+            !is_taken && !L::NAME.is_empty() && !L::NAME.contains('.'),
+            "{:?} cannot name a layer",
+            L::NAME
+        );
         self.0.push(Box::new(Slot::new(layer)));
         self
     }

@@ -40,7 +40,12 @@ impl<'a> LayerTxn<'a> {
         setting: &'a mut Setting,
         has_written: &'a mut bool,
     ) -> Self {
-        Self { batch, layer, setting, has_written }
+        Self {
+            batch,
+            layer,
+            setting,
+            has_written,
+        }
     }
 
     /// The id that this transaction gets if it changes something.
@@ -66,7 +71,11 @@ impl<'a> LayerTxn<'a> {
     /// # Errors
     /// Fails if the transaction has no thread of its own. Return the error, and the request runs again on one.
     pub fn may_take_long(&self) -> Result<(), LayerError> {
-        if self.setting.is_short { Err(LayerError::TakesLong) } else { Ok(()) }
+        if self.setting.is_short {
+            Err(LayerError::TakesLong)
+        } else {
+            Ok(())
+        }
     }
 
     /// Declares that the request releases space, now or later. A disk that accepts only deletes then accepts it.
@@ -83,18 +92,36 @@ impl<'a> LayerTxn<'a> {
 
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
-        Ok(self.write(tree)?.tree_exists(tree)? && self.setting.keepers.delete(self.batch, tree, key)?.is_some())
+        Ok(self.write(tree)?.tree_exists(tree)?
+            && self
+                .setting
+                .keepers
+                .delete(self.batch, tree, key)?
+                .is_some())
     }
 
     /// The bytes that a delete of this key adds to the record as its previous value.
     pub(crate) fn previous_bytes(&mut self, tree: &str, key: &[u8]) -> Result<usize, LayerError> {
-        Ok(self.setting.keepers.kept_entry(self.batch, tree, key)?.map_or(0, |entry| entry.value.len()))
+        Ok(self
+            .setting
+            .keepers
+            .kept_entry(self.batch, tree, key)?
+            .map_or(0, |entry| entry.value.len()))
     }
 
     /// Deletes the keys in a range, and returns their number.
-    pub fn delete_range(&mut self, tree: &str, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<u64, LayerError> {
+    pub fn delete_range(
+        &mut self,
+        tree: &str,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<u64, LayerError> {
         let batch = self.write(tree)?;
-        Ok(if batch.tree_exists(tree)? { batch.delete_range(tree, start, end)? } else { 0 })
+        Ok(if batch.tree_exists(tree)? {
+            batch.delete_range(tree, start, end)?
+        } else {
+            0
+        })
     }
 
     /// Drops a tree, and returns whether it existed.
@@ -104,10 +131,15 @@ impl<'a> LayerTxn<'a> {
 
     /// The batch, for a write to `tree`.
     pub(crate) fn write(&mut self, tree: &str) -> Result<&mut Batch, LayerError> {
-        let is_own =
-            |name: &str| name.strip_prefix(self.layer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        let is_own = |name: &str| {
+            name.strip_prefix(self.layer)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
         if !tree.strip_prefix('$').is_none_or(is_own) {
-            let text = format!("the layer {} may not write the tree {tree}; nothing was changed", self.layer);
+            let text = format!(
+                "the layer {} may not write the tree {tree}; nothing was changed",
+                self.layer
+            );
             return Err(TxnError::invalid(reason::SYSTEM_TREE, text).into());
         }
         *self.has_written = true;
@@ -124,6 +156,8 @@ impl Deref for LayerTxn<'_> {
 }
 
 pub(crate) fn no_such_layer(name: &str) -> LayerError {
-    let text = format!("the leader has no layer named {name:?}; start every node with it; nothing was changed");
+    let text = format!(
+        "the leader has no layer named {name:?}; start every node with it; nothing was changed"
+    );
     TxnError::invalid(reason::BAD_OPERATION, text).into()
 }

@@ -33,8 +33,20 @@ pub(crate) struct Hosted {
 
 impl Hosted {
     pub(crate) fn new(sessions: Sessions, others: Layers) -> Self {
-        let (sessions, leases, setting) = (Slot::new(sessions), Slot::new(Leases::default()), Setting::default());
-        Self { sessions, leases, others, builds_on: None, setting, is_involved: false, takes_long: false }
+        let (sessions, leases, setting) = (
+            Slot::new(sessions),
+            Slot::new(Leases::default()),
+            Setting::default(),
+        );
+        Self {
+            sessions,
+            leases,
+            others,
+            builds_on: None,
+            setting,
+            is_involved: false,
+            takes_long: false,
+        }
     }
 
     /// Sessions also decide about the transactions of clients, which no other layer does.
@@ -44,10 +56,17 @@ impl Hosted {
 
     fn all(&mut self) -> impl Iterator<Item = &mut Slot> {
         let own: [&mut Slot; 2] = [&mut self.sessions, &mut self.leases];
-        own.into_iter().chain(self.others.0.iter_mut().map(|slot| &mut **slot))
+        own.into_iter()
+            .chain(self.others.0.iter_mut().map(|slot| &mut **slot))
     }
 
-    pub(crate) fn lead(&mut self, term: Term, previous_term: Option<Term>, state: &ReadTxn, now: Duration) {
+    pub(crate) fn lead(
+        &mut self,
+        term: Term,
+        previous_term: Option<Term>,
+        state: &ReadTxn,
+        now: Duration,
+    ) {
         for slot in self.all() {
             slot.previous_term = previous_term;
             slot.must_lead = Some(term);
@@ -87,7 +106,13 @@ impl Hosted {
 
     /// Sets what the layers learn about the open batch.
     pub(crate) fn describe_batch(&mut self, now: Duration, wall_micros: u64, is_short: bool) {
-        self.setting = Setting { now, wall_micros, is_short, frees_space: false, keepers: Keepers::default() };
+        self.setting = Setting {
+            now,
+            wall_micros,
+            is_short,
+            frees_space: false,
+            keepers: Keepers::default(),
+        };
     }
 
     /// The open batch's cache of the trees that keep previous values.
@@ -100,10 +125,16 @@ impl Hosted {
         self.builds_on = Some(last);
     }
 
-    pub(crate) fn run(&mut self, batch: &mut Batch, operation: &LayerOperation) -> Result<Bytes, LayerError> {
+    pub(crate) fn run(
+        &mut self,
+        batch: &mut Batch,
+        operation: &LayerOperation,
+    ) -> Result<Bytes, LayerError> {
         let mut setting = std::mem::take(&mut self.setting);
         let result = match self.all().find(|slot| slot.name == operation.layer) {
-            Some(slot) => slot.in_txn(batch, &mut setting, |layer, txn| layer.run(txn, operation.request.clone())),
+            Some(slot) => slot.in_txn(batch, &mut setting, |layer, txn| {
+                layer.run(txn, operation.request.clone())
+            }),
             None => Err(no_such_layer(&operation.layer)),
         };
         self.setting = setting;
@@ -116,13 +147,19 @@ impl Hosted {
         batch: &mut Batch,
         operation: &SessionOperation,
     ) -> Result<SessionResult, LayerError> {
-        let result = self.sessions.in_txn(batch, &mut self.setting, |sessions, txn| sessions.run(txn, *operation));
+        let result = self
+            .sessions
+            .in_txn(batch, &mut self.setting, |sessions, txn| {
+                sessions.run(txn, *operation)
+            });
         self.ran(result)
     }
 
     /// Binds the key that the open transaction has just put to its lease.
     pub(crate) fn bind(&mut self, batch: &mut Batch, put: &PutLeased) -> Result<(), LayerError> {
-        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| super::leases::bind(txn, put));
+        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| {
+            super::leases::bind(txn, put)
+        });
         self.ran(result)
     }
 
@@ -159,7 +196,9 @@ impl Hosted {
     pub(crate) fn poll_chores(&mut self, cx: &mut Context<'_>) -> bool {
         let mut finished = false;
         for slot in self.all() {
-            while let Some(Poll::Ready(answer)) = slot.chores.last_mut().map(|chore| Pin::new(chore).poll(cx)) {
+            while let Some(Poll::Ready(answer)) =
+                slot.chores.last_mut().map(|chore| Pin::new(chore).poll(cx))
+            {
                 slot.chores.pop();
                 match answer {
                     Ok(Ok(done)) => {
@@ -185,10 +224,19 @@ impl Hosted {
         mut submit: impl FnMut(LayerOperation) -> oneshot::Receiver<Result<TxnResponse, TxnError>>,
     ) {
         for slot in self.all().filter(|slot| slot.chores.is_empty()) {
-            match try_to_lead(slot, state, now).and_then(|()| slot.guarded(|layer| layer.chores(state, now))) {
+            match try_to_lead(slot, state, now)
+                .and_then(|()| slot.guarded(|layer| layer.chores(state, now)))
+            {
                 Ok(requests) => {
-                    let operation = |request| LayerOperation { layer: slot.name.to_owned(), request };
-                    slot.chores = requests.into_iter().map(operation).map(&mut submit).collect();
+                    let operation = |request| LayerOperation {
+                        layer: slot.name.to_owned(),
+                        request,
+                    };
+                    slot.chores = requests
+                        .into_iter()
+                        .map(operation)
+                        .map(&mut submit)
+                        .collect();
                 }
                 Err(error) => report(slot, &error),
             }

@@ -94,7 +94,9 @@ impl Stored {
 
     pub(crate) fn read(entry: Option<Entry<'_>>) -> Result<Option<Self>, LayerError> {
         let Some(entry) = entry else { return Ok(None) };
-        Self::decode(&entry.value.to_vec()?[..]).map(Some).map_err(|error| LayerError::unreadable(TREE, error))
+        Self::decode(&entry.value.to_vec()?[..])
+            .map(Some)
+            .map_err(|error| LayerError::unreadable(TREE, error))
     }
 
     fn ttl(self) -> Duration {
@@ -109,7 +111,10 @@ pub(crate) struct Leases {
 
 impl Default for Leases {
     fn default() -> Self {
-        Self { clock: LeaseClock::default(), idle: IdleTimes::new(IDLE) }
+        Self {
+            clock: LeaseClock::default(),
+            idle: IdleTimes::new(IDLE),
+        }
     }
 }
 
@@ -120,7 +125,9 @@ impl Layer for Leases {
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
         let (now, mut response) = (txn.now(), Response::default());
-        match request.kind.ok_or_else(|| LayerError::refused("the leader does not know this request for leases"))? {
+        match request.kind.ok_or_else(|| {
+            LayerError::refused("the leader does not know this request for leases")
+        })? {
             Kind::Grant(lease) => response.state = self.grant(txn, lease)?,
             Kind::Renew(id) => {
                 let lease = living(txn, id)?;
@@ -130,14 +137,25 @@ impl Layer for Leases {
             }
             Kind::Describe(id) => {
                 response.state = self.state(now, id, living(txn, id)?);
-                let held = bindings(txn, id)?.into_iter().filter(|binding| binding.holds);
-                response.state.keys =
-                    held.map(|Binding { bound, .. }| LeasedKey { tree: bound.tree, key: bound.key }).collect();
-                response.state.keys.sort_by(|a, b| (&a.tree, &a.key).cmp(&(&b.tree, &b.key)));
+                let held = bindings(txn, id)?
+                    .into_iter()
+                    .filter(|binding| binding.holds);
+                response.state.keys = held
+                    .map(|Binding { bound, .. }| LeasedKey {
+                        tree: bound.tree,
+                        key: bound.key,
+                    })
+                    .collect();
+                response
+                    .state
+                    .keys
+                    .sort_by(|a, b| (&a.tree, &a.key).cmp(&(&b.tree, &b.key)));
             }
             Kind::Revoke(id) => response.revoked = self.end(txn, id)?,
             Kind::Expire(id) => {
-                if stored(txn, id)?.is_some_and(|lease| self.clock.has_expired(now, id, lease.ttl())) {
+                if stored(txn, id)?
+                    .is_some_and(|lease| self.clock.has_expired(now, id, lease.ttl()))
+                {
                     self.end(txn, id)?;
                 }
             }
@@ -156,7 +174,10 @@ impl Layer for Leases {
             let mut found = cursor.first()?;
             while found {
                 ids.push(u64::from_be_bytes(
-                    cursor.key().try_into().map_err(|error| LayerError::unreadable(TREE, error))?,
+                    cursor
+                        .key()
+                        .try_into()
+                        .map_err(|error| LayerError::unreadable(TREE, error))?,
                 ));
                 found = cursor.next()?;
             }
@@ -168,25 +189,36 @@ impl Layer for Leases {
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
-        let ttl_of = |id: u64| Ok(Stored::read(state.get(TREE, &id.to_be_bytes())?)?.map(Stored::ttl));
+        let ttl_of =
+            |id: u64| Ok(Stored::read(state.get(TREE, &id.to_be_bytes())?)?.map(Stored::ttl));
         let due = self.clock.due(now, state.txn_id(), ttl_of)?;
         let mut chores: Vec<Kind> = due.into_iter().map(Kind::Expire).collect();
         if self.idle.is_due(state, now)? {
             chores.push(Kind::StoreIdleTimes(()));
         }
-        Ok(chores.into_iter().map(|kind| Request { kind: Some(kind) }).collect())
+        Ok(chores
+            .into_iter()
+            .map(|kind| Request { kind: Some(kind) })
+            .collect())
     }
 }
 
 impl Leases {
     fn grant(&mut self, txn: &mut LayerTxn<'_>, lease: Stored) -> Result<LeaseState, LayerError> {
         if !TTL_MILLIS.contains(&lease.ttl_millis) {
-            let text = format!("a lease cannot live {} ms; give 1 s to 30 days", lease.ttl_millis);
+            let text = format!(
+                "a lease cannot live {} ms; give 1 s to 30 days",
+                lease.ttl_millis
+            );
             return Err(TxnError::invalid(reason::BAD_OPERATION, text).into());
         }
-        if txn.tree_info(TREE)?.is_some_and(|tree| tree.entries >= MAX_LEASES) {
-            let text =
-                format!("there are {MAX_LEASES} leases, which is the limit; revoke some, or share one among keys");
+        if txn
+            .tree_info(TREE)?
+            .is_some_and(|tree| tree.entries >= MAX_LEASES)
+        {
+            let text = format!(
+                "there are {MAX_LEASES} leases, which is the limit; revoke some, or share one among keys"
+            );
             return Err(TxnError::invalid(reason::TOO_MANY_LEASES, text).into());
         }
         // A counter would repeat its numbers after a restore, and a former holder would renew another's lease.
@@ -203,50 +235,96 @@ impl Leases {
 
     fn state(&mut self, now: Duration, id: u64, lease: Stored) -> LeaseState {
         let remaining_ms = self.clock.remaining(now, id, lease.ttl()).as_millis() as u64;
-        LeaseState { lease_id: id, ttl_ms: lease.ttl_millis, remaining_ms, keys: Vec::new() }
+        LeaseState {
+            lease_id: id,
+            ttl_ms: lease.ttl_millis,
+            remaining_ms,
+            keys: Vec::new(),
+        }
     }
 
     fn end(&mut self, txn: &mut LayerTxn<'_>, id: u64) -> Result<RevokeLeaseResponse, LayerError> {
-        let Some(lease) = stored(txn, id)? else { return Ok(RevokeLeaseResponse::default()) };
+        let Some(lease) = stored(txn, id)? else {
+            return Ok(RevokeLeaseResponse::default());
+        };
         let (full, mut deleted_keys) = (txn.record_bytes_bound() + END_BYTES, 0);
         txn.frees_space();
         self.clock.end(id, txn.id());
-        for Binding { place, bound, holds } in bindings(txn, id)? {
-            let previous_bytes = if holds { txn.previous_bytes(&bound.tree, &bound.key)? } else { 0 };
+        for Binding {
+            place,
+            bound,
+            holds,
+        } in bindings(txn, id)?
+        {
+            let previous_bytes = if holds {
+                txn.previous_bytes(&bound.tree, &bound.key)?
+            } else {
+                0
+            };
             if deleted_keys > 0 && txn.record_bytes_bound() + previous_bytes > full {
-                txn.put(TREE, &id.to_be_bytes(), &Stored { ttl_millis: 0, ..lease }.encode_to_vec())?;
-                return Ok(RevokeLeaseResponse { revoked: true, deleted_keys });
+                txn.put(
+                    TREE,
+                    &id.to_be_bytes(),
+                    &Stored {
+                        ttl_millis: 0,
+                        ..lease
+                    }
+                    .encode_to_vec(),
+                )?;
+                return Ok(RevokeLeaseResponse {
+                    revoked: true,
+                    deleted_keys,
+                });
             }
             deleted_keys += u64::from(holds && txn.delete(&bound.tree, &bound.key)?);
             txn.delete(KEYS, &place)?;
         }
         txn.delete(TREE, &id.to_be_bytes())?;
         self.idle.clear(txn, id)?;
-        Ok(RevokeLeaseResponse { revoked: true, deleted_keys })
+        Ok(RevokeLeaseResponse {
+            revoked: true,
+            deleted_keys,
+        })
     }
 }
 
 /// Binds the key that the transaction has just put.
-pub(crate) fn bind(txn: &mut LayerTxn<'_>, PutLeased { put, lease_id: id }: &PutLeased) -> Result<(), LayerError> {
+pub(crate) fn bind(
+    txn: &mut LayerTxn<'_>,
+    PutLeased { put, lease_id: id }: &PutLeased,
+) -> Result<(), LayerError> {
     let put = put.as_ref().expect("validated");
     living(txn, *id)?;
-    let place = place(*id, xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())));
+    let place = place(
+        *id,
+        xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())),
+    );
     if txn.get(KEYS, &place)?.is_none() && count(txn, *id)? >= MAX_KEYS {
-        for released in bindings(txn, *id)?.into_iter().filter(|binding| !binding.holds) {
+        for released in bindings(txn, *id)?
+            .into_iter()
+            .filter(|binding| !binding.holds)
+        {
             txn.delete(KEYS, &released.place)?;
         }
         if count(txn, *id)? >= MAX_KEYS {
-            let text =
-                format!("the lease {id} holds {MAX_KEYS} keys, which is the limit; use another; nothing was changed");
+            let text = format!(
+                "the lease {id} holds {MAX_KEYS} keys, which is the limit; use another; nothing was changed"
+            );
             return Err(TxnError::invalid(reason::LEASE_FULL, text).into());
         }
     }
-    let bound = Bound { tree: put.tree.clone(), key: put.key.clone(), version: txn.id().0 };
+    let bound = Bound {
+        tree: put.tree.clone(),
+        key: put.key.clone(),
+        version: txn.id().0,
+    };
     txn.put(KEYS, &place, &bound.encode_to_vec())
 }
 
 pub(crate) fn no_such_lease(id: u64) -> TxnError {
-    let text = format!("there is no lease {id}: it has expired, or was revoked; get a new one; nothing was changed");
+    let text = format!(
+        "there is no lease {id}: it has expired, or was revoked; get a new one; nothing was changed"
+    );
     TxnError::invalid(reason::NO_SUCH_LEASE, text)
 }
 
@@ -255,7 +333,9 @@ fn stored(txn: &LayerTxn<'_>, id: u64) -> Result<Option<Stored>, LayerError> {
 }
 
 fn living(txn: &LayerTxn<'_>, id: u64) -> Result<Stored, LayerError> {
-    stored(txn, id)?.filter(|lease| lease.ttl_millis > 0).ok_or_else(|| no_such_lease(id).into())
+    stored(txn, id)?
+        .filter(|lease| lease.ttl_millis > 0)
+        .ok_or_else(|| no_such_lease(id).into())
 }
 
 fn place(id: u64, hash: u128) -> Vec<u8> {
@@ -266,7 +346,11 @@ fn count(txn: &LayerTxn<'_>, id: u64) -> Result<u64, LayerError> {
     if !txn.tree_exists(KEYS)? {
         return Ok(0);
     }
-    Ok(txn.count_range(KEYS, Included(&place(id, 0)), Included(&place(id, u128::MAX)))?)
+    Ok(txn.count_range(
+        KEYS,
+        Included(&place(id, 0)),
+        Included(&place(id, u128::MAX)),
+    )?)
 }
 
 struct Binding {
@@ -278,18 +362,29 @@ struct Binding {
 
 fn bindings(txn: &LayerTxn<'_>, id: u64) -> Result<Vec<Binding>, LayerError> {
     let mut all = Vec::new();
-    let Some(mut cursor) = txn.cursor(KEYS)? else { return Ok(all) };
+    let Some(mut cursor) = txn.cursor(KEYS)? else {
+        return Ok(all);
+    };
     let mut found = cursor.seek(&id.to_be_bytes())?;
     while found && cursor.key().starts_with(&id.to_be_bytes()) {
         if all.len() == 16 {
             txn.may_take_long()?;
         }
-        let bound =
-            Bound::decode(&cursor.value().to_vec()?[..]).map_err(|error| LayerError::unreadable(KEYS, error))?;
+        let bound = Bound::decode(&cursor.value().to_vec()?[..])
+            .map_err(|error| LayerError::unreadable(KEYS, error))?;
         // The tree may have been dropped, and created again with many values a key.
-        let is_plain = txn.tree_info(&bound.tree)?.is_some_and(|tree| tree.kind == calamus_engine::TreeKind::Plain);
-        let holds = is_plain && txn.get(&bound.tree, &bound.key)?.is_some_and(|entry| entry.version.0 == bound.version);
-        all.push(Binding { place: cursor.key().to_vec(), bound, holds });
+        let is_plain = txn
+            .tree_info(&bound.tree)?
+            .is_some_and(|tree| tree.kind == calamus_engine::TreeKind::Plain);
+        let holds = is_plain
+            && txn
+                .get(&bound.tree, &bound.key)?
+                .is_some_and(|entry| entry.version.0 == bound.version);
+        all.push(Binding {
+            place: cursor.key().to_vec(),
+            bound,
+            holds,
+        });
         found = cursor.next()?;
     }
     Ok(all)

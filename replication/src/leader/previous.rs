@@ -38,7 +38,12 @@ fn setting_key(tree: &str) -> Vec<u8> {
 
 impl Keepers {
     /// Sets whether a tree keeps previous values. Returns whether that is a change.
-    pub(crate) fn set(&mut self, batch: &mut Batch, tree: &str, keep: bool) -> Result<bool, BatchError> {
+    pub(crate) fn set(
+        &mut self,
+        batch: &mut Batch,
+        tree: &str,
+        keep: bool,
+    ) -> Result<bool, BatchError> {
         *self = Self::Changing;
         if self.keeps(batch, tree)? == keep {
             return Ok(false);
@@ -70,7 +75,12 @@ impl Keepers {
     }
 
     /// As [`Batch::delete`].
-    pub(crate) fn delete(&mut self, batch: &mut Batch, tree: &str, key: &[u8]) -> Result<Option<TxnId>, BatchError> {
+    pub(crate) fn delete(
+        &mut self,
+        batch: &mut Batch,
+        tree: &str,
+        key: &[u8],
+    ) -> Result<Option<TxnId>, BatchError> {
         if let Some(old) = copy(self.kept_entry(batch, tree, key)?)? {
             note(batch, old)?;
         }
@@ -96,9 +106,17 @@ impl Keepers {
 
     fn keeps(&mut self, batch: &Batch, tree: &str) -> Result<bool, BatchError> {
         if matches!(self, Self::Unread) {
-            *self = if batch.tree_exists(TREE)? { Self::Known(HashMap::new()) } else { Self::NoTrees };
+            *self = if batch.tree_exists(TREE)? {
+                Self::Known(HashMap::new())
+            } else {
+                Self::NoTrees
+            };
         }
-        let read = || batch.get(TREE, &setting_key(tree)).map(|found| found.is_some());
+        let read = || {
+            batch
+                .get(TREE, &setting_key(tree))
+                .map(|found| found.is_some())
+        };
         match self {
             Self::NoTrees => Ok(false),
             Self::Known(known) => match known.get(tree) {
@@ -111,7 +129,9 @@ impl Keepers {
 }
 
 fn copy(entry: Option<Entry<'_>>) -> Result<Option<(u64, Vec<u8>)>, ReadError> {
-    entry.map(|entry| Ok((entry.version.0, entry.value.to_vec()?))).transpose()
+    entry
+        .map(|entry| Ok((entry.version.0, entry.value.to_vec()?)))
+        .transpose()
 }
 
 fn note(batch: &mut Batch, (version, value): (u64, Vec<u8>)) -> Result<(), BatchError> {
@@ -125,9 +145,17 @@ fn note(batch: &mut Batch, (version, value): (u64, Vec<u8>)) -> Result<(), Batch
 /// # Panics
 /// If `changes` are not from `frame`, or `at` exceeds their number.
 #[must_use]
-pub fn before<'a>(frame: &FrameChanges, changes: &'a [Change], at: usize) -> Option<(u64, &'a ChangedValue)> {
+pub fn before<'a>(
+    frame: &FrameChanges,
+    changes: &'a [Change],
+    at: usize,
+) -> Option<(u64, &'a ChangedValue)> {
     let noted = &changes[at.checked_sub(2)?];
-    let ChangeKind::Put { key, value } = &noted.kind else { return None };
-    let version = key.strip_prefix(b"v").filter(|_| frame.trees()[usize::from(noted.tree)] == TREE)?;
+    let ChangeKind::Put { key, value } = &noted.kind else {
+        return None;
+    };
+    let version = key
+        .strip_prefix(b"v")
+        .filter(|_| frame.trees()[usize::from(noted.tree)] == TREE)?;
     Some((u64::from_be_bytes(version.try_into().ok()?), value))
 }

@@ -31,10 +31,20 @@ pub(super) fn answers(
     service: RaftService,
     request: Request<Streaming<wire::AskRequest>>,
 ) -> BoxStream<'static, Result<wire::AskResponse, Status>> {
-    let (name, stop) = (request.extensions().get().cloned(), service.core.stop.clone());
-    let answering = Box::new(Answering { service, name, questions: request.into_inner(), core_answered: None });
+    let (name, stop) = (
+        request.extensions().get().cloned(),
+        service.core.stop.clone(),
+    );
+    let answering = Box::new(Answering {
+        service,
+        name,
+        questions: request.into_inner(),
+        core_answered: None,
+    });
     let answers = futures::stream::try_unfold(answering, async |mut answering| {
-        let Some(request) = answering.questions.message().await? else { return Ok(None) };
+        let Some(request) = answering.questions.message().await? else {
+            return Ok(None);
+        };
         let answer = Some(answering.answer(request).await?);
         Ok(Some((wire::AskResponse { answer }, answering)))
     });
@@ -44,11 +54,18 @@ pub(super) fn answers(
 impl Answering {
     async fn answer(&mut self, request: wire::AskRequest) -> Result<Answer, Status> {
         let (question, wire::AskRequest { envelope, vote, .. }) = (request.question(), request);
-        self.service.check_name(self.name.as_ref(), envelope.as_ref())?;
+        self.service
+            .check_name(self.name.as_ref(), envelope.as_ref())?;
         match question {
             Question::Probe => self.probe(envelope, vote).await.map(Answer::Probe),
-            Question::ReadIndex => self.service.answer_read_index(envelope.as_ref(), vote).await.map(Answer::ReadIndex),
-            Question::Unspecified => Err(Status::invalid_argument("this node does not know the question")),
+            Question::ReadIndex => self
+                .service
+                .answer_read_index(envelope.as_ref(), vote)
+                .await
+                .map(Answer::ReadIndex),
+            Question::Unspecified => Err(Status::invalid_argument(
+                "this node does not know the question",
+            )),
         }
     }
 
@@ -59,12 +76,18 @@ impl Answering {
     ) -> Result<wire::AppendResponse, Status> {
         let service = &self.service;
         let leader = service.leader_vote(service.check(envelope.as_ref())?, vote)?;
-        let core_runs = self.core_answered.is_some_and(|at| at.elapsed() < service.core.config.heartbeat_interval);
+        let core_runs = self
+            .core_answered
+            .is_some_and(|at| at.elapsed() < service.core.config.heartbeat_interval);
         if core_runs && service.engine.vote() == Some(types::to_vote(&leader)) {
             return Ok(service.stream_response(Ok(None)));
         }
         // A heartbeat without log information compares only the vote. Boxed, so that every probe's future is not as large.
-        let heartbeat = wire::AppendRequest { envelope, vote, ..Default::default() };
+        let heartbeat = wire::AppendRequest {
+            envelope,
+            vote,
+            ..Default::default()
+        };
         let response = Box::pin(service.answer_heartbeat(heartbeat)).await?;
         self.core_answered = Some(Instant::now());
         Ok(response)

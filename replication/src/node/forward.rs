@@ -63,16 +63,31 @@ impl Forwarding {
         default_timeout: Duration,
         reach: Reach,
     ) -> Self {
-        Self { cluster, this, connect_limit, default_timeout, reach, connection: Mutex::new(None) }
+        Self {
+            cluster,
+            this,
+            connect_limit,
+            default_timeout,
+            reach,
+            connection: Mutex::new(None),
+        }
     }
 
     /// Runs a transaction on the leader, in the leader's term.
-    pub async fn forward(&self, leader: &LeaderInfo, txn: TxnRequest) -> Result<TxnResponse, TxnError> {
+    pub async fn forward(
+        &self,
+        leader: &LeaderInfo,
+        txn: TxnRequest,
+    ) -> Result<TxnResponse, TxnError> {
         self.send(leader, txn, false).await
     }
 
     /// Like [`Self::forward`], for an internal transaction that may access system trees.
-    pub async fn forward_system(&self, leader: &LeaderInfo, txn: TxnRequest) -> Result<TxnResponse, TxnError> {
+    pub async fn forward_system(
+        &self,
+        leader: &LeaderInfo,
+        txn: TxnRequest,
+    ) -> Result<TxnResponse, TxnError> {
         self.send(leader, txn, true).await
     }
 
@@ -88,7 +103,12 @@ impl Forwarding {
         };
         let mut client = self.client(leader)?;
         let envelope = Some(types::envelope(self.cluster, self.this, leader.raft_id));
-        let request = ForwardRequest { envelope, term: leader.term.0, txn: Some(txn), system };
+        let request = ForwardRequest {
+            envelope,
+            term: leader.term.0,
+            txn: Some(txn),
+            system,
+        };
         let Ok(result) = timeout(wait, client.forward(request)).await else {
             let (LeaderInfo { name, address, .. }, millis) = (leader, wait.as_millis());
             let text = format!(
@@ -97,7 +117,9 @@ impl Forwarding {
             );
             return Err(TxnError::unknown(reason::TIMEOUT, text).with_leader(Some(leader)));
         };
-        result.map(tonic::Response::into_inner).map_err(|status| from_status(&status, leader))
+        result
+            .map(tonic::Response::into_inner)
+            .map_err(|status| from_status(&status, leader))
     }
 
     fn client(&self, leader: &LeaderInfo) -> Result<RaftClient<Channel>, TxnError> {
@@ -109,7 +131,10 @@ impl Forwarding {
             return Ok(client.clone());
         }
         let endpoint = peers::endpoint(wanted, self.connect_limit).map_err(|error| {
-            let text = format!("the address {:?} of the leader {} is not usable: {error}", leader.address, leader.name);
+            let text = format!(
+                "the address {:?} of the leader {} is not usable: {error}",
+                leader.address, leader.name
+            );
             TxnError::not_committed(reason::UNREACHABLE, text)
         })?;
         let endpoint = endpoint
@@ -126,9 +151,15 @@ impl Forwarding {
 /// Runs a transaction that another node forwarded. The envelope has been checked.
 pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnResponse, Status> {
     let Some(txn) = request.txn else {
-        return Err(to_status(&TxnError::invalid(reason::BAD_OPERATION, "the forwarded message holds no transaction")));
+        return Err(to_status(&TxnError::invalid(
+            reason::BAD_OPERATION,
+            "the forwarded message holds no transaction",
+        )));
     };
-    merger.submit_as(txn, Some(Term(request.term)), request.system).await.map_err(|error| to_status(&error))
+    merger
+        .submit_as(txn, Some(Term(request.term)), request.system)
+        .await
+        .map_err(|error| to_status(&error))
 }
 
 /// Encodes an error for the forwarding node, which reads only the detail. The status code is a debugging aid.
@@ -169,7 +200,8 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
 
 /// Whether connecting failed, which proves that the request was never sent.
 fn never_sent(status: &Status) -> bool {
-    std::iter::successors(status.source(), |&error| error.source()).any(|error| error.is::<ConnectError>())
+    std::iter::successors(status.source(), |&error| error.source())
+        .any(|error| error.is::<ConnectError>())
 }
 
 /// How long to keep waiting for the old leader, which has usually responded if it transferred leadership. This is
@@ -229,11 +261,22 @@ mod tests {
     use super::*;
 
     fn leader(address: String) -> LeaderInfo {
-        LeaderInfo { raft_id: RaftId(2), name: "n2".to_owned(), address, term: Term(7) }
+        LeaderInfo {
+            raft_id: RaftId(2),
+            name: "n2".to_owned(),
+            address,
+            term: Term(7),
+        }
     }
 
     fn forwarding() -> Forwarding {
-        Forwarding::new(ClusterId(1), RaftId(1), Duration::from_secs(5), Duration::from_secs(20), Reach::default())
+        Forwarding::new(
+            ClusterId(1),
+            RaftId(1),
+            Duration::from_secs(5),
+            Duration::from_secs(20),
+            Reach::default(),
+        )
     }
 
     #[test]
@@ -241,7 +284,8 @@ mod tests {
         let leader = leader("127.0.0.1:1".to_owned());
         for error in [
             TxnError::invalid(reason::KEY_TOO_LONG, "the key is too long"),
-            TxnError::not_committed(reason::NOT_LEADER, "not the leader").with_leader(Some(&leader)),
+            TxnError::not_committed(reason::NOT_LEADER, "not the leader")
+                .with_leader(Some(&leader)),
             TxnError::unknown(reason::TIMEOUT, "late"),
         ] {
             assert_eq!(from_status(&to_status(&error), &leader), error);
@@ -251,10 +295,19 @@ mod tests {
     #[test]
     fn a_status_without_an_outcome_is_unknown_whatever_its_code() {
         let leader = leader("127.0.0.1:1".to_owned());
-        for code in [Code::Unavailable, Code::InvalidArgument, Code::Internal, Code::ResourceExhausted, Code::NotFound]
-        {
+        for code in [
+            Code::Unavailable,
+            Code::InvalidArgument,
+            Code::Internal,
+            Code::ResourceExhausted,
+            Code::NotFound,
+        ] {
             let error = from_status(&Status::new(code, "words"), &leader);
-            assert_eq!((error.outcome, error.retryable), (Outcome::Unknown, false), "{code:?}");
+            assert_eq!(
+                (error.outcome, error.retryable),
+                (Outcome::Unknown, false),
+                "{code:?}"
+            );
         }
     }
 
@@ -263,8 +316,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let error = forwarding().forward(&leader(address.clone()), TxnRequest::default()).await.unwrap_err();
-        assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::UNREACHABLE, true));
+        let error = forwarding()
+            .forward(&leader(address.clone()), TxnRequest::default())
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.outcome, error.reason, error.retryable),
+            (Outcome::NotCommitted, reason::UNREACHABLE, true)
+        );
         assert_eq!(error.leader, Some(address));
     }
 
@@ -278,8 +337,15 @@ mod tests {
             let mut bytes = [0; 64];
             stream.read_exact(&mut bytes).await.unwrap();
         });
-        let error = forwarding().forward(&leader(address), TxnRequest::default()).await.unwrap_err();
-        assert_eq!((error.outcome, error.reason), (Outcome::Unknown, reason::LEADER_LOST), "{error}");
+        let error = forwarding()
+            .forward(&leader(address), TxnRequest::default())
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.outcome, error.reason),
+            (Outcome::Unknown, reason::LEADER_LOST),
+            "{error}"
+        );
         server.await.unwrap();
     }
 
@@ -287,18 +353,36 @@ mod tests {
     async fn a_leader_that_does_not_answer_in_time_is_unknown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let request = TxnRequest { timeout_ms: 30, ..TxnRequest::default() };
-        let error = forwarding().forward(&leader(address), request).await.unwrap_err();
-        assert_eq!((error.outcome, error.reason), (Outcome::Unknown, reason::TIMEOUT), "{error}");
+        let request = TxnRequest {
+            timeout_ms: 30,
+            ..TxnRequest::default()
+        };
+        let error = forwarding()
+            .forward(&leader(address), request)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.outcome, error.reason),
+            (Outcome::Unknown, reason::TIMEOUT),
+            "{error}"
+        );
     }
 
     fn leader_of_term(term: u64) -> LeaderInfo {
         let (name, address) = ("n2".to_owned(), "127.0.0.1:1".to_owned());
-        LeaderInfo { raft_id: RaftId(2), name, address, term: Term(term) }
+        LeaderInfo {
+            raft_id: RaftId(2),
+            name,
+            address,
+            term: Term(term),
+        }
     }
 
     fn following(term: u64, leader: Option<LeaderInfo>) -> Leadership {
-        Leadership::Following { term: Term(term), leader }
+        Leadership::Following {
+            term: Term(term),
+            leader,
+        }
     }
 
     #[tokio::test]
@@ -315,7 +399,11 @@ mod tests {
         };
         let (result, _changes) = tokio::join!(waiting, elect);
         let error = result.expect_err("the old leader never responds");
-        assert_eq!((error.outcome, error.reason), (Outcome::Unknown, reason::LEADER_LOST), "{error}");
+        assert_eq!(
+            (error.outcome, error.reason),
+            (Outcome::Unknown, reason::LEADER_LOST),
+            "{error}"
+        );
     }
 
     #[tokio::test]
@@ -325,7 +413,10 @@ mod tests {
             tokio::time::sleep(GRACE / 2).await;
             Ok(5)
         };
-        assert_eq!(unless_superseded(seen, &leader_of_term(7), answer).await, Ok(5));
+        assert_eq!(
+            unless_superseded(seen, &leader_of_term(7), answer).await,
+            Ok(5)
+        );
         drop(changes);
     }
 
@@ -337,6 +428,9 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(50)).await;
             Ok(5)
         };
-        assert_eq!(unless_superseded(seen, &leader_of_term(7), answer).await, Ok(5));
+        assert_eq!(
+            unless_superseded(seen, &leader_of_term(7), answer).await,
+            Ok(5)
+        );
     }
 }

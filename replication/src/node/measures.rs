@@ -61,7 +61,10 @@ impl Node {
     #[must_use]
     pub fn peer_links(&self) -> Vec<PeerLink> {
         let peers = &self.core().peers;
-        let others = self.members().into_iter().filter(|member| member.raft_id != peers.this().0);
+        let others = self
+            .members()
+            .into_iter()
+            .filter(|member| member.raft_id != peers.this().0);
         let link_to = |raft_id| {
             peers.links.with(RaftId(raft_id), |link| PeerLink {
                 raft_id,
@@ -82,9 +85,9 @@ impl Node {
         let core = self.core();
         match core.role() {
             RaftRole::Elected { .. } => core.leads_a_quorum(),
-            RaftRole::Following { leader: Some(_), .. } => {
-                core.leader_contact.silent_for() < core.config.election_timeout.end
-            }
+            RaftRole::Following {
+                leader: Some(_), ..
+            } => core.leader_contact.silent_for() < core.config.election_timeout.end,
             RaftRole::Following { leader: None, .. } | RaftRole::Stopped { .. } => false,
         }
     }
@@ -97,7 +100,11 @@ impl Node {
 
     /// Stops or resumes tracing frames, which also measures round trips and apply times.
     pub fn set_tracing(&self, is_on: bool) {
-        self.core().peers.timings.is_off.store(!is_on, Ordering::Relaxed);
+        self.core()
+            .peers
+            .timings
+            .is_off
+            .store(!is_on, Ordering::Relaxed);
     }
 
     /// The latest frames of this node's journal, oldest first.
@@ -123,21 +130,37 @@ impl Node {
     pub fn peer_lags(&self) -> Vec<PeerLag> {
         let (core, log) = (self.core(), self.engine().log_state());
         let (timings, leads) = (&core.peers.timings, core.is_elected());
-        let others = self.members().into_iter().filter(|member| member.raft_id != core.peers.this().0);
+        let others = self
+            .members()
+            .into_iter()
+            .filter(|member| member.raft_id != core.peers.this().0);
         others
             .map(|member| {
                 let round_trips = timings.round_trips(RaftId(member.raft_id));
-                let mut lag = PeerLag { name: member.name, round_trips, ..PeerLag::default() };
-                let Some(last) = log.last.filter(|_| leads) else { return lag };
+                let mut lag = PeerLag {
+                    name: member.name,
+                    round_trips,
+                    ..PeerLag::default()
+                };
+                let Some(last) = log.last.filter(|_| leads) else {
+                    return lag;
+                };
                 let progress = core.progress(member.raft_id);
-                lag.answers = progress.last_answer.is_some_and(|age| age <= core.config.election_timeout.end);
-                let held = log.last_purged.map_or(LogIndex(0), |purged| purged.index.next());
+                lag.answers = progress
+                    .last_answer
+                    .is_some_and(|age| age <= core.config.election_timeout.end);
+                let held = log
+                    .last_purged
+                    .map_or(LogIndex(0), |purged| purged.index.next());
                 // Of a peer that has not answered this leader, only the lag since the election is known.
-                let next = progress.matched.map_or_else(|| self.first_of_term(held, last), LogIndex::next);
+                let next = progress
+                    .matched
+                    .map_or_else(|| self.first_of_term(held, last), LogIndex::next);
                 if next <= last.index {
                     lag.entries = last.index.0 - next.0 + 1;
                     // The journal measures up to the start of its last frame.
-                    lag.bytes = self.engine().journal_bytes_from(next.max(held)) + timings.last_frame_bytes();
+                    lag.bytes = self.engine().journal_bytes_from(next.max(held))
+                        + timings.last_frame_bytes();
                     lag.age = timings.age(next);
                 }
                 lag
@@ -150,8 +173,15 @@ impl Node {
         let (mut low, mut high) = (from.0, last.index.0);
         while low < high {
             let middle = low.midpoint(high);
-            let is_of_term = self.engine().log_id(LogIndex(middle)).is_some_and(|log_id| log_id.term == last.term);
-            (low, high) = if is_of_term { (low, middle) } else { (middle + 1, high) };
+            let is_of_term = self
+                .engine()
+                .log_id(LogIndex(middle))
+                .is_some_and(|log_id| log_id.term == last.term);
+            (low, high) = if is_of_term {
+                (low, middle)
+            } else {
+                (middle + 1, high)
+            };
         }
         LogIndex(high)
     }
@@ -168,7 +198,9 @@ impl Node {
     /// Fails if their pages cannot be read.
     pub fn count_sessions(&self) -> Result<u64, ReadError> {
         let snapshot = self.engine().read();
-        let Some(mut cursor) = snapshot.cursor(TREE)? else { return Ok(0) };
+        let Some(mut cursor) = snapshot.cursor(TREE)? else {
+            return Ok(0);
+        };
         let (mut count, mut at_entry) = (0, cursor.seek(&FIRST_SESSION_KEY)?);
         while at_entry && cursor.key().starts_with(&FIRST_SESSION_KEY) {
             (count, at_entry) = (count + 1, cursor.next()?);

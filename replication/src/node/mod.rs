@@ -32,9 +32,9 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus, ObserveRequest,
-    PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest, SeenTxn, TransferRequest,
-    TransferResponse, TxnRequest, TxnResponse,
+    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus,
+    ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest,
+    SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
 };
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -97,17 +97,30 @@ impl Node {
     ///
     /// # Errors
     /// Fails as [`Self::start`] does, or if a layer refuses the recovered state.
-    pub async fn start_with_layers(engine: Engine, config: NodeConfig, mut layers: Layers) -> Result<Self, NodeError> {
+    pub async fn start_with_layers(
+        engine: Engine,
+        config: NodeConfig,
+        mut layers: Layers,
+    ) -> Result<Self, NodeError> {
         let _feeds = layers::recover(&engine, &mut layers)?;
         let identity = engine.identity();
         // Opening the engine has applied every entry that the journal records as committed.
         let known_committed = engine.applied().log_id;
-        let (publisher, leadership) = watch::channel(Leadership::Following { term: Term(0), leader: None });
-        let core = Core::start(&engine, config.clone(), leadership).await.map_err(NodeError::Stopped)?;
+        let (publisher, leadership) = watch::channel(Leadership::Following {
+            term: Term(0),
+            leader: None,
+        });
+        let core = Core::start(&engine, config.clone(), leadership)
+            .await
+            .map_err(NodeError::Stopped)?;
         // The service is not mounted and elections are off, so no vote or acknowledgement can race with this check.
-        let members = core.effective_membership().await.map_err(NodeError::Stopped)?;
+        let members = core
+            .effective_membership()
+            .await
+            .map_err(NodeError::Stopped)?;
         if let Some(why) = introduce(&engine, &core.peers, members.membership()).await {
-            core.shutdown("its directory was put back to an earlier state").await;
+            core.shutdown("its directory was put back to an earlier state")
+                .await;
             return Err(NodeError::RolledBack(why));
         }
         core.raft.runtime_config().elect(true);
@@ -125,16 +138,42 @@ impl Node {
         tasks.spawn(repair::run(engine.clone(), core.clone()));
 
         let consensus: Arc<dyn Consensus> = Arc::new(core.clone());
-        let merger =
-            Arc::new(Merger::start_with_layers(engine.clone(), Arc::clone(&consensus), config.merger.clone(), layers));
+        let merger = Arc::new(Merger::start_with_layers(
+            engine.clone(),
+            Arc::clone(&consensus),
+            config.merger.clone(),
+            layers,
+        ));
         tokio::spawn(stop_with_the_merger(merger.ended(), core.clone()));
         let reads = Reads::start(engine.clone(), consensus, known_committed);
         let (timeout, reach) = (config.merger.default_timeout, config.reach);
-        let forwarding = Forwarding::new(identity.cluster_id, identity.raft_id, config.connect_limit, timeout, reach);
-        let (seeding, seed_pace) = (Arc::default(), Arc::new(Pace::new(config.seed_bytes_per_second)));
+        let forwarding = Forwarding::new(
+            identity.cluster_id,
+            identity.raft_id,
+            config.connect_limit,
+            timeout,
+            reach,
+        );
+        let (seeding, seed_pace) = (
+            Arc::default(),
+            Arc::new(Pace::new(config.seed_bytes_per_second)),
+        );
         let (name, tasks) = (identity.name, Mutex::new(tasks));
-        let parts = NodeParts { name, engine, core, merger, reads, forwarding, seeding, seed_pace, tasks, _feeds };
-        Ok(Self { inner: Arc::new(parts) })
+        let parts = NodeParts {
+            name,
+            engine,
+            core,
+            merger,
+            reads,
+            forwarding,
+            seeding,
+            seed_pace,
+            tasks,
+            _feeds,
+        };
+        Ok(Self {
+            inner: Arc::new(parts),
+        })
     }
 
     /// The gRPC service for the other nodes. The server mounts it.
@@ -142,15 +181,26 @@ impl Node {
     pub fn raft_server(&self) -> RaftServer<RaftService> {
         // Weak, so that a mounted service does not keep the merger running after the node is dropped.
         let merger = Arc::downgrade(&self.inner.merger);
-        self.raft_server_with(Arc::new(move |request| serve_forwarded(merger.clone(), request).boxed()))
+        self.raft_server_with(Arc::new(move |request| {
+            serve_forwarded(merger.clone(), request).boxed()
+        }))
     }
 
     pub(crate) fn raft_server_with(&self, forwarder: Forwarder) -> RaftServer<RaftService> {
         let (engine, core) = (self.engine().clone(), self.core().clone());
-        let (seeding, seed_pace) = (Arc::clone(&self.inner.seeding), Arc::clone(&self.inner.seed_pace));
-        RaftServer::new(RaftService { engine, core, forwarder, seeding, seed_pace })
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+        let (seeding, seed_pace) = (
+            Arc::clone(&self.inner.seeding),
+            Arc::clone(&self.inner.seed_pace),
+        );
+        RaftServer::new(RaftService {
+            engine,
+            core,
+            forwarder,
+            seeding,
+            seed_pace,
+        })
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     /// Makes this node the only voter of a new cluster. The call is idempotent, so it can be repeated after a crash.
@@ -159,15 +209,30 @@ impl Node {
     /// If the log is not empty and this node is not a voter in it.
     pub async fn bootstrap(&self) -> Result<(), NodeError> {
         let identity = self.engine().identity();
-        let info = NodeInfo { name: identity.name, address: identity.advertise, ..NodeInfo::default() };
-        let Err(error) = self.core().initialize(&membership::of_one(identity.raft_id, info)).await else {
+        let info = NodeInfo {
+            name: identity.name,
+            address: identity.advertise,
+            ..NodeInfo::default()
+        };
+        let Err(error) = self
+            .core()
+            .initialize(&membership::of_one(identity.raft_id, info))
+            .await
+        else {
             return Ok(());
         };
         // The core has responded, so its metrics reflect its log.
-        if self.core().membership().voter_ids().any(|voter| voter == identity.raft_id.0) {
+        if self
+            .core()
+            .membership()
+            .voter_ids()
+            .any(|voter| voter == identity.raft_id.0)
+        {
             return Ok(());
         }
-        Err(NodeError::Refused(format!("only a node with an empty log can begin a cluster: {error}")))
+        Err(NodeError::Refused(format!(
+            "only a node with an empty log can begin a cluster: {error}"
+        )))
     }
 
     /// Begins a cluster in which all of `voters` vote, this node among them. Only one node may call it, once.
@@ -175,7 +240,10 @@ impl Node {
     /// # Errors
     /// If this node has a log or a vote, is not among the voters, or a name or address is invalid.
     pub async fn bootstrap_with(&self, voters: &[Member]) -> Result<(), NodeError> {
-        self.core().initialize(&membership::of_voters(voters)?).await.map_err(NodeError::Refused)
+        self.core()
+            .initialize(&membership::of_voters(voters)?)
+            .await
+            .map_err(NodeError::Refused)
     }
 
     /// Runs a transaction on the leader, forwarding it if necessary.
@@ -195,7 +263,11 @@ impl Node {
     }
 
     /// Submits a transaction to the local merger if this node leads, and forwards it to the leader otherwise.
-    async fn run_on_leader(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
+    async fn run_on_leader(
+        &self,
+        request: TxnRequest,
+        system: bool,
+    ) -> Result<TxnResponse, TxnError> {
         if self.inner.merger.leads() {
             return self.inner.merger.submit_as(request, None, system).await;
         }
@@ -203,10 +275,17 @@ impl Node {
         Box::pin(self.find_leader_and_run(request, system)).await
     }
 
-    async fn find_leader_and_run(&self, request: TxnRequest, system: bool) -> Result<TxnResponse, TxnError> {
+    async fn find_leader_and_run(
+        &self,
+        request: TxnRequest,
+        system: bool,
+    ) -> Result<TxnResponse, TxnError> {
         match self.wait_for_live_leader().await? {
             Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
-            Leadership::Following { leader: Some(leader), .. } => {
+            Leadership::Following {
+                leader: Some(leader),
+                ..
+            } => {
                 let links = &self.core().peers.links;
                 links.sent(leader.raft_id, &request);
                 let answer = self.inner.forwarding.send(&leader, request, system);
@@ -231,7 +310,8 @@ impl Node {
     /// Returns the leadership state, after waiting up to two election timeouts for a leader.
     async fn wait_for_leader(&self) -> Leadership {
         let mut leadership = self.leadership();
-        let known = leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. }));
+        let known =
+            leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. }));
         let limit = self.core().config.election_timeout.end * 2;
         if let Ok(Ok(known)) = tokio::time::timeout(limit, known).await {
             return known.clone();
@@ -258,7 +338,13 @@ impl Node {
     ) -> Result<(ReadTxn, ReadPoint), TxnError> {
         if consistency == Consistency::Local && seen.txn_id > 0 {
             let applied = self.core().applied.subscribe();
-            Box::pin(reads::wait_for_txn(self.engine(), applied, seen, self.core().config.read_patience)).await?;
+            Box::pin(reads::wait_for_txn(
+                self.engine(),
+                applied,
+                seen,
+                self.core().config.read_patience,
+            ))
+            .await?;
         }
         let (txn, point) = self.snapshot(consistency).await?;
         reads::check_read_point(seen, &point)?;
@@ -267,9 +353,13 @@ impl Node {
 
     async fn snapshot(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
         let (txn, age) = match consistency {
-            Consistency::Linearizable => {
-                (self.inner.reads.linearizable(self.core().config.read_patience).await?, Duration::ZERO)
-            }
+            Consistency::Linearizable => (
+                self.inner
+                    .reads
+                    .linearizable(self.core().config.read_patience)
+                    .await?,
+                Duration::ZERO,
+            ),
             Consistency::Local => {
                 // Read the age first, so that the snapshot is never older than reported.
                 let age = self.age();
@@ -293,7 +383,12 @@ impl Node {
 
     fn point(&self, txn_id: u64, age: Duration) -> ReadPoint {
         let age_micros = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        ReadPoint { txn_id, age_micros, node: self.inner.name.clone(), timeline: self.engine().timeline().0 }
+        ReadPoint {
+            txn_id,
+            age_micros,
+            node: self.inner.name.clone(),
+            timeline: self.engine().timeline().0,
+        }
     }
 
     /// Adds a node to the cluster. The call is idempotent.
@@ -316,7 +411,9 @@ impl Node {
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn remove(&self, request: RemoveRequest) -> Result<RemoveResponse, NodeError> {
         membership::remove(self.core(), &request).await?;
-        Ok(RemoveResponse { members: self.members() })
+        Ok(RemoveResponse {
+            members: self.members(),
+        })
     }
 
     /// Promotes a member to voter once it has caught up. Returns the progress.
@@ -334,12 +431,18 @@ impl Node {
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn observe(&self, request: ObserveRequest) -> Result<ChangeResponse, NodeError> {
         let core = self.core();
-        if membership::is_called(core, &request.name) && self.members().iter().filter(|member| member.voter).count() > 1
+        if membership::is_called(core, &request.name)
+            && self.members().iter().filter(|member| member.voter).count() > 1
         {
             // A leader that demoted itself would keep leading for a while without being a voter.
             let to = leadership::transfer(core, "").await?;
-            tracing::info!(to, "leadership was handed over, so that this node can become an observer");
-            return Err(NodeError::NotLeader { leader: core.leader() });
+            tracing::info!(
+                to,
+                "leadership was handed over, so that this node can become an observer"
+            );
+            return Err(NodeError::NotLeader {
+                leader: core.leader(),
+            });
         }
         Ok(self.change_response(membership::observe(core, &request).await?))
     }
@@ -353,7 +456,11 @@ impl Node {
     }
 
     fn change_response(&self, progress: membership::ChangeProgress) -> ChangeResponse {
-        ChangeResponse { done: progress.done, behind: progress.lag, members: self.members() }
+        ChangeResponse {
+            done: progress.done,
+            behind: progress.lag,
+            members: self.members(),
+        }
     }
 
     /// Transfers leadership to another voter.
@@ -361,17 +468,27 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or the voter is unresponsive or lags.
     pub async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeError> {
-        Ok(TransferResponse { leader: leadership::transfer(self.core(), &request.to).await? })
+        Ok(TransferResponse {
+            leader: leadership::transfer(self.core(), &request.to).await?,
+        })
     }
 
     /// Stops admitting transactions and waits for those in flight, or resumes admission.
     pub async fn freeze(&self, frozen: bool) -> FreezeResponse {
         self.inner.merger.freeze(frozen);
         let limit = self.core().config.merger.default_timeout;
-        if frozen && tokio::time::timeout(limit, self.inner.merger.drained()).await.is_err() {
-            tracing::warn!("the node is frozen, but some transactions in flight have no outcome yet");
+        if frozen
+            && tokio::time::timeout(limit, self.inner.merger.drained())
+                .await
+                .is_err()
+        {
+            tracing::warn!(
+                "the node is frozen, but some transactions in flight have no outcome yet"
+            );
         }
-        FreezeResponse { last_log: status::position(self.engine().log_state().last) }
+        FreezeResponse {
+            last_log: status::position(self.engine().log_state().last),
+        }
     }
 
     /// The status of this node.
@@ -414,7 +531,11 @@ impl Node {
     #[must_use]
     pub fn own_entry(&self) -> Option<NodeInfo> {
         let metrics = self.core().metrics();
-        metrics.committed_membership_config.membership().get_node(&metrics.id).cloned()
+        metrics
+            .committed_membership_config
+            .membership()
+            .get_node(&metrics.id)
+            .cloned()
     }
 
     /// The address to connect to for node `name`: `advertised`, unless it is overridden.
@@ -437,7 +558,10 @@ impl Node {
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), NodeError> {
         let ready = async {
             let mut leadership = self.leadership();
-            match leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. })).await.as_deref()
+            match leadership
+                .wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. }))
+                .await
+                .as_deref()
             {
                 Ok(Leadership::Leading { .. }) => return Ok(()),
                 Ok(Leadership::Following { .. }) => {}
@@ -456,8 +580,10 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let timeout =
-            |_| NodeError::Timeout { waited: limit, what: "no leader is known, or this node lags".to_owned() };
+        let timeout = |_| NodeError::Timeout {
+            waited: limit,
+            what: "no leader is known, or this node lags".to_owned(),
+        };
         tokio::time::timeout(limit, ready).await.map_err(timeout)?
     }
 
@@ -477,7 +603,9 @@ impl Node {
         self.core().shutdown(SHUT_DOWN).await;
         // A stopped node must not appear to lead. The leadership task publishes `Stopped` without delay.
         let mut leadership = self.leadership();
-        let _ = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. })).await;
+        let _ = leadership
+            .wait_for(|shown| matches!(shown, Leadership::Stopped { .. }))
+            .await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         let (partial_seed, engine) = (self.seeding().end(), self.engine().clone());
@@ -487,7 +615,9 @@ impl Node {
             engine.close();
             result
         });
-        closing.await.map_err(|panic| NodeError::Stopped(panic.to_string()))??;
+        closing
+            .await
+            .map_err(|panic| NodeError::Stopped(panic.to_string()))??;
         Ok(())
     }
 
@@ -535,7 +665,10 @@ async fn stop_with_the_merger(ended: impl Future<Output = bool>, core: Core) {
     }
 }
 
-async fn serve_forwarded(merger: Weak<Merger>, request: ForwardRequest) -> Result<TxnResponse, Status> {
+async fn serve_forwarded(
+    merger: Weak<Merger>,
+    request: ForwardRequest,
+) -> Result<TxnResponse, Status> {
     match merger.upgrade() {
         Some(merger) => forward::serve(&merger, request).await,
         None => Err(Status::unavailable("this node is stopping")),

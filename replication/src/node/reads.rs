@@ -74,10 +74,20 @@ impl Reads {
     /// # Panics
     /// Outside of a tokio runtime.
     #[must_use]
-    pub fn start(engine: Engine, consensus: Arc<dyn Consensus>, known_committed: Option<LogId>) -> Self {
+    pub fn start(
+        engine: Engine,
+        consensus: Arc<dyn Consensus>,
+        known_committed: Option<LogId>,
+    ) -> Self {
         let shared = Arc::<ReadQueue>::default();
         let rounds = tokio::spawn(run_rounds(shared.clone(), consensus));
-        Self { engine, shared, rounds, known_committed, caught_up: AtomicBool::new(false) }
+        Self {
+            engine,
+            shared,
+            rounds,
+            known_committed,
+            caught_up: AtomicBool::new(false),
+        }
     }
 
     /// Opens a snapshot that includes every commit before the call. Drop it as soon as possible.
@@ -110,7 +120,9 @@ impl Reads {
                 reason::STOPPING,
                 "the node is stopping and serves no reads any more; ask another node",
             )),
-            Err(_) => Err(TxnError::from_read_index(&ReadIndexError::Timeout { waited: limit })),
+            Err(_) => Err(TxnError::from_read_index(&ReadIndexError::Timeout {
+                waited: limit,
+            })),
         }
     }
 
@@ -118,9 +130,11 @@ impl Reads {
     pub fn local(&self) -> Result<ReadTxn, TxnError> {
         if !self.caught_up.load(Ordering::Acquire) {
             let applied = self.engine.applied().log_id;
-            if applied.map(|log_id| log_id.index) < self.known_committed.map(|log_id| log_id.index) {
-                let text =
-                    |log_id: Option<LogId>| log_id.map_or_else(|| "none".to_owned(), |log_id| log_id.to_string());
+            if applied.map(|log_id| log_id.index) < self.known_committed.map(|log_id| log_id.index)
+            {
+                let text = |log_id: Option<LogId>| {
+                    log_id.map_or_else(|| "none".to_owned(), |log_id| log_id.to_string())
+                };
                 return Err(TxnError::not_committed(
                     reason::RECOVERING,
                     format!(
@@ -162,14 +176,23 @@ impl Drop for Reads {
 }
 
 /// Begins one round for `waiters`.
-fn begin(shared: &ReadQueue, consensus: &Arc<dyn Consensus>, waiters: Vec<Waiter>) -> BoxFuture<'static, RoundEnded> {
+fn begin(
+    shared: &ReadQueue,
+    consensus: &Arc<dyn Consensus>,
+    waiters: Vec<Waiter>,
+) -> BoxFuture<'static, RoundEnded> {
     shared.rounds.fetch_add(1, Ordering::Relaxed);
     let round = consensus.read_index(None);
     let consensus = consensus.clone();
     let leadership = consensus.leadership();
     let term = led(&leadership.borrow());
     Box::pin(async move {
-        let Some(term) = term else { return RoundEnded { result: round.await, waiters } };
+        let Some(term) = term else {
+            return RoundEnded {
+                result: round.await,
+                waiters,
+            };
+        };
         let result = tokio::select! {
             biased;
             result = round => result,
@@ -201,7 +224,9 @@ async fn run_rounds(shared: Arc<ReadQueue>, consensus: Arc<dyn Consensus>) {
             let waiters = std::mem::take(&mut *shared.waiters.lock());
             if !waiters.is_empty() {
                 running.push(begin(&shared, &consensus, waiters));
-                limit.as_mut().reset(tokio::time::Instant::now() + SLOW_ROUND);
+                limit
+                    .as_mut()
+                    .reset(tokio::time::Instant::now() + SLOW_ROUND);
                 continue;
             }
         }

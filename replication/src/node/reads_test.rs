@@ -12,8 +12,15 @@ use crate::test_requests::{put, txn};
 const LONG: Duration = Duration::from_secs(60);
 
 async fn commit(consensus: &Arc<TestConsensus>, key: &str) -> LogId {
-    let merger = Merger::start(consensus.engine.clone(), consensus.clone(), MergerOptions::default());
-    consensus.pump(merger.submit(txn(vec![put("t", key, "1")]), None)).await.unwrap();
+    let merger = Merger::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        MergerOptions::default(),
+    );
+    consensus
+        .pump(merger.submit(txn(vec![put("t", key, "1")]), None))
+        .await
+        .unwrap();
     consensus.engine.applied().log_id.unwrap()
 }
 
@@ -21,7 +28,11 @@ async fn commit(consensus: &Arc<TestConsensus>, key: &str) -> LogId {
 async fn a_round_serves_only_readers_that_were_already_waiting() {
     let consensus = TestConsensus::new();
     commit(&consensus, "k").await;
-    let reads = Arc::new(Reads::start(consensus.engine.clone(), consensus.clone(), None));
+    let reads = Arc::new(Reads::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        None,
+    ));
     consensus.hold_rounds();
     let read = |reads: &Arc<Reads>| {
         let reads = reads.clone();
@@ -33,12 +44,19 @@ async fn a_round_serves_only_readers_that_were_already_waiting() {
     consensus.let_rounds(1);
     assert_eq!(first.await.unwrap().unwrap(), 1);
     consensus.rounds(2).await;
-    assert!(late.iter().all(|read| !read.is_finished()), "an earlier round does not confirm later reads");
+    assert!(
+        late.iter().all(|read| !read.is_finished()),
+        "an earlier round does not confirm later reads"
+    );
     consensus.let_rounds(100);
     for read in late {
         assert_eq!(read.await.unwrap().unwrap(), 1);
     }
-    assert!(reads.rounds() <= 5, "{} rounds for 101 reads", reads.rounds());
+    assert!(
+        reads.rounds() <= 5,
+        "{} rounds for 101 reads",
+        reads.rounds()
+    );
 }
 
 #[tokio::test]
@@ -49,7 +67,11 @@ async fn readers_that_gave_up_are_forgotten_while_rounds_hang() {
     for _ in 0..200 {
         reads.barrier(Duration::ZERO).await.unwrap_err();
     }
-    assert!(reads.waiting() <= 8, "{} of 200 that gave up still wait", reads.waiting());
+    assert!(
+        reads.waiting() <= 8,
+        "{} of 200 that gave up still wait",
+        reads.waiting()
+    );
 }
 
 #[tokio::test]
@@ -57,8 +79,15 @@ async fn a_hung_round_delays_only_its_own_readers() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(consensus.engine.clone(), consensus.clone(), None);
     consensus.hold_rounds();
-    let short = reads.linearizable(Duration::from_millis(1)).await.err().unwrap();
-    assert_eq!((short.outcome, short.reason, short.retryable), (Outcome::NotCommitted, reason::TIMEOUT, true));
+    let short = reads
+        .linearizable(Duration::from_millis(1))
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(
+        (short.outcome, short.reason, short.retryable),
+        (Outcome::NotCommitted, reason::TIMEOUT, true)
+    );
     // The second round begins while the first still runs.
     let second = reads.barrier(LONG);
     tokio::pin!(second);
@@ -73,7 +102,11 @@ async fn a_hung_round_delays_only_its_own_readers() {
 #[tokio::test]
 async fn a_local_read_requires_the_known_commits_to_be_applied() {
     let consensus = TestConsensus::new();
-    let reads = Reads::start(consensus.engine.clone(), consensus.clone(), Some(LogId::new(1, 0)));
+    let reads = Reads::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        Some(LogId::new(1, 0)),
+    );
     let error = reads.local().err().unwrap();
     assert_eq!((error.reason, error.retryable), (reason::RECOVERING, true));
     assert_eq!(commit(&consensus, "k").await, LogId::new(1, 0));
@@ -83,7 +116,11 @@ async fn a_local_read_requires_the_known_commits_to_be_applied() {
 #[tokio::test]
 async fn waiting_reads_fail_when_the_node_stops() {
     let consensus = TestConsensus::new();
-    let reads = Arc::new(Reads::start(consensus.engine.clone(), consensus.clone(), None));
+    let reads = Arc::new(Reads::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        None,
+    ));
     consensus.hold_rounds();
     let waits = {
         let reads = reads.clone();

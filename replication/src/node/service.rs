@@ -25,8 +25,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -51,7 +51,9 @@ const MAX_TERMS_AHEAD: u64 = 1 << 32;
 const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// Runs a forwarded transaction on the merger.
-pub type Forwarder = Arc<dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync>;
+pub type Forwarder = Arc<
+    dyn Fn(wire::ForwardRequest) -> BoxFuture<'static, Result<TxnResponse, Status>> + Send + Sync,
+>;
 
 /// The node that the caller's certificate names. The server adds it to a request's extensions.
 #[derive(Clone, Debug)]
@@ -91,8 +93,12 @@ impl RaftService {
         name: Option<&CertifiedName>,
         envelope: Option<&wire::Envelope>,
     ) -> Result<(), Status> {
-        let Some((CertifiedName(name), envelope)) = name.zip(envelope) else { return Ok(()) };
-        let Some(other) = self.core.peers.name_other_than(RaftId(envelope.from), name) else { return Ok(()) };
+        let Some((CertifiedName(name), envelope)) = name.zip(envelope) else {
+            return Ok(());
+        };
+        let Some(other) = self.core.peers.name_other_than(RaftId(envelope.from), name) else {
+            return Ok(());
+        };
         Err(Status::permission_denied(format!(
             "the certificate of the node {name:?} does not speak for the node {other:?}; give each node its own files"
         )))
@@ -104,13 +110,19 @@ impl RaftService {
         let vote = types::vote_from_wire(vote)?;
         let own = self.core.term();
         if vote.leader_id.term > own.0.saturating_add(MAX_TERMS_AHEAD) {
-            return Err(Status::invalid_argument(format!("the vote {vote} is too far above term {own}")));
+            return Err(Status::invalid_argument(format!(
+                "the vote {vote} is too far above term {own}"
+            )));
         }
         Ok(vote)
     }
 
     /// Decodes a vote and checks that it makes the sender a leader.
-    pub(crate) fn leader_vote(&self, from: RaftId, vote: Option<wire::Vote>) -> Result<RaftVote, Status> {
+    pub(crate) fn leader_vote(
+        &self,
+        from: RaftId,
+        vote: Option<wire::Vote>,
+    ) -> Result<RaftVote, Status> {
         let vote = self.near_vote(vote)?;
         if !vote.committed || vote.leader_id.voted_for != from.0 {
             return Err(Status::failed_precondition(format!(
@@ -133,15 +145,20 @@ impl RaftService {
         let previous = message.previous.map(types::plain_log_id_from_wire);
         let frames = chain.take(previous, message.previous_chain, message.frames)?;
         let newest = frames.last().map(|frame| frame.log_id().term.0);
-        let newest = newest.max(previous.map(|log_id| log_id.term.0)).max(message.committed.map(|log_id| log_id.term));
+        let newest = newest
+            .max(previous.map(|log_id| log_id.term.0))
+            .max(message.committed.map(|log_id| log_id.term));
         if newest.is_some_and(|term| term > vote.leader_id.term) {
-            return Err(Status::data_loss(format!("the leader of vote {vote} sends an entry of a later term")));
+            return Err(Status::data_loss(format!(
+                "the leader of vote {vote} sends an entry of a later term"
+            )));
         }
         let log_ids = previous.into_iter().chain(frames.iter().map(Frame::log_id));
         lost_writes::check(&self.engine, &self.core, Term(vote.leader_id.term), log_ids)?;
         let entries = frames.into_iter().map(|frame| {
             let log_id = frame.log_id();
-            Entry::from_frame(frame).map_err(|error| Status::data_loss(format!("frame {log_id}: {error}")))
+            Entry::from_frame(frame)
+                .map_err(|error| Status::data_loss(format!("frame {log_id}: {error}")))
         });
         Ok(AppendEntriesRequest {
             vote,
@@ -162,7 +179,10 @@ impl RaftService {
         response
     }
 
-    pub(super) fn stream_response(&self, result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+    pub(super) fn stream_response(
+        &self,
+        result: StreamAppendResult<TypeConfig>,
+    ) -> wire::AppendResponse {
         self.append_response(match result {
             Ok(matching) => append_response::Result::Matching(wire::Matching {
                 log_id: matching.as_ref().map(types::log_id_to_wire),
@@ -170,7 +190,9 @@ impl RaftService {
             Err(StreamAppendError::Conflict(log_id)) => {
                 append_response::Result::Conflict(types::log_id_to_wire(&log_id))
             }
-            Err(StreamAppendError::HigherVote(vote)) => append_response::Result::HigherVote(types::vote_to_wire(&vote)),
+            Err(StreamAppendError::HigherVote(vote)) => {
+                append_response::Result::HigherVote(types::vote_to_wire(&vote))
+            }
         })
     }
 
@@ -185,7 +207,13 @@ impl RaftService {
         }
         removal::check_member(&self.core, from)?;
         // A transfer overrides the leader's lease, so only a voter may claim one.
-        if message.leader_transfer && !self.core.membership().voter_ids().any(|voter| voter == from.0) {
+        if message.leader_transfer
+            && !self
+                .core
+                .membership()
+                .voter_ids()
+                .any(|voter| voter == from.0)
+        {
             return Err(Status::failed_precondition(format!(
                 "raft id {:016x} is not a voter, so it cannot receive leadership",
                 from.0
@@ -200,7 +228,11 @@ impl RaftService {
 
     /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight. Returns the error
     /// to report if it dropped any.
-    fn fit(&self, request: &mut AppendEntriesRequest<TypeConfig>, in_flight: usize) -> Option<Status> {
+    fn fit(
+        &self,
+        request: &mut AppendEntriesRequest<TypeConfig>,
+        in_flight: usize,
+    ) -> Option<Status> {
         let record_bytes = |entry: &Entry| match &entry.frame {
             Some(frame) if frame.kind() == FrameKind::Record => frame.frame_bytes() as u64,
             _ => 0,
@@ -216,7 +248,10 @@ impl RaftService {
         });
         let fits = fits.count();
         request.entries.truncate(fits);
-        let last = request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id));
+        let last = request
+            .entries
+            .last()
+            .map_or(request.prev_log_id, |entry| Some(entry.log_id));
         request.leader_commit = request.leader_commit.min(last);
         let space = self.engine.space();
         Some(Status::resource_exhausted(format!(
@@ -228,27 +263,48 @@ impl RaftService {
         )))
     }
 
-    pub(super) async fn answer_heartbeat(&self, message: wire::AppendRequest) -> Result<wire::AppendResponse, Status> {
+    pub(super) async fn answer_heartbeat(
+        &self,
+        message: wire::AppendRequest,
+    ) -> Result<wire::AppendResponse, Status> {
         let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
-        let is_blank = |entry: &Entry| entry.frame.as_ref().is_some_and(|frame| frame.kind() == FrameKind::Blank);
+        let is_blank = |entry: &Entry| {
+            entry
+                .frame
+                .as_ref()
+                .is_some_and(|frame| frame.kind() == FrameKind::Blank)
+        };
         // Anything large, or subject to the space check, must use the append stream.
         if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
-            return Err(Status::invalid_argument("a heartbeat may carry at most one entry, which must be blank"));
+            return Err(Status::invalid_argument(
+                "a heartbeat may carry at most one entry, which must be blank",
+            ));
         }
         let (previous, committed) = (request.prev_log_id, request.leader_commit);
-        let last = request.entries.last().map_or(previous, |entry| Some(entry.log_id));
+        let last = request
+            .entries
+            .last()
+            .map_or(previous, |entry| Some(entry.log_id));
         let now = tokio::time::Instant::now();
-        let response = self.core.raft.append_entries(request).await.map_err(fatal)?;
+        let response = self
+            .core
+            .raft
+            .append_entries(request)
+            .await
+            .map_err(fatal)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             let applied = *self.core.applied.borrow();
-            self.core.freshness.record(committed.as_ref().map(types::to_log_id), applied, now);
+            self.core
+                .freshness
+                .record(committed.as_ref().map(types::to_log_id), applied, now);
         }
         let result = match response {
             AppendEntriesResponse::Success => Ok(last),
             AppendEntriesResponse::PartialSuccess(matching) => Ok(matching),
             AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
             AppendEntriesResponse::Conflict => {
-                let previous = previous.ok_or_else(|| Status::internal("a conflict before the first entry"))?;
+                let previous = previous
+                    .ok_or_else(|| Status::internal("a conflict before the first entry"))?;
                 Err(StreamAppendError::Conflict(previous))
             }
         };
@@ -262,14 +318,24 @@ impl RaftService {
     ) -> Result<wire::ReadIndexResponse, Status> {
         let from = self.check(envelope)?;
         removal::check_member(&self.core, from)?;
-        let vote = vote.map(|vote| types::vote_from_wire(Some(vote))).transpose()?;
+        let vote = vote
+            .map(|vote| types::vote_from_wire(Some(vote)))
+            .transpose()?;
         let witness = vote.map(|vote| Witness { id: from, vote });
-        let read = self.core.read_index_with(None, witness).await.map_err(|error| match error {
-            ReadIndexError::NotLeading { .. } => Status::failed_precondition("this node does not lead"),
-            other => Status::unavailable(other.to_string()),
-        })?;
+        let read = self
+            .core
+            .read_index_with(None, witness)
+            .await
+            .map_err(|error| match error {
+                ReadIndexError::NotLeading { .. } => {
+                    Status::failed_precondition("this node does not lead")
+                }
+                other => Status::unavailable(other.to_string()),
+            })?;
         self.core.commit_notes.wanted(from);
-        Ok(wire::ReadIndexResponse { read_log_id: Some(types::plain_log_id_to_wire(read)) })
+        Ok(wire::ReadIndexResponse {
+            read_log_id: Some(types::plain_log_id_to_wire(read)),
+        })
     }
 
     /// Checks each request and passes it to the core. The first invalid request ends the stream.
@@ -283,7 +349,11 @@ impl RaftService {
         let (name, mut inbound) = (inbound.extensions().get().cloned(), inbound.into_inner());
         while let Some(message) = inbound.message().await? {
             self.check_name(name.as_ref(), message.envelope.as_ref())?;
-            let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
+            let bytes = message
+                .frames
+                .iter()
+                .map(|frame| frame.header.len() + frame.payload.len())
+                .sum();
             let mut request = self.append_request(message, &mut chain)?;
             while !request.entries.is_empty() && self.engine.is_making_room() {
                 tokio::time::sleep(ROOM_POLL).await;
@@ -312,12 +382,16 @@ impl wire::raft_server::Raft for RaftService {
     type InstallSnapshotStream = ResponseStream<wire::InstallSnapshotResponse>;
     type SeedStream = ReceiverStream<Result<wire::SeedChunk, Status>>;
 
-    async fn append(&self, request: Request<Streaming<wire::AppendRequest>>) -> RpcResult<Self::AppendStream> {
+    async fn append(
+        &self,
+        request: Request<Streaming<wire::AppendRequest>>,
+    ) -> RpcResult<Self::AppendStream> {
         let (checked, requests) = mpsc::channel(1);
         let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
         let refusal = Arc::new(Mutex::new(None));
         let reading = {
-            let (service, budget, refusal) = (self.clone(), Arc::clone(&budget), Arc::clone(&refusal));
+            let (service, budget, refusal) =
+                (self.clone(), Arc::clone(&budget), Arc::clone(&refusal));
             let connected = self.core.leader_contact.connected();
             AbortOnDrop(tokio::spawn(async move {
                 let _connected = connected;
@@ -327,61 +401,108 @@ impl wire::raft_server::Raft for RaftService {
         };
         let results = Box::pin(self.core.raft.stream_append(ReceiverStream::new(requests)));
         let state = (self.clone(), results, budget, refusal, reading);
-        let answers = futures::stream::unfold(state, |(service, mut results, budget, refusal, reading)| async move {
-            let answer = match results.next().await {
-                Some(Ok(result)) => {
-                    budget.answered();
-                    Ok(service.stream_response(result))
-                }
-                Some(Err(error)) => Err(fatal(&error)),
-                // All valid requests are answered. Now report the rejection, if any.
-                None => Err(refusal.lock().take()?),
-            };
-            Some((answer, (service, results, budget, refusal, reading)))
-        });
+        let answers = futures::stream::unfold(
+            state,
+            |(service, mut results, budget, refusal, reading)| async move {
+                let answer = match results.next().await {
+                    Some(Ok(result)) => {
+                        budget.answered();
+                        Ok(service.stream_response(result))
+                    }
+                    Some(Err(error)) => Err(fatal(&error)),
+                    // All valid requests are answered. Now report the rejection, if any.
+                    None => Err(refusal.lock().take()?),
+                };
+                Some((answer, (service, results, budget, refusal, reading)))
+            },
+        );
         Ok(Response::new(answers.boxed()))
     }
 
-    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
-        self.answer_heartbeat(request.into_inner()).await.map(Response::new)
+    async fn heartbeat(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> RpcResult<wire::AppendResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
+        self.answer_heartbeat(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let request = self.vote_request(request.get_ref())?;
-        self.core.raft.vote(request).await.map(vote_response).map_err(fatal)
+        self.core
+            .raft
+            .vote(request)
+            .await
+            .map(vote_response)
+            .map_err(fatal)
     }
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let request = self.vote_request(request.get_ref())?;
-        self.core.raft.pre_vote(request).await.map(vote_response).map_err(fatal)
+        self.core
+            .raft
+            .pre_vote(request)
+            .await
+            .map(vote_response)
+            .map_err(fatal)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> RpcResult<wire::TransferLeaderResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
         let last_log = message.last_log.map(types::log_id_from_wire);
         let request = TransferLeaderRequest::new(vote, message.to_node, last_log);
-        let response = self.core.raft.handle_transfer_leader(request).await.map_err(fatal)?;
+        let response = self
+            .core
+            .raft
+            .handle_transfer_leader(request)
+            .await
+            .map_err(fatal)?;
         let (vote, last_log) = match &response {
             Ok(()) => (None, None),
-            Err(TransferLeaderError::VoteChanged { actual, .. }) => (Some(types::vote_to_wire(actual)), None),
+            Err(TransferLeaderError::VoteChanged { actual, .. }) => {
+                (Some(types::vote_to_wire(actual)), None)
+            }
             Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
                 (None, actual.as_ref().map(types::log_id_to_wire))
             }
         };
-        Ok(Response::new(wire::TransferLeaderResponse { accepted: response.is_ok(), vote, last_log }))
+        Ok(Response::new(wire::TransferLeaderResponse {
+            accepted: response.is_ok(),
+            vote,
+            last_log,
+        }))
     }
 
-    async fn leader_lost(&self, request: Request<wire::LeaderLostRequest>) -> RpcResult<wire::LeaderLostResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+    async fn leader_lost(
+        &self,
+        request: Request<wire::LeaderLostRequest>,
+    ) -> RpcResult<wire::LeaderLostResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let vote = types::vote_from_wire(message.vote)?;
@@ -389,42 +510,78 @@ impl wire::raft_server::Raft for RaftService {
         Ok(Response::new(wire::LeaderLostResponse { lost }))
     }
 
-    async fn introduce(&self, request: Request<wire::IntroduceRequest>) -> RpcResult<wire::IntroduceResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+    async fn introduce(
+        &self,
+        request: Request<wire::IntroduceRequest>,
+    ) -> RpcResult<wire::IntroduceResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
-        let vote = message.vote.map(|vote| types::vote_from_wire(Some(vote))).transpose()?;
+        let vote = message
+            .vote
+            .map(|vote| types::vote_from_wire(Some(vote)))
+            .transpose()?;
         let vote = vote.as_ref().map(types::to_vote);
         let last = message.last_log.map(types::plain_log_id_from_wire);
         // A candidate persists its own vote before it requests votes.
-        let candidacy = self.engine.vote().filter(|own| own.node == Some(from)).map(|own| own.term);
+        let candidacy = self
+            .engine
+            .vote()
+            .filter(|own| own.node == Some(from))
+            .map(|own| own.term);
         let forgot = candidacy
             .filter(|term| vote.is_none_or(|vote| vote.term < *term))
             .map(|term| format!("it was a candidate in term {term}, and its directory has a vote of an earlier term"));
-        let contradiction =
-            forgot.or_else(|| self.core.peers.promises.contradiction(self.core.peers.this(), from, vote, last));
+        let contradiction = forgot.or_else(|| {
+            self.core
+                .peers
+                .promises
+                .contradiction(self.core.peers.this(), from, vote, last)
+        });
         if let Some(why) = &contradiction {
             tracing::error!(peer = %from, why, "a node starts on a directory that was put back to an earlier state");
         }
-        Ok(Response::new(wire::IntroduceResponse { contradiction: contradiction.unwrap_or_default() }))
+        Ok(Response::new(wire::IntroduceResponse {
+            contradiction: contradiction.unwrap_or_default(),
+        }))
     }
 
     async fn meet(&self, request: Request<wire::MeetRequest>) -> RpcResult<wire::MeetResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         discovery::answer(&self.core, request.into_inner()).map(Response::new)
     }
 
-    async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> RpcResult<wire::ReadIndexResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
-        self.answer_read_index(request.get_ref().envelope.as_ref(), None).await.map(Response::new)
+    async fn read_index(
+        &self,
+        request: Request<wire::ReadIndexRequest>,
+    ) -> RpcResult<wire::ReadIndexResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
+        self.answer_read_index(request.get_ref().envelope.as_ref(), None)
+            .await
+            .map(Response::new)
     }
 
-    async fn ask(&self, request: Request<Streaming<wire::AskRequest>>) -> RpcResult<ResponseStream<wire::AskResponse>> {
+    async fn ask(
+        &self,
+        request: Request<Streaming<wire::AskRequest>>,
+    ) -> RpcResult<ResponseStream<wire::AskResponse>> {
         Ok(Response::new(ask::answers(self.clone(), request)))
     }
 
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         self.core.peers.links.received(from, &message);
@@ -437,23 +594,44 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::InstallSnapshotRequest>,
     ) -> RpcResult<Self::InstallSnapshotStream> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
-        Ok(Response::new(install::start(&self.engine, &self.core, &self.seeding, from, vote, &message)?))
+        Ok(Response::new(install::start(
+            &self.engine,
+            &self.core,
+            &self.seeding,
+            from,
+            vote,
+            &message,
+        )?))
     }
 
     async fn seed(&self, request: Request<wire::SeedRequest>) -> RpcResult<Self::SeedStream> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let pace = Arc::clone(&self.seed_pace);
-        Ok(Response::new(seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?))
+        Ok(Response::new(
+            seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?,
+        ))
     }
 
-    async fn fetch_page(&self, request: Request<wire::FetchPageRequest>) -> RpcResult<wire::FetchPageResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+    async fn fetch_page(
+        &self,
+        request: Request<wire::FetchPageRequest>,
+    ) -> RpcResult<wire::FetchPageResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
@@ -461,13 +639,22 @@ impl wire::raft_server::Raft for RaftService {
         Ok(Response::new(wire::FetchPageResponse { copies }))
     }
 
-    async fn fetch_frame(&self, request: Request<wire::FetchFrameRequest>) -> RpcResult<wire::FetchFrameResponse> {
-        self.check_name(request.extensions().get(), request.get_ref().envelope.as_ref())?;
+    async fn fetch_frame(
+        &self,
+        request: Request<wire::FetchFrameRequest>,
+    ) -> RpcResult<wire::FetchFrameResponse> {
+        self.check_name(
+            request.extensions().get(),
+            request.get_ref().envelope.as_ref(),
+        )?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
-        let log_id = message.log_id.ok_or_else(|| Status::invalid_argument("the request has no log id"))?;
-        let frame = repair::frame(self.engine.clone(), types::plain_log_id_from_wire(log_id)).await?;
+        let log_id = message
+            .log_id
+            .ok_or_else(|| Status::invalid_argument("the request has no log id"))?;
+        let frame =
+            repair::frame(self.engine.clone(), types::plain_log_id_from_wire(log_id)).await?;
         Ok(Response::new(wire::FetchFrameResponse { frame }))
     }
 }
@@ -513,16 +700,21 @@ impl ChainCheck {
         let mut term = previous.map(|log_id| log_id.term);
         let mut checked = Vec::with_capacity(frames.len());
         for raw in frames {
-            let frame = types::frame_from_wire(raw)
-                .map_err(|error| Status::data_loss(format!("frame {next} as it arrived: {error}")))?;
+            let frame = types::frame_from_wire(raw).map_err(|error| {
+                Status::data_loss(format!("frame {next} as it arrived: {error}"))
+            })?;
             let log_id = frame.log_id();
             if log_id.index != next || term.is_some_and(|term| log_id.term < term) {
-                return Err(Status::data_loss(format!("frame {log_id} where index {next} must follow {previous:?}")));
+                return Err(Status::data_loss(format!(
+                    "frame {log_id} where index {next} must follow {previous:?}"
+                )));
             }
             if let Some(before) = chain
                 && !frame.follows(before)
             {
-                return Err(Status::data_loss(format!("frame {log_id} does not follow the chain value {before:016x}")));
+                return Err(Status::data_loss(format!(
+                    "frame {log_id} does not follow the chain value {before:016x}"
+                )));
             }
             self.compare(log_id, frame.chain())?;
             chain = Some(frame.chain());
@@ -556,7 +748,9 @@ impl ChainCheck {
     fn own_chain(&self, log_id: LogId) -> Option<u64> {
         let same = || self.engine.log_id(log_id.index) == Some(log_id);
         // Check before and after, because a concurrent truncation could replace the frame.
-        let chain = same().then(|| self.engine.chain_at(log_id.index)).flatten()?;
+        let chain = same()
+            .then(|| self.engine.chain_at(log_id.index))
+            .flatten()?;
         same().then_some(chain)
     }
 

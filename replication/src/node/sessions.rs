@@ -5,8 +5,9 @@ use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
-    CloseSessionRequest, CloseSessionResponse, Consistency, OpenSessionRequest, OpenSessionResponse, Operation,
-    ResolveRequest, ResolveResponse, SessionOperation, SessionResult, TxnRequest,
+    CloseSessionRequest, CloseSessionResponse, Consistency, OpenSessionRequest,
+    OpenSessionResponse, Operation, ResolveRequest, ResolveResponse, SessionOperation,
+    SessionResult, TxnRequest,
 };
 
 use super::Node;
@@ -19,7 +20,10 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::txn`]. An unknown outcome may leave an orphaned session, which expires.
-    pub async fn open_session(&self, request: OpenSessionRequest) -> Result<OpenSessionResponse, TxnError> {
+    pub async fn open_session(
+        &self,
+        request: OpenSessionRequest,
+    ) -> Result<OpenSessionResponse, TxnError> {
         self.open_session_for(request, 0).await
     }
 
@@ -42,7 +46,10 @@ impl Node {
     ///
     /// # Errors
     /// As [`Self::txn`].
-    pub async fn close_session(&self, request: CloseSessionRequest) -> Result<CloseSessionResponse, TxnError> {
+    pub async fn close_session(
+        &self,
+        request: CloseSessionRequest,
+    ) -> Result<CloseSessionResponse, TxnError> {
         match self.session_txn(SessionKind::Close(request), 0).await? {
             SessionResultKind::Close(closed) => Ok(closed),
             _ => Err(not_understood()),
@@ -60,11 +67,30 @@ impl Node {
         }
     }
 
-    async fn session_txn(&self, kind: SessionKind, owner: u64) -> Result<SessionResultKind, TxnError> {
-        let operation = Kind::Session(SessionOperation { kind: Some(kind), owner });
-        let operations = vec![Operation { kind: Some(operation) }];
-        let answer = self.system_txn(TxnRequest { operations, ..TxnRequest::default() }).await?;
-        match answer.results.into_iter().next().and_then(|result| result.kind) {
+    async fn session_txn(
+        &self,
+        kind: SessionKind,
+        owner: u64,
+    ) -> Result<SessionResultKind, TxnError> {
+        let operation = Kind::Session(SessionOperation {
+            kind: Some(kind),
+            owner,
+        });
+        let operations = vec![Operation {
+            kind: Some(operation),
+        }];
+        let answer = self
+            .system_txn(TxnRequest {
+                operations,
+                ..TxnRequest::default()
+            })
+            .await?;
+        match answer
+            .results
+            .into_iter()
+            .next()
+            .and_then(|result| result.kind)
+        {
             Some(ResultKind::Session(SessionResult { kind: Some(result) })) => Ok(result),
             _ => Err(not_understood()),
         }
@@ -78,10 +104,17 @@ impl Node {
         let id = SessionId(session_id);
         for consistency in [Consistency::Local, Consistency::Linearizable] {
             let (txn, _) = self.read(consistency).await?;
-            let unreadable =
-                |error| TxnError::not_committed(reason::STORAGE, format!("cannot read the session: {error}"));
+            let unreadable = |error| {
+                TxnError::not_committed(
+                    reason::STORAGE,
+                    format!("cannot read the session: {error}"),
+                )
+            };
             if let Some(entry) = txn.get(TREE, &id.owner_key()).map_err(unreadable)? {
-                let owner = entry.value.as_slice().and_then(|bytes| bytes.try_into().ok());
+                let owner = entry
+                    .value
+                    .as_slice()
+                    .and_then(|bytes| bytes.try_into().ok());
                 return Ok(owner.map_or(u64::MAX, u64::from_le_bytes));
             }
             if txn.get(TREE, &id.key()).map_err(unreadable)?.is_some() {
@@ -94,5 +127,8 @@ impl Node {
 
 /// The result does not match the session operation, because of a bug or a leader of another version.
 fn not_understood() -> TxnError {
-    TxnError::unknown(reason::OTHER, "unexpected response to a session request; does the leader run another version?")
+    TxnError::unknown(
+        reason::OTHER,
+        "unexpected response to a session request; does the leader run another version?",
+    )
 }

@@ -15,18 +15,31 @@ use crate::raft::core::RaftRole;
 use crate::types::to_log_id;
 
 pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
-    log_id.map(|log_id| Position { term: log_id.term.0, index: log_id.index.0 })
+    log_id.map(|log_id| Position {
+        term: log_id.term.0,
+        index: log_id.index.0,
+    })
 }
 
 /// Builds the status from local information only.
 pub(crate) fn of(node: &Node) -> NodeStatus {
     let (engine, core) = (node.engine(), node.core());
-    let (identity, counters, log, applied) = (engine.identity(), engine.status(), engine.log_state(), engine.applied());
+    let (identity, counters, log, applied) = (
+        engine.identity(),
+        engine.status(),
+        engine.log_state(),
+        engine.applied(),
+    );
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
     let id = identity.raft_id.0;
-    let hangs = counters.pending_sync_age.is_some_and(|age| age > core.config.election_timeout.end * 2);
-    let waits_for = counters.waits_for.map(Shortage::words).or(hangs.then_some("its disk: a sync hangs"));
+    let hangs = counters
+        .pending_sync_age
+        .is_some_and(|age| age > core.config.election_timeout.end * 2);
+    let waits_for = counters
+        .waits_for
+        .map(Shortage::words)
+        .or(hangs.then_some("its disk: a sync hangs"));
     // A core that is blocked on the disk still reports itself as elected after another node has taken over.
     let deposed = waits_for.is_some() && core.is_elected() && !core.leads_a_quorum();
     let leader = node.core().leader().filter(|_| !deposed);
@@ -42,14 +55,19 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
     let damaged = engine.damaged();
     let (page_count, free_pages) = count_pages(engine, &counters);
     let stopped = counters.failed.is_some() || matches!(core.role(), RaftRole::Stopped { .. });
-    let working = !stopped && waits_for.is_none() && !core.was_removed() && node.seeding().progress().is_none();
+    let working = !stopped
+        && waits_for.is_none()
+        && !core.was_removed()
+        && node.seeding().progress().is_none();
     NodeStatus {
         name: identity.name,
         raft_id: id,
         address: identity.advertise,
         role: role.into(),
         term: metrics.current_term,
-        leader: leader.as_ref().map_or_else(String::new, |leader| leader.name.clone()),
+        leader: leader
+            .as_ref()
+            .map_or_else(String::new, |leader| leader.name.clone()),
         leader_address: leader.map_or_else(String::new, |leader| leader.address),
         cluster_id: identity.cluster_id.to_string(),
         database_id: engine.database_id().to_string(),
@@ -85,21 +103,37 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         damaged: counters.damage.open,
         damage_found: counters.damage.found,
         damage_repaired: counters.damage.repaired,
-        damage: damaged.iter().take(DAMAGE_LISTED).map(|damage| format!("{}: {}", damage.part, damage.what)).collect(),
+        damage: damaged
+            .iter()
+            .take(DAMAGE_LISTED)
+            .map(|damage| format!("{}: {}", damage.part, damage.what))
+            .collect(),
         scrub_passes: counters.scrub.passes,
         scrub_done_bytes: counters.scrub.running.map_or(0, |(done, _)| done),
         scrub_total_bytes: counters.scrub.running.map_or(0, |(_, total)| total),
-        scrub_pass_seconds: counters.scrub.expected_pass.map_or(0, |pass| pass.as_secs().max(1)),
-        scrub_finished_at: counters.scrub.last.and_then(|last| seconds(last.finished_at?)),
-        seeding: node.seeding().progress().map(|(received_bytes, total_bytes)| Seeding {
-            from: node.seeding().source().unwrap_or_default(),
-            received_bytes,
-            total_bytes,
-        }),
+        scrub_pass_seconds: counters
+            .scrub
+            .expected_pass
+            .map_or(0, |pass| pass.as_secs().max(1)),
+        scrub_finished_at: counters
+            .scrub
+            .last
+            .and_then(|last| seconds(last.finished_at?)),
+        seeding: node
+            .seeding()
+            .progress()
+            .map(|(received_bytes, total_bytes)| Seeding {
+                from: node.seeding().source().unwrap_or_default(),
+                received_bytes,
+                total_bytes,
+            }),
         seedings_begun: node.seeding().begun(),
         seedings_resumed: node.seeding().resumed(),
         seedings_served: node.inner.seed_pace.streams(),
-        aim: membership.get_node(&id).map_or(Aim::Unspecified, |node| aim_to_wire(node.aim)).into(),
+        aim: membership
+            .get_node(&id)
+            .map_or(Aim::Unspecified, |node| aim_to_wire(node.aim))
+            .into(),
         working: Some(working),
         clock_micros: Some(crate::leader::merger::WallClock::system().micros()),
     }
@@ -115,7 +149,8 @@ fn count_pages(engine: &Engine, counters: &EngineStatus) -> (u64, u64) {
     }
     let snapshot = engine.read();
     let page_count = snapshot.view().superblock.page_count;
-    let free_pages = Allocator::load(&snapshot, page_count).map_or(0, |allocator| allocator.free_pages());
+    let free_pages =
+        Allocator::load(&snapshot, page_count).map_or(0, |allocator| allocator.free_pages());
     (page_count.into(), free_pages.into())
 }
 
@@ -123,10 +158,18 @@ fn count_pages(engine: &Engine, counters: &EngineStatus) -> (u64, u64) {
 const DAMAGE_LISTED: usize = 10;
 
 fn seconds(time: SystemTime) -> Option<u64> {
-    time.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs())
+    time.duration_since(SystemTime::UNIX_EPOCH)
+        .ok()
+        .map(|since| since.as_secs())
 }
 
-fn state_text(node: &Node, role: Role, failed: Option<String>, waits_for: Option<&str>, damaged: &[Damage]) -> String {
+fn state_text(
+    node: &Node,
+    role: Role,
+    failed: Option<String>,
+    waits_for: Option<&str>,
+    damaged: &[Damage],
+) -> String {
     if let Some(why) = failed {
         return format!("stopped: {why}");
     }
@@ -140,8 +183,15 @@ fn state_text(node: &Node, role: Role, failed: Option<String>, waits_for: Option
         return format!("waits for {what}");
     }
     if let Some((received, total)) = node.seeding().progress() {
-        let from = node.seeding().source().unwrap_or_else(|| "no source yet".to_owned());
-        let of = if total == 0 { String::new() } else { format!(" of about {}", total >> 20) };
+        let from = node
+            .seeding()
+            .source()
+            .unwrap_or_else(|| "no source yet".to_owned());
+        let of = if total == 0 {
+            String::new()
+        } else {
+            format!(" of about {}", total >> 20)
+        };
         return format!("seeding from {from}, {}{of} MiB received", received >> 20);
     }
     if let Some(why) = crate::cluster::elections::trouble(node.core()) {

@@ -20,8 +20,15 @@ impl Node {
         let core = self.core();
         loop {
             let known = self.wait_for_leader().await;
-            let Leadership::Following { leader: Some(leader), .. } = &known else { return Ok(known) };
-            if core.leader_contact.silent_for() < core.config.heartbeat_interval * SILENT_HEARTBEATS {
+            let Leadership::Following {
+                leader: Some(leader),
+                ..
+            } = &known
+            else {
+                return Ok(known);
+            };
+            if core.leader_contact.silent_for() < core.config.heartbeat_interval * SILENT_HEARTBEATS
+            {
                 return Ok(known);
             }
             let answer = tokio::select! {
@@ -44,7 +51,10 @@ impl Node {
     /// transfers leadership if `hand_over` is set. The node still serves reads, and forwards to the next leader.
     pub async fn resign(&self, hand_over: bool) {
         self.inner.merger.freeze(true);
-        if tokio::time::timeout(DRAIN, self.inner.merger.drained()).await.is_err() {
+        if tokio::time::timeout(DRAIN, self.inner.merger.drained())
+            .await
+            .is_err()
+        {
             tracing::warn!("transactions are in flight without an outcome");
         }
         if hand_over {

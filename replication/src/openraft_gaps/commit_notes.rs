@@ -40,7 +40,10 @@ impl CommitNotes {
 }
 
 /// Returns the next request to send. `input` must be fused, because it may end while a note is held.
-pub(crate) async fn next_request<S>(input: &mut S, wanted: &Notify) -> Option<AppendEntriesRequest<TypeConfig>>
+pub(crate) async fn next_request<S>(
+    input: &mut S,
+    wanted: &Notify,
+) -> Option<AppendEntriesRequest<TypeConfig>>
 where
     S: FusedStream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
@@ -78,9 +81,17 @@ mod tests {
     fn append_request(entries: u64, commit: u64) -> AppendEntriesRequest<TypeConfig> {
         let log_id = |index| RaftLogId::new(CommittedLeaderId::new(1), index);
         AppendEntriesRequest {
-            vote: RaftVote::from_leader_id(LeaderId { term: 1, voted_for: 1 }, true),
+            vote: RaftVote::from_leader_id(
+                LeaderId {
+                    term: 1,
+                    voted_for: 1,
+                },
+                true,
+            ),
             prev_log_id: Some(log_id(commit)),
-            entries: (1..=entries).map(|number| Entry::new(log_id(commit + number), EntryBody::Blank)).collect(),
+            entries: (1..=entries)
+                .map(|number| Entry::new(log_id(commit + number), EntryBody::Blank))
+                .collect(),
             leader_commit: Some(log_id(commit)),
         }
     }
@@ -90,7 +101,11 @@ mod tests {
         let (sender, mut input) = mpsc::unbounded();
         let notes = CommitNotes::default();
         let wanted = notes.of(RaftId(1));
-        let send = |entries, commit| sender.unbounded_send(append_request(entries, commit)).expect("open");
+        let send = |entries, commit| {
+            sender
+                .unbounded_send(append_request(entries, commit))
+                .expect("open")
+        };
 
         send(0, 5);
         let begun = tokio::time::Instant::now();
@@ -102,21 +117,38 @@ mod tests {
         send(1, 7);
         send(1, 8);
         for commit in [7, 8] {
-            let request = next_request(&mut input, &wanted).now_or_never().expect("at once").expect("open");
-            assert_eq!((request.entries.len(), request.leader_commit.map(|at| at.index())), (1, Some(commit)));
+            let request = next_request(&mut input, &wanted)
+                .now_or_never()
+                .expect("at once")
+                .expect("open");
+            assert_eq!(
+                (
+                    request.entries.len(),
+                    request.leader_commit.map(|at| at.index())
+                ),
+                (1, Some(commit))
+            );
         }
 
         send(0, 9);
         notes.wanted(RaftId(2));
-        assert!(next_request(&mut input, &wanted).now_or_never().is_none(), "another peer asked");
+        assert!(
+            next_request(&mut input, &wanted).now_or_never().is_none(),
+            "another peer asked"
+        );
         send(0, 10);
         notes.wanted(RaftId(1));
-        let released = next_request(&mut input, &wanted).now_or_never().expect("at once").expect("open");
+        let released = next_request(&mut input, &wanted)
+            .now_or_never()
+            .expect("at once")
+            .expect("open");
         assert_eq!(released.leader_commit.map(|at| at.index()), Some(10));
 
         send(0, 11);
         drop(sender);
-        let last = next_request(&mut input, &wanted).await.expect("the held note is sent");
+        let last = next_request(&mut input, &wanted)
+            .await
+            .expect("the held note is sent");
         assert_eq!(last.leader_commit.map(|at| at.index()), Some(11));
         assert!(next_request(&mut input, &wanted).await.is_none());
     }

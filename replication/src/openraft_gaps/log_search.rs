@@ -29,19 +29,34 @@ pub(crate) struct VoterLogEnds(Mutex<Election>);
 
 impl VoterLogEnds {
     /// Records a vote in `term` from a peer whose log ends at `theirs`. This node's log ended at `own`.
-    pub(crate) fn voted(&self, term: Term, own: Option<LogId>, peer: RaftId, theirs: Option<LogId>) {
+    pub(crate) fn voted(
+        &self,
+        term: Term,
+        own: Option<LogId>,
+        peer: RaftId,
+        theirs: Option<LogId>,
+    ) {
         let mut election = self.0.lock();
         if term < election.term {
             return;
         }
         if term > election.term {
-            *election = Election { term, own, others: HashMap::new() };
+            *election = Election {
+                term,
+                own,
+                others: HashMap::new(),
+            };
         }
         election.others.insert(peer, theirs);
     }
 
     /// The leader's last entry before `term` that the peer may have. `log` looks up the leader's log ids.
-    pub(crate) fn place(&self, term: Term, peer: RaftId, log: impl Fn(LogIndex) -> Option<LogId>) -> Option<LogId> {
+    pub(crate) fn place(
+        &self,
+        term: Term,
+        peer: RaftId,
+        log: impl Fn(LogIndex) -> Option<LogId>,
+    ) -> Option<LogId> {
         let election = self.0.lock();
         let own = election.own.filter(|_| election.term == term)?;
         match election.others.get(&peer) {
@@ -63,13 +78,18 @@ impl AckSkew {
     pub(crate) fn give(&self, asked: Instant, now: Instant) {
         let mut last = self.0.lock();
         let age = now - asked;
-        let others = last.filter(|(given, _)| now - *given <= age).map_or(Duration::ZERO, |(_, others)| others);
+        let others = last
+            .filter(|(given, _)| now - *given <= age)
+            .map_or(Duration::ZERO, |(_, others)| others);
         *last = Some((now, age.max(others)));
     }
 
     /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement.
     pub(crate) fn before(&self, seen: Instant) -> Duration {
-        self.0.lock().filter(|(given, _)| seen <= *given).map_or(Duration::ZERO, |(_, age)| age)
+        self.0
+            .lock()
+            .filter(|(given, _)| seen <= *given)
+            .map_or(Duration::ZERO, |(_, age)| age)
     }
 }
 
@@ -103,8 +123,16 @@ mod tests {
         assert_eq!(place(Some(LogId::new(4, 199))), Some(LogId::new(4, 199)));
         assert_eq!(place(Some(LogId::new(4, 150))), Some(LogId::new(4, 150)));
         assert_eq!(place(Some(LogId::new(3, 99))), Some(LogId::new(3, 99)));
-        assert_eq!(place(Some(LogId::new(3, 300))), Some(LogId::new(4, 199)), "a longer log may include the leader's");
-        assert_eq!(place(Some(LogId::new(3, 150))), None, "its last entry is not in the leader's log");
+        assert_eq!(
+            place(Some(LogId::new(3, 300))),
+            Some(LogId::new(4, 199)),
+            "a longer log may include the leader's"
+        );
+        assert_eq!(
+            place(Some(LogId::new(3, 150))),
+            None,
+            "its last entry is not in the leader's log"
+        );
         assert_eq!(place(None), None, "it has nothing");
     }
 
@@ -115,8 +143,17 @@ mod tests {
         ends.voted(TERM, Some(LogId::new(4, 199)), RaftId(3), None);
         assert_eq!(ends.place(TERM, PEER, log), Some(LogId::new(4, 199)));
         assert_eq!(ends.place(Term(6), PEER, log), None);
-        ends.voted(Term(4), Some(LogId::new(3, 99)), PEER, Some(LogId::new(3, 98)));
-        assert_eq!(ends.place(TERM, PEER, log), Some(LogId::new(4, 199)), "a late answer of an earlier election");
+        ends.voted(
+            Term(4),
+            Some(LogId::new(3, 99)),
+            PEER,
+            Some(LogId::new(3, 98)),
+        );
+        assert_eq!(
+            ends.place(TERM, PEER, log),
+            Some(LogId::new(4, 199)),
+            "a late answer of an earlier election"
+        );
         ends.voted(Term(6), Some(LogId::new(5, 209)), RaftId(3), None);
         assert_eq!(ends.place(TERM, PEER, log), None);
         assert_eq!(ends.place(Term(6), PEER, log), Some(LogId::new(5, 209)));

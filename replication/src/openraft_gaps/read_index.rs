@@ -73,7 +73,11 @@ struct RoundState {
 /// The network, as quorum rounds use it.
 pub(crate) trait Probe: Send + Sync + 'static {
     /// Asks node `id` whether it accepts the leader of `vote`. Returns `None` without a usable response.
-    fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> impl Future<Output = Option<bool>> + Send;
+    fn accepts_leader(
+        &self,
+        id: RaftId,
+        vote: RaftVote,
+    ) -> impl Future<Output = Option<bool>> + Send;
 }
 
 /// The quorum rounds of this node.
@@ -101,17 +105,28 @@ pub(crate) struct Witness {
 impl Witness {
     /// Whether it and the leader of `vote` are a quorum for that vote.
     pub(crate) fn completes_quorum(&self, vote: RaftVote, voter_sets: &[BTreeSet<u64>]) -> bool {
-        self.vote == vote && is_quorum(voter_sets, |id| id == self.id.0 || id == vote.leader_id.voted_for)
+        self.vote == vote
+            && is_quorum(voter_sets, |id| {
+                id == self.id.0 || id == vote.leader_id.voted_for
+            })
     }
 }
 
 fn is_quorum(voter_sets: &[BTreeSet<u64>], accepts: impl Fn(u64) -> bool) -> bool {
-    voter_sets.iter().all(|voters| voters.iter().filter(|id| accepts(**id)).count() > voters.len() / 2)
+    voter_sets
+        .iter()
+        .all(|voters| voters.iter().filter(|id| accepts(**id)).count() > voters.len() / 2)
 }
 
 impl<P: Probe> Rounds<P> {
     pub(crate) fn new(this: u64, peers: Arc<P>, answer_limit: Duration) -> Self {
-        Self { this, peers, state: Mutex::default(), answers: watch::Sender::new(()), answer_limit }
+        Self {
+            this,
+            peers,
+            state: Mutex::default(),
+            answers: watch::Sender::new(()),
+            answer_limit,
+        }
     }
 
     /// Begins a round and waits until a quorum of each of `voter_sets` has accepted a new probe. Probing stops at
@@ -127,7 +142,13 @@ impl<P: Probe> Rounds<P> {
             state.begun += 1;
             ((vote, state.begun), state.spare.clone())
         };
-        let others = || voter_sets.iter().flatten().copied().filter(|id| *id != self.this);
+        let others = || {
+            voter_sets
+                .iter()
+                .flatten()
+                .copied()
+                .filter(|id| *id != self.this)
+        };
         self.probe(others().filter(|id| !spare.contains(id)), round, deadline);
         if let Ok(decided) = timeout(WIDEN_AFTER, self.decision(round, voter_sets)).await {
             return decided;
@@ -137,7 +158,10 @@ impl<P: Probe> Rounds<P> {
     }
 
     pub(crate) fn confirmed_within(&self, time: Duration) -> bool {
-        self.state.lock().confirmed_at.is_some_and(|at| at.elapsed() < time)
+        self.state
+            .lock()
+            .confirmed_at
+            .is_some_and(|at| at.elapsed() < time)
     }
 
     fn probe(self: &Arc<Self>, peers: impl Iterator<Item = u64>, round: Round, deadline: Instant) {
@@ -146,7 +170,11 @@ impl<P: Probe> Rounds<P> {
             let asked = state.nodes.entry(id).or_default();
             // A probe for a later round counts for this one too.
             let newest = [asked.wanted.map(|(wanted, _)| wanted), asked.accepted];
-            if newest.iter().flatten().any(|(_, number)| *number >= round.1) {
+            if newest
+                .iter()
+                .flatten()
+                .any(|(_, number)| *number >= round.1)
+            {
                 continue;
             }
             asked.wanted = Some((round, deadline));
@@ -168,9 +196,17 @@ impl<P: Probe> Rounds<P> {
         }
     }
 
-    fn decided(&self, (vote, number): Round, voter_sets: &[BTreeSet<u64>]) -> Option<Result<(), Deposed>> {
+    fn decided(
+        &self,
+        (vote, number): Round,
+        voter_sets: &[BTreeSet<u64>],
+    ) -> Option<Result<(), Deposed>> {
         let mut state = self.state.lock();
-        if state.nodes.values().any(|asked| asked.refused == Some(vote)) {
+        if state
+            .nodes
+            .values()
+            .any(|asked| asked.refused == Some(vote))
+        {
             return Some(Err(Deposed));
         }
         let accepts = |id: &u64| {
@@ -180,7 +216,12 @@ impl<P: Probe> Rounds<P> {
         if !is_quorum(voter_sets, |id| accepts(&id)) {
             return None;
         }
-        state.spare = voter_sets.iter().flatten().copied().filter(|id| !accepts(id)).collect();
+        state.spare = voter_sets
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|id| !accepts(id))
+            .collect();
         state.confirmed_at = Some(Instant::now());
         Some(Ok(()))
     }
@@ -196,8 +237,13 @@ impl<P: Probe> Rounds<P> {
 
     async fn ask(self: Arc<Self>, id: u64) {
         while let Some(round) = self.next(id) {
-            let accepts =
-                timeout(self.answer_limit, self.peers.accepts_leader(RaftId(id), round.0)).await.ok().flatten();
+            let accepts = timeout(
+                self.answer_limit,
+                self.peers.accepts_leader(RaftId(id), round.0),
+            )
+            .await
+            .ok()
+            .flatten();
             let Some(accepts) = accepts else {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
@@ -228,7 +274,13 @@ mod tests {
 
     impl Probe for OnePeer {
         async fn accepts_leader(&self, id: RaftId, _: RaftVote) -> Option<bool> {
-            Some(self.0.subscribe().wait_for(|responding| *responding == id.0).await.is_ok())
+            Some(
+                self.0
+                    .subscribe()
+                    .wait_for(|responding| *responding == id.0)
+                    .await
+                    .is_ok(),
+            )
         }
     }
 
@@ -236,14 +288,32 @@ mod tests {
     fn a_witness_counts_only_as_one_voter_of_the_same_vote() {
         let leader = RaftVote::new_committed(5, 1);
         let completes = |id, vote, sets: &[&[u64]]| {
-            let sets: Vec<_> = sets.iter().map(|set| set.iter().copied().collect()).collect();
-            Witness { id: RaftId(id), vote }.completes_quorum(leader, &sets)
+            let sets: Vec<_> = sets
+                .iter()
+                .map(|set| set.iter().copied().collect())
+                .collect();
+            Witness {
+                id: RaftId(id),
+                vote,
+            }
+            .completes_quorum(leader, &sets)
         };
-        assert!(completes(2, leader, &[&[1, 2, 3]]) && completes(2, leader, &[&[1, 2, 3], &[1, 2, 4]]));
-        for other in [RaftVote::new_committed(4, 1), RaftVote::new_committed(6, 3), RaftVote::new(6, 2)] {
+        assert!(
+            completes(2, leader, &[&[1, 2, 3]]) && completes(2, leader, &[&[1, 2, 3], &[1, 2, 4]])
+        );
+        for other in [
+            RaftVote::new_committed(4, 1),
+            RaftVote::new_committed(6, 3),
+            RaftVote::new(6, 2),
+        ] {
             assert!(!completes(2, other, &[&[1, 2, 3]]), "{other}");
         }
-        for sets in [&[&[1, 3, 4][..]][..], &[&[2, 3, 4]], &[&[1, 2, 3, 4]], &[&[1, 2, 3], &[1, 3, 4]]] {
+        for sets in [
+            &[&[1, 3, 4][..]][..],
+            &[&[2, 3, 4]],
+            &[&[1, 2, 3, 4]],
+            &[&[1, 2, 3], &[1, 3, 4]],
+        ] {
             assert!(!completes(2, leader, sets), "{sets:?}");
         }
         assert!(!completes(1, leader, &[&[1, 2, 3]]));
@@ -251,16 +321,30 @@ mod tests {
 
     #[tokio::test]
     async fn a_round_turns_to_the_spare_voter_when_the_previous_quorum_is_silent() {
-        let (peers, limit) = (Arc::new(OnePeer(watch::Sender::new(2))), Duration::from_secs(60));
-        let (rounds, voters) = (Arc::new(Rounds::new(1, peers.clone(), limit)), [BTreeSet::from([1, 2, 3])]);
+        let (peers, limit) = (
+            Arc::new(OnePeer(watch::Sender::new(2))),
+            Duration::from_secs(60),
+        );
+        let (rounds, voters) = (
+            Arc::new(Rounds::new(1, peers.clone(), limit)),
+            [BTreeSet::from([1, 2, 3])],
+        );
         for (responding, spare, probed_at_first) in [(2, 3, 2), (3, 2, 1), (2, 3, 1)] {
             peers.0.send_replace(responding);
-            let round = rounds.confirm(RaftVote::new_committed(1, 1), &voters, Instant::now() + limit);
+            let round = rounds.confirm(
+                RaftVote::new_committed(1, 1),
+                &voters,
+                Instant::now() + limit,
+            );
             let mut round = std::pin::pin!(round);
             assert!(futures::poll!(&mut round).is_pending());
             let probed = {
                 let state = rounds.state.lock();
-                state.nodes.values().filter(|peer| peer.wanted.is_some_and(|(round, _)| round.1 == state.begun)).count()
+                state
+                    .nodes
+                    .values()
+                    .filter(|peer| peer.wanted.is_some_and(|(round, _)| round.1 == state.begun))
+                    .count()
             };
             assert_eq!(probed, probed_at_first);
             assert_eq!(timeout(limit, round).await, Ok(Ok(())));

@@ -31,7 +31,11 @@ impl Silence {
 
     pub(crate) fn set(&self, silent: bool) {
         if self.0.swap(silent, Ordering::Relaxed) != silent {
-            let what = if silent { "falls silent, so that another can be elected" } else { "resumes sending" };
+            let what = if silent {
+                "falls silent, so that another can be elected"
+            } else {
+                "resumes sending"
+            };
             tracing::warn!("no quorum answers this leader: it {what}");
         }
     }
@@ -44,14 +48,22 @@ pub(crate) struct QuorumLoss(Option<Instant>);
 impl QuorumLoss {
     /// Whether to be silent at `now`. `answers` is whether a quorum responds; `longest` is the maximum election
     /// timeout.
-    pub(crate) fn is_silent(&mut self, now: Instant, leads: bool, answers: bool, longest: Duration) -> bool {
+    pub(crate) fn is_silent(
+        &mut self,
+        now: Instant,
+        leads: bool,
+        answers: bool,
+        longest: Duration,
+    ) -> bool {
         if !leads || answers {
             self.0 = None;
             return false;
         }
         let since = now - *self.0.get_or_insert(now);
         let (quiet, loud) = (longest * 5 / 2, longest);
-        since.checked_sub(loud).is_some_and(|past| past.as_nanos() % (quiet + loud).as_nanos() < quiet.as_nanos())
+        since
+            .checked_sub(loud)
+            .is_some_and(|past| past.as_nanos() % (quiet + loud).as_nanos() < quiet.as_nanos())
     }
 }
 
@@ -65,10 +77,17 @@ mod tests {
     #[test]
     fn a_leader_without_a_quorum_alternates_between_silence_and_sending() {
         let (mut loss, start) = (QuorumLoss::default(), Instant::now());
-        let silent: Vec<bool> =
-            (0..9).map(|half| loss.is_silent(start + LONGEST / 2 * half, true, false, LONGEST)).collect();
-        assert_eq!(silent, [false, false, true, true, true, true, true, false, false]);
-        assert!(loss.is_silent(start + LONGEST * 9 / 2, true, false, LONGEST), "and again");
+        let silent: Vec<bool> = (0..9)
+            .map(|half| loss.is_silent(start + LONGEST / 2 * half, true, false, LONGEST))
+            .collect();
+        assert_eq!(
+            silent,
+            [false, false, true, true, true, true, true, false, false]
+        );
+        assert!(
+            loss.is_silent(start + LONGEST * 9 / 2, true, false, LONGEST),
+            "and again"
+        );
     }
 
     #[test]
@@ -78,7 +97,10 @@ mod tests {
             loss.is_silent(start, true, false, LONGEST);
             assert!(loss.is_silent(start + LONGEST * 2, true, false, LONGEST));
             assert!(!loss.is_silent(start + LONGEST * 2, leads, answers, LONGEST));
-            assert!(!loss.is_silent(start + LONGEST * 2, true, false, LONGEST), "counted from here");
+            assert!(
+                !loss.is_silent(start + LONGEST * 2, true, false, LONGEST),
+                "counted from here"
+            );
             loss = QuorumLoss::default();
         }
     }

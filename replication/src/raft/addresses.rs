@@ -10,9 +10,18 @@ use parking_lot::Mutex;
 /// Otherwise returns it unchanged. Connecting to such a name might always reach the same node.
 pub async fn resolve_all(address: &str, limit: Duration) -> Vec<String> {
     let found = tokio::time::timeout(limit, tokio::net::lookup_host(address)).await;
-    let found: BTreeSet<String> =
-        found.ok().and_then(Result::ok).into_iter().flatten().map(|place| place.to_string()).collect();
-    if found.len() > 1 { found.into_iter().collect() } else { vec![address.to_owned()] }
+    let found: BTreeSet<String> = found
+        .ok()
+        .and_then(Result::ok)
+        .into_iter()
+        .flatten()
+        .map(|place| place.to_string())
+        .collect();
+    if found.len() > 1 {
+        found.into_iter().collect()
+    } else {
+        vec![address.to_owned()]
+    }
 }
 
 /// The maximum number of hints, which is more than any cluster has members.
@@ -31,7 +40,10 @@ pub(crate) struct AddressBook {
 
 impl AddressBook {
     pub(crate) fn new(configured: Vec<String>) -> Self {
-        Self { configured, ..Self::default() }
+        Self {
+            configured,
+            ..Self::default()
+        }
     }
 
     /// The discovered address of a member, if any.
@@ -84,13 +96,21 @@ pub(crate) fn is_address(text: &str) -> bool {
 }
 
 pub(crate) fn check_address(address: &str) -> Result<(), String> {
-    let wrong =
-        |why: &str| Err(format!("`{}` is not HOST:PORT: {why}; an example: 127.0.0.1:7001", address.escape_default()));
-    let Some((host, port)) = address.rsplit_once(':') else { return wrong("there is no colon") };
+    let wrong = |why: &str| {
+        Err(format!(
+            "`{}` is not HOST:PORT: {why}; an example: 127.0.0.1:7001",
+            address.escape_default()
+        ))
+    };
+    let Some((host, port)) = address.rsplit_once(':') else {
+        return wrong("there is no colon");
+    };
     if host.is_empty() || address.len() > crate::types::codec::MAX_TEXT_BYTES {
         return wrong("the host is empty, or too long");
     }
-    if host.contains(|c: char| matches!(c, '/' | '@' | '?' | '#') || c.is_whitespace() || c.is_control()) {
+    if host.contains(|c: char| {
+        matches!(c, '/' | '@' | '?' | '#') || c.is_whitespace() || c.is_control()
+    }) {
         return wrong("the host contains an invalid character");
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
@@ -110,7 +130,10 @@ mod tests {
     #[tokio::test]
     async fn a_single_address_is_returned_unchanged() {
         for address in ["127.0.0.1:7001", "[::1]:7001", "no port"] {
-            assert_eq!(resolve_all(address, Duration::from_secs(5)).await, [address]);
+            assert_eq!(
+                resolve_all(address, Duration::from_secs(5)).await,
+                [address]
+            );
         }
     }
 
@@ -118,7 +141,10 @@ mod tests {
     fn hints_are_bounded_and_forgotten_once_there_is_a_leader() {
         let places = AddressBook::new(vec!["configured:1".to_owned()]);
         places.add_hints(vec!["http://x".to_owned(), "hint:1".to_owned()]);
-        assert_eq!(places.all(), BTreeSet::from(["configured:1".to_owned(), "hint:1".to_owned()]));
+        assert_eq!(
+            places.all(),
+            BTreeSet::from(["configured:1".to_owned(), "hint:1".to_owned()])
+        );
         places.add_hints((1..1000).map(|port| format!("many:{port}")).collect());
         assert_eq!(places.all().len(), MAX_HINTS + 1);
         places.settled();

@@ -17,7 +17,11 @@ pub(crate) struct Budget {
 impl Budget {
     /// Allows about `limit` bytes in flight.
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, sent: Mutex::default(), freed: Notify::new() }
+        Self {
+            limit,
+            sent: Mutex::default(),
+            freed: Notify::new(),
+        }
     }
 
     /// Waits until `bytes` fit, then reserves them. Only one task may wait at a time.
@@ -50,7 +54,11 @@ impl Budget {
 
     /// As [`Self::oldest`], unless that request has no frames.
     pub(crate) fn oldest_with_frames(&self) -> Option<Instant> {
-        self.sent.lock().front().filter(|(bytes, _)| *bytes > 0).map(|(_, sent)| *sent)
+        self.sent
+            .lock()
+            .front()
+            .filter(|(bytes, _)| *bytes > 0)
+            .map(|(_, sent)| *sent)
     }
 
     /// When the oldest request without an answer was sent.

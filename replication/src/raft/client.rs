@@ -20,11 +20,16 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
+use openraft::network::{
+    RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::mpsc;
@@ -54,13 +59,33 @@ pub struct Network {
 impl Network {
     /// Creates a factory that uses the connections in `peers`.
     #[must_use]
-    pub fn new(engine: Engine, peers: Arc<Peers>, config: NodeConfig, holds: SeedHolds, notes: CommitNotes) -> Self {
-        Self { shared: Arc::new(ClientContext { engine, peers, config, holds, notes }) }
+    pub fn new(
+        engine: Engine,
+        peers: Arc<Peers>,
+        config: NodeConfig,
+        holds: SeedHolds,
+        notes: CommitNotes,
+    ) -> Self {
+        Self {
+            shared: Arc::new(ClientContext {
+                engine,
+                peers,
+                config,
+                holds,
+                notes,
+            }),
+        }
     }
 
     fn peer(&self, target: u64, node: &NodeInfo, lane: Lane) -> Peer {
         self.shared.peers.note_address(RaftId(target), node);
-        Peer { target: RaftId(target), lane, shared: Arc::clone(&self.shared), failed_opens: 0, search: Search::Begins }
+        Peer {
+            target: RaftId(target),
+            lane,
+            shared: Arc::clone(&self.shared),
+            failed_opens: 0,
+            search: Search::Begins,
+        }
     }
 }
 
@@ -120,11 +145,19 @@ pub(super) fn rpc_error(status: &Status) -> RpcError {
 
 impl Peer {
     pub(super) fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
-        self.shared.peers.client(self.target, lane).map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+        self.shared
+            .peers
+            .client(self.target, lane)
+            .map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
     pub(super) fn timeout(&self, action: RPCTypes, timeout: Duration) -> RpcError {
-        RPCError::Timeout(Timeout { action, id: self.shared.peers.this().0, target: self.target.0, timeout })
+        RPCError::Timeout(Timeout {
+            action,
+            id: self.shared.peers.this().0,
+            target: self.target.0,
+            timeout,
+        })
     }
 
     pub(super) async fn limited<T>(
@@ -148,10 +181,15 @@ impl Peer {
         if !self.shared.peers.silence.is_active() {
             return Ok(());
         }
-        Err(RPCError::Unreachable(Unreachable::from_string("no quorum answers this leader: it keeps silent")))
+        Err(RPCError::Unreachable(Unreachable::from_string(
+            "no quorum answers this leader: it keeps silent",
+        )))
     }
 
-    pub(super) fn append_request(&self, request: &AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
+    pub(super) fn append_request(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> wire::AppendRequest {
         append_to_wire(&self.shared, self.target, request)
     }
 
@@ -169,9 +207,11 @@ impl Peer {
             leader_transfer: rpc.leadership_transfer,
         };
         let response = if pre {
-            self.limited(RPCTypes::Vote, limit, client.pre_vote(request)).await?
+            self.limited(RPCTypes::Vote, limit, client.pre_vote(request))
+                .await?
         } else {
-            self.limited(RPCTypes::Vote, limit, client.vote(request)).await?
+            self.limited(RPCTypes::Vote, limit, client.vote(request))
+                .await?
         };
         let vote = types::vote_from_wire(response.vote).map_err(|status| rpc_error(&status))?;
         let theirs = response.last_log.map(types::log_id_from_wire);
@@ -179,9 +219,16 @@ impl Peer {
             let term = Term(rpc.vote.leader_id.term);
             let of = |log_id: &Option<RaftLogId>| log_id.as_ref().map(types::to_log_id);
             self.shared.peers.promises.voted(self.target, term);
-            self.shared.peers.ends.voted(term, of(&rpc.last_log_id), self.target, of(&theirs));
+            self.shared
+                .peers
+                .ends
+                .voted(term, of(&rpc.last_log_id), self.target, of(&theirs));
         }
-        Ok(VoteResponse { vote, vote_granted: response.granted, last_log_id: theirs })
+        Ok(VoteResponse {
+            vote,
+            vote_granted: response.granted,
+            last_log_id: theirs,
+        })
     }
 }
 
@@ -196,7 +243,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         self.check_silence()?;
         let mut client = self.client(Lane::Control)?;
         let request = self.append_request(&rpc);
-        let response = self.limited(RPCTypes::AppendEntries, option.hard_ttl(), client.heartbeat(request)).await?;
+        let response = self
+            .limited(
+                RPCTypes::AppendEntries,
+                option.hard_ttl(),
+                client.heartbeat(request),
+            )
+            .await?;
         self.shared.note_response(self.target, &response);
         self.shared.check_denial(self.target, &response)?;
         Ok(match append_from_wire(response)? {
@@ -223,7 +276,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 Search::Over => None,
                 // openraft issues search steps without delay, so a timeout means that it is not searching.
                 Search::Begins | Search::Has { .. } => {
-                    match tokio::time::timeout(self.shared.config.heartbeat_interval, input.next()).await {
+                    match tokio::time::timeout(self.shared.config.heartbeat_interval, input.next())
+                        .await
+                    {
                         Ok(Some(first)) => Some(first),
                         Ok(None) => return Ok(futures::stream::empty().boxed()),
                         Err(_) => {
@@ -239,23 +294,29 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 return Ok(futures::stream::iter([Ok(Ok(Some(matching)))]).boxed());
             }
             let input = futures::stream::iter(first).chain(input);
-            let pause = reopen_pause(self.failed_opens).max(self.shared.peers.spaces.pause(self.target.0));
+            let pause =
+                reopen_pause(self.failed_opens).max(self.shared.peers.spaces.pause(self.target.0));
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
             let opened = self.open_stream(input).await;
-            self.failed_opens = if opened.is_ok() { 0 } else { self.failed_opens.saturating_add(1) };
+            self.failed_opens = if opened.is_ok() {
+                0
+            } else {
+                self.failed_opens.saturating_add(1)
+            };
             let answers = opened?;
             let timeout = self.timeout(RPCTypes::AppendEntries, self.shared.config.answer_limit);
-            let stream = futures::stream::unfold((answers, timeout), |(mut answers, timeout)| async move {
-                if answers.ended {
-                    return None;
-                }
-                let answer = answers.next(&timeout).await?;
-                // Responses after a failure are meaningless.
-                answers.ended = !matches!(answer, Ok(Ok(_)));
-                Some((answer, (answers, timeout)))
-            });
+            let stream =
+                futures::stream::unfold((answers, timeout), |(mut answers, timeout)| async move {
+                    if answers.ended {
+                        return None;
+                    }
+                    let answer = answers.next(&timeout).await?;
+                    // Responses after a failure are meaningless.
+                    answers.ended = !matches!(answer, Ok(Ok(_)));
+                    Some((answer, (answers, timeout)))
+                });
             Ok(stream.boxed())
         })
     }
@@ -285,7 +346,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let at_least = snapshot.meta.last_log_id.as_ref().map(types::to_log_id);
         let Some(at_least) = at_least else {
-            return Err(StreamingError::Network(NetworkError::from_string("an empty snapshot is never sent")));
+            return Err(StreamingError::Network(NetworkError::from_string(
+                "an empty snapshot is never sent",
+            )));
         };
         // Replication resumes from this log id, so it must not be purged.
         let hold = self.shared.holds.hold(at_least);
@@ -308,7 +371,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             last_log: req.last_log_id().map(types::log_id_to_wire),
         };
         let limit = option.soft_ttl();
-        let response = self.limited(RPCTypes::TransferLeader, limit, client.transfer_leader(request)).await?;
+        let response = self
+            .limited(
+                RPCTypes::TransferLeader,
+                limit,
+                client.transfer_leader(request),
+            )
+            .await?;
         if response.accepted {
             return Ok(Ok(()));
         }
@@ -335,13 +404,26 @@ impl Peer {
         let mut client = self.client(Lane::Data)?;
         let (sender, receiver) = mpsc::channel(4);
         let budget = Arc::new(Budget::new(self.shared.config.unacknowledged_bytes));
-        let pump = pump(input, sender, Arc::clone(&budget), Arc::clone(&self.shared), self.target);
+        let pump = pump(
+            input,
+            sender,
+            Arc::clone(&budget),
+            Arc::clone(&self.shared),
+            self.target,
+        );
         let pump = AbortOnDrop(tokio::spawn(pump));
         let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
         let call = client.append(ReceiverStream::new(receiver));
         let responses = self.limited(RPCTypes::AppendEntries, limit, call).await?;
         let (target, shared) = (self.target, Arc::clone(&self.shared));
-        Ok(AppendResponses { target, shared, responses, budget, _pump: pump, ended: false })
+        Ok(AppendResponses {
+            target,
+            shared,
+            responses,
+            budget,
+            _pump: pump,
+            ended: false,
+        })
     }
 }
 
@@ -359,7 +441,14 @@ fn append_to_wire(
         frames: request
             .entries
             .iter()
-            .map(|entry| types::frame_to_wire(entry.frame.as_ref().expect("entries are read from the journal")))
+            .map(|entry| {
+                types::frame_to_wire(
+                    entry
+                        .frame
+                        .as_ref()
+                        .expect("entries are read from the journal"),
+                )
+            })
             .collect(),
         committed: request.leader_commit.as_ref().map(types::log_id_to_wire),
     };
@@ -380,7 +469,11 @@ async fn pump<S>(
     let mut input = input.fuse();
     while let Some(request) = next_request(&mut input, &wanted).await {
         let message = append_to_wire(&shared, target, &request);
-        let bytes = message.frames.iter().map(|frame| frame.header.len() + frame.payload.len()).sum();
+        let bytes = message
+            .frames
+            .iter()
+            .map(|frame| frame.header.len() + frame.payload.len())
+            .sum();
         drop(request);
         budget.take(bytes).await;
         if shared.peers.silence.is_active() {
@@ -410,7 +503,12 @@ impl AppendResponses {
             let next = tokio::time::timeout(limit, self.responses.message()).await;
             let Ok(next) = next else {
                 let silent = self.shared.peers.silence.is_active();
-                if silent || self.budget.oldest().is_some_and(|sent| sent.elapsed() >= limit) {
+                if silent
+                    || self
+                        .budget
+                        .oldest()
+                        .is_some_and(|sent| sent.elapsed() >= limit)
+                {
                     return Some(Err(timeout.clone()));
                 }
                 continue;
@@ -426,11 +524,17 @@ impl AppendResponses {
                     }
                     let answer = append_from_wire(response);
                     if let (Ok(Ok(Some(last))), Some(sent)) = (&answer, sent) {
-                        self.shared.peers.timings.acknowledged(self.target, types::to_log_id(last), sent.into_std());
+                        self.shared.peers.timings.acknowledged(
+                            self.target,
+                            types::to_log_id(last),
+                            sent.into_std(),
+                        );
                     }
                     Some(answer)
                 }
-                Ok(Some(_)) => Some(Err(rpc_error(&Status::data_loss("a response without a request")))),
+                Ok(Some(_)) => Some(Err(rpc_error(&Status::data_loss(
+                    "a response without a request",
+                )))),
                 Err(status) => {
                     if status.code() == Code::ResourceExhausted {
                         tracing::warn!(peer = %self.target, why = status.message(), "a peer has no space for frames");
@@ -445,13 +549,15 @@ impl AppendResponses {
 
 pub(super) fn append_from_wire(response: wire::AppendResponse) -> AppendResult {
     Ok(match response.result {
-        Some(append_response::Result::Matching(matching)) => Ok(matching.log_id.map(types::log_id_from_wire)),
+        Some(append_response::Result::Matching(matching)) => {
+            Ok(matching.log_id.map(types::log_id_from_wire))
+        }
         Some(append_response::Result::Conflict(log_id)) => {
             Err(StreamAppendError::Conflict(types::log_id_from_wire(log_id)))
         }
-        Some(append_response::Result::HigherVote(vote)) => {
-            Err(StreamAppendError::HigherVote(types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?))
-        }
+        Some(append_response::Result::HigherVote(vote)) => Err(StreamAppendError::HigherVote(
+            types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?,
+        )),
         None => return Err(rpc_error(&Status::data_loss("an answer without a result"))),
     })
 }
@@ -471,16 +577,22 @@ impl ClientContext {
         self.peers.links.received(peer, response);
         let level = level_of(response.space_level);
         self.peers.spaces.record(peer.0, level);
-        self.peers.spaces.record_available(peer.0, level, response.free_disk_bytes);
+        self.peers
+            .spaces
+            .record_available(peer.0, level, response.free_disk_bytes);
         if let Some(append_response::Result::Matching(matching)) = &response.result {
             let matching = matching.log_id.map(types::plain_log_id_from_wire);
-            self.peers.positions.record(peer, matching, tokio::time::Instant::now());
+            self.peers
+                .positions
+                .record(peer, matching, tokio::time::Instant::now());
         }
     }
 
     /// This node's vote, if it voted for itself. That is the case while it leads.
     pub(super) fn own_vote(&self) -> Option<Vote> {
-        self.engine.vote().filter(|vote| vote.node == Some(self.peers.this()))
+        self.engine
+            .vote()
+            .filter(|vote| vote.node == Some(self.peers.this()))
     }
 
     /// Records that the peer has acknowledged an entry as durable.
@@ -489,13 +601,24 @@ impl ClientContext {
             && let (Some(vote), Some(matched)) = (self.own_vote(), matching.log_id)
         {
             let matched = types::plain_log_id_from_wire(matched);
-            self.peers.promises.acknowledged(peer, vote.term, matched, self.engine.applied().log_id);
+            self.peers.promises.acknowledged(
+                peer,
+                vote.term,
+                matched,
+                self.engine.applied().log_id,
+            );
         }
     }
 
     /// Rejects a conflict at an entry that the peer has acknowledged. openraft assumes that this cannot happen.
-    pub(super) fn check_denial(&self, peer: RaftId, response: &wire::AppendResponse) -> Result<(), RpcError> {
-        let Some(append_response::Result::Conflict(missing)) = &response.result else { return Ok(()) };
+    pub(super) fn check_denial(
+        &self,
+        peer: RaftId,
+        response: &wire::AppendResponse,
+    ) -> Result<(), RpcError> {
+        let Some(append_response::Result::Conflict(missing)) = &response.result else {
+            return Ok(());
+        };
         let missing = types::plain_log_id_from_wire(*missing);
         let denied = |vote: Vote| self.peers.promises.is_denied(peer, vote.term, missing);
         if !self.own_vote().is_some_and(denied) {
@@ -515,7 +638,9 @@ mod tests {
 
     #[test]
     fn reopening_backs_off_exponentially() {
-        let pauses: Vec<u128> = (0..8).map(|failed| reopen_pause(failed).as_millis()).collect();
+        let pauses: Vec<u128> = (0..8)
+            .map(|failed| reopen_pause(failed).as_millis())
+            .collect();
         assert_eq!(pauses, [0, 10, 20, 40, 80, 160, 160, 160]);
         assert_eq!(reopen_pause(u32::MAX), REOPEN_PAUSE_MOST);
     }

@@ -38,8 +38,8 @@ use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
 use crate::options::{NodeConfig, openraft_config};
 use crate::types::{
-    self, ApplyOutcome, CommittedLeaderId, Membership, Proposal, RaftVote, Responder, StoredMembership, TypeConfig,
-    WriteResult, to_log_id,
+    self, ApplyOutcome, CommittedLeaderId, Membership, Proposal, RaftVote, Responder,
+    StoredMembership, TypeConfig, WriteResult, to_log_id,
 };
 
 /// How long shutdown waits for openraft to stop.
@@ -106,7 +106,10 @@ struct LeaderState {
 impl LeaderState {
     fn of(state: &RaftState<TypeConfig>, this: u64) -> Option<Self> {
         let vote = *state.vote_ref();
-        if !vote.committed || vote.leader_id.voted_for != this || state.server_state != ServerState::Leader {
+        if !vote.committed
+            || vote.leader_id.voted_for != this
+            || state.server_state != ServerState::Leader
+        {
             return None;
         }
         let committed = state.local_committed().map(to_log_id);
@@ -114,7 +117,12 @@ impl LeaderState {
         Some(Self {
             vote,
             point: own.or_else(|| state.log_ids.last().map(to_log_id)),
-            voter_sets: state.membership_state.effective().membership().get_joint_config().clone(),
+            voter_sets: state
+                .membership_state
+                .effective()
+                .membership()
+                .get_joint_config()
+                .clone(),
         })
     }
 }
@@ -134,21 +142,42 @@ impl Core {
         leadership: watch::Receiver<Leadership>,
     ) -> Result<Self, String> {
         let identity = engine.identity();
-        let peers =
-            Arc::new(Peers::new(identity.cluster_id, identity.raft_id, config.connect_limit, config.reach.clone()));
-        let (holds, notes, stop) = (SeedHolds::default(), CommitNotes::default(), StopReason::default());
-        let network = Network::new(engine.clone(), Arc::clone(&peers), config.clone(), holds.clone(), notes.clone());
+        let peers = Arc::new(Peers::new(
+            identity.cluster_id,
+            identity.raft_id,
+            config.connect_limit,
+            config.reach.clone(),
+        ));
+        let (holds, notes, stop) = (
+            SeedHolds::default(),
+            CommitNotes::default(),
+            StopReason::default(),
+        );
+        let network = Network::new(
+            engine.clone(),
+            Arc::clone(&peers),
+            config.clone(),
+            holds.clone(),
+            notes.clone(),
+        );
         peers.spaces.set_own(engine.space());
-        let options = openraft_config(&config, &identity.cluster_id.to_string()).map_err(|error| error.to_string())?;
+        let options = openraft_config(&config, &identity.cluster_id.to_string())
+            .map_err(|error| error.to_string())?;
         let applied = watch::Sender::new(engine.applied().log_id);
         let gate = SwitchGate::default();
         let mut log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
         let vote_saves = log_store.vote_saves.clone();
         let mut machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
         (log_store.timings, machine.timings) = (peers.timings.clone(), peers.timings.clone());
-        let raft = Raft::new(identity.raft_id.0, Arc::new(options), network, log_store, machine)
-            .await
-            .map_err(|error| error.to_string())?;
+        let raft = Raft::new(
+            identity.raft_id.0,
+            Arc::new(options),
+            network,
+            log_store,
+            machine,
+        )
+        .await
+        .map_err(|error| error.to_string())?;
         Ok(Self(Arc::new(CoreState {
             id: identity.raft_id.0,
             engine: engine.clone(),
@@ -166,7 +195,11 @@ impl Core {
             vote_saves,
             failed_terms: FailedTerms::default(),
             membership_lock: tokio::sync::Mutex::default(),
-            rounds: Arc::new(Rounds::new(identity.raft_id.0, Arc::clone(&peers), config.election_timeout.start)),
+            rounds: Arc::new(Rounds::new(
+                identity.raft_id.0,
+                Arc::clone(&peers),
+                config.election_timeout.start,
+            )),
             config,
             peers,
             removed: AtomicBool::new(false),
@@ -198,7 +231,10 @@ impl Core {
         if own && server.state == ServerState::Leader {
             return RaftRole::Elected { term };
         }
-        RaftRole::Following { term, leader: server.current_leader.filter(|leader| *leader != server.id) }
+        RaftRole::Following {
+            term,
+            leader: server.current_leader.filter(|leader| *leader != server.id),
+        }
     }
 
     pub(crate) fn is_elected(&self) -> bool {
@@ -218,13 +254,29 @@ impl Core {
     pub(crate) fn leader_info(&self, term: Term, id: u64) -> Option<LeaderInfo> {
         let membership = self.membership();
         let node = membership.get_node(&id)?;
-        let address = self.peers.address_book.of(RaftId(id)).unwrap_or_else(|| node.address.clone());
-        Some(LeaderInfo { raft_id: RaftId(id), name: node.name.clone(), address, term })
+        let address = self
+            .peers
+            .address_book
+            .of(RaftId(id))
+            .unwrap_or_else(|| node.address.clone());
+        Some(LeaderInfo {
+            raft_id: RaftId(id),
+            name: node.name.clone(),
+            address,
+            term,
+        })
     }
 
     /// The term of this node's vote.
     pub(crate) fn term(&self) -> Term {
-        Term(self.raft.server_metrics().borrow_watched().vote.leader_id.term)
+        Term(
+            self.raft
+                .server_metrics()
+                .borrow_watched()
+                .vote
+                .leader_id
+                .term,
+        )
     }
 
     /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut down.
@@ -262,18 +314,33 @@ impl Core {
             return false;
         }
         let metrics = self.metrics();
-        let alone = metrics.membership_config.voter_ids().all(|id| id == self.id);
-        alone || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < self.config.election_timeout.end)
+        let alone = metrics
+            .membership_config
+            .voter_ids()
+            .all(|id| id == self.id);
+        alone
+            || metrics
+                .last_quorum_acked
+                .is_some_and(|acked| acked.elapsed() < self.config.election_timeout.end)
     }
 
     /// The newest membership, which may be uncommitted.
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
+        Arc::clone(
+            &self
+                .raft
+                .server_metrics()
+                .borrow_watched()
+                .membership_config,
+        )
     }
 
     /// Like [`Self::membership`], but read from openraft's state, because the metrics may lag.
     pub(crate) async fn effective_membership(&self) -> Result<Arc<StoredMembership>, String> {
-        let effective = self.raft.with_raft_state(|state| Arc::clone(state.membership_state.effective())).await;
+        let effective = self
+            .raft
+            .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
+            .await;
         effective.map_err(|fatal| fatal.to_string())
     }
 
@@ -290,13 +357,19 @@ impl Core {
     pub(crate) fn is_committed_member(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        metrics.committed_membership_config.get_node(&self.id).is_some()
+        metrics
+            .committed_membership_config
+            .get_node(&self.id)
+            .is_some()
     }
 
     /// Whether a removal notice is credible: the local membership contains this node and is older than `as_of`.
     pub(crate) fn believes_removal(&self, as_of: LogId) -> bool {
         let own = self.membership();
-        let older = own.log_id().as_ref().is_none_or(|log_id| to_log_id(log_id) < as_of);
+        let older = own
+            .log_id()
+            .as_ref()
+            .is_none_or(|log_id| to_log_id(log_id) < as_of);
         older && own.get_node(&self.id).is_some()
     }
 
@@ -319,7 +392,10 @@ impl Core {
 
     /// Runs a new quorum round as the leader of `term` and returns the read index; see [`crate::openraft_gaps::read_index`]. Times out
     /// after the maximum election timeout.
-    pub(crate) async fn leader_read_index(&self, term: Option<Term>) -> Result<LogId, ReadIndexError> {
+    pub(crate) async fn leader_read_index(
+        &self,
+        term: Option<Term>,
+    ) -> Result<LogId, ReadIndexError> {
         self.read_index_with(term, None).await
     }
 
@@ -331,7 +407,9 @@ impl Core {
     ) -> Result<LogId, ReadIndexError> {
         let limit = self.config.election_timeout.end;
         let round = self.round(term, witness, Instant::now() + limit);
-        tokio::time::timeout(limit, round).await.map_err(|_| ReadIndexError::Timeout { waited: limit })?
+        tokio::time::timeout(limit, round)
+            .await
+            .map_err(|_| ReadIndexError::Timeout { waited: limit })?
     }
 
     async fn round(
@@ -342,16 +420,37 @@ impl Core {
     ) -> Result<LogId, ReadIndexError> {
         let not_leading = || ReadIndexError::NotLeading { leader: None };
         let this = self.id;
-        let leading = self.raft.with_raft_state(move |state| LeaderState::of(state, this)).await;
-        let leading = leading.map_err(|fatal| ReadIndexError::Stopped { why: fatal.to_string() })?;
-        let Some(LeaderState { vote, point, voter_sets }) = leading else { return Err(not_leading()) };
+        let leading = self
+            .raft
+            .with_raft_state(move |state| LeaderState::of(state, this))
+            .await;
+        let leading = leading.map_err(|fatal| ReadIndexError::Stopped {
+            why: fatal.to_string(),
+        })?;
+        let Some(LeaderState {
+            vote,
+            point,
+            voter_sets,
+        }) = leading
+        else {
+            return Err(not_leading());
+        };
         if term.is_some_and(|term| term.0 != vote.leader_id.term) {
             return Err(not_leading());
         }
-        let is_confirmed = witness.is_some_and(|witness| witness.completes_quorum(vote, &voter_sets))
+        let is_confirmed = witness
+            .is_some_and(|witness| witness.completes_quorum(vote, &voter_sets))
             && self.rounds.confirmed_within(self.config.heartbeat_interval);
-        if !is_confirmed && !self.config.fail_points().is_set("read_index_without_quorum") {
-            self.rounds.confirm(vote, &voter_sets, deadline).await.map_err(|Deposed| not_leading())?;
+        if !is_confirmed
+            && !self
+                .config
+                .fail_points()
+                .is_set("read_index_without_quorum")
+        {
+            self.rounds
+                .confirm(vote, &voter_sets, deadline)
+                .await
+                .map_err(|Deposed| not_leading())?;
         }
         Ok(point.expect("a leader has at least its own first entry"))
     }
@@ -360,17 +459,31 @@ impl Core {
     /// In that case this call contacts the quorum first.
     pub(crate) async fn accepts_proposals(&self) -> bool {
         // This checks the same lease that openraft checks for a proposal.
-        let lease = self.raft.get_read_linearizer(LinearizerOption::new(None, true));
-        matches!(tokio::time::timeout(self.config.election_timeout.end, lease).await, Ok(Ok(_)))
+        let lease = self
+            .raft
+            .get_read_linearizer(LinearizerOption::new(None, true));
+        matches!(
+            tokio::time::timeout(self.config.election_timeout.end, lease).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Waits until `log_id` is applied on this node.
-    pub(crate) async fn wait_applied_within(&self, log_id: LogId, limit: Duration) -> Result<(), ReadIndexError> {
-        if self.applied.borrow().is_some_and(|applied| applied.index >= log_id.index) {
+    pub(crate) async fn wait_applied_within(
+        &self,
+        log_id: LogId,
+        limit: Duration,
+    ) -> Result<(), ReadIndexError> {
+        if self
+            .applied
+            .borrow()
+            .is_some_and(|applied| applied.index >= log_id.index)
+        {
             return Ok(());
         }
         let mut applied = self.applied.subscribe();
-        let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= log_id.index));
+        let reached = applied
+            .wait_for(|applied| applied.is_some_and(|applied| applied.index >= log_id.index));
         tokio::select! {
             biased;
             reached = reached => reached.map(|_| ()).map_err(|_| ReadIndexError::Stopped { why: "shut down".to_owned() }),
@@ -385,10 +498,17 @@ impl Core {
     /// The time since this node was last known to be up to date; `None` if it never was.
     pub(crate) fn age(&self) -> Option<Duration> {
         let answered = match self.role() {
-            RaftRole::Elected { .. } => self.metrics().last_quorum_acked.map(|acked| acked.elapsed()),
+            RaftRole::Elected { .. } => self
+                .metrics()
+                .last_quorum_acked
+                .map(|acked| acked.elapsed()),
             RaftRole::Following { .. } | RaftRole::Stopped { .. } => None,
         };
-        let before = |age| Instant::now().checked_sub(age).map(|acked| self.peers.ack_skew.before(acked));
+        let before = |age| {
+            Instant::now()
+                .checked_sub(age)
+                .map(|acked| self.peers.ack_skew.before(acked))
+        };
         let answered = answered.map(|age| age + before(age).unwrap_or_default());
         // A new leader without a quorum response falls back on its age as a follower.
         let as_follower = self.freshness.newest().map(|fresh| fresh.elapsed());
@@ -402,25 +522,46 @@ impl Core {
 
     /// Declares a finished checkpoint as openraft's snapshot, and waits until openraft reports it.
     pub(crate) async fn declare_snapshot(&self, checkpointed: LogId) -> Result<(), String> {
-        self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
+        self.raft
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|error| error.to_string())?;
         let known = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.snapshot.as_ref().is_some_and(|snapshot| snapshot.index() >= checkpointed.index.0)
+            metrics
+                .snapshot
+                .as_ref()
+                .is_some_and(|snapshot| snapshot.index() >= checkpointed.index.0)
         };
         // openraft ignores the trigger while it builds a snapshot. After a timeout, the next trimming pass retries.
-        let _ = self.raft.wait(Some(Duration::from_secs(2))).metrics(known, "checkpoint declared").await;
+        let _ = self
+            .raft
+            .wait(Some(Duration::from_secs(2)))
+            .metrics(known, "checkpoint declared")
+            .await;
         Ok(())
     }
 
     /// Allows openraft to purge up to and including `upto`.
     pub(crate) async fn purge(&self, upto: LogIndex) -> Result<(), String> {
-        self.raft.trigger().purge_log(upto.0).await.map_err(|error| error.to_string())
+        self.raft
+            .trigger()
+            .purge_log(upto.0)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// The progress of member `id`. Only a leader has this information.
     pub(crate) fn progress(&self, id: u64) -> PeerProgress {
         let metrics = self.metrics();
-        let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        let answered = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
+        let matched = metrics
+            .replication
+            .as_ref()
+            .and_then(|all| all.get(&id).copied().flatten());
+        let answered = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|all| all.get(&id).copied().flatten());
         PeerProgress {
             matched: matched.map(|log_id| LogIndex(log_id.index())),
             last_answer: answered.map(|at| at.elapsed()),
@@ -433,11 +574,21 @@ impl Core {
 
     /// Transfers leadership to `to` and waits until another node leads.
     pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
-        self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())?;
+        self.raft
+            .trigger()
+            .transfer_leader(to)
+            .await
+            .map_err(|error| error.to_string())?;
         self.recheck_leadership.notify_one();
         let id = self.metrics().id;
-        let moved = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some_and(|leader| leader != id);
-        let waited = self.raft.wait(Some(limit)).metrics(moved, "leadership handed over").await;
+        let moved = |metrics: &RaftMetrics<TypeConfig>| {
+            metrics.current_leader.is_some_and(|leader| leader != id)
+        };
+        let waited = self
+            .raft
+            .wait(Some(limit))
+            .metrics(moved, "leadership handed over")
+            .await;
         waited.map(|_| ()).map_err(|error| error.to_string())
     }
 
@@ -456,10 +607,15 @@ impl Core {
     /// Among the other voters that responded recently and are `eligible`, the one with the longest matching log.
     fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
         let (metrics, fresh) = (self.metrics(), self.config.heartbeat_interval * 3);
-        let others = metrics.membership_config.voter_ids().filter(|id| *id != self.id);
+        let others = metrics
+            .membership_config
+            .voter_ids()
+            .filter(|id| *id != self.id);
         others
             .map(|id| (self.progress(id), id))
-            .filter(|(progress, id)| progress.last_answer.is_some_and(|age| age <= fresh) && eligible(*id, *progress))
+            .filter(|(progress, id)| {
+                progress.last_answer.is_some_and(|age| age <= fresh) && eligible(*id, *progress)
+            })
             .max_by_key(|(progress, id)| (progress.matched, *id))
             .map(|(_, id)| id)
     }
@@ -468,25 +624,42 @@ impl Core {
     pub(crate) fn successor_with_space(&self) -> Option<u64> {
         let last = self.last_log_index()?.0;
         self.best_voter(|id, progress| {
-            last.saturating_sub(progress.matched.map_or(0, |matched| matched.0)) <= self.config.promotion_lag_entries
-                && self.peers.spaces.level(id, self.config.heartbeat_interval * 3) == Some(SpaceLevel::Normal)
+            last.saturating_sub(progress.matched.map_or(0, |matched| matched.0))
+                <= self.config.promotion_lag_entries
+                && self
+                    .peers
+                    .spaces
+                    .level(id, self.config.heartbeat_interval * 3)
+                    == Some(SpaceLevel::Normal)
         })
     }
 
     /// Asks the leader for a read index.
     pub(crate) async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
         let (to, limit) = (leader.raft_id, self.config.election_timeout.end);
-        let unreachable = |why: &str| ReadIndexError::Unreachable { leader: leader.clone(), why: why.to_owned() };
-        let questions = self.peers.questions(to).map_err(|error| unreachable(&error.to_string()))?;
-        let vote = self.engine.vote().map(|vote| types::vote_to_wire(&types::to_raft_vote(vote)));
-        match tokio::time::timeout(limit, questions.read_index(self.peers.envelope(to), vote)).await {
+        let unreachable = |why: &str| ReadIndexError::Unreachable {
+            leader: leader.clone(),
+            why: why.to_owned(),
+        };
+        let questions = self
+            .peers
+            .questions(to)
+            .map_err(|error| unreachable(&error.to_string()))?;
+        let vote = self
+            .engine
+            .vote()
+            .map(|vote| types::vote_to_wire(&types::to_raft_vote(vote)));
+        match tokio::time::timeout(limit, questions.read_index(self.peers.envelope(to), vote)).await
+        {
             Ok(Ok(response)) => {
                 let read = response.read_log_id.map(types::plain_log_id_from_wire);
                 read.ok_or_else(|| unreachable("its response has no log id"))
             }
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                 self.peers.note_refusal(&status);
-                Err(ReadIndexError::NotLeading { leader: self.leader().filter(|now| now.raft_id != to) })
+                Err(ReadIndexError::NotLeading {
+                    leader: self.leader().filter(|now| now.raft_id != to),
+                })
             }
             Ok(Err(status)) => Err(unreachable(status.message())),
             Err(_) => Err(ReadIndexError::Timeout { waited: limit }),
@@ -495,8 +668,14 @@ impl Core {
 
     /// Makes this node, whose log is empty, the only voter of a new cluster.
     pub(crate) async fn initialize(&self, membership: &Membership) -> Result<(), String> {
-        let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        self.raft.initialize(nodes).await.map_err(|error| error.to_string())
+        let nodes: BTreeMap<_, _> = membership
+            .nodes()
+            .map(|(id, node)| (*id, node.clone()))
+            .collect();
+        self.raft
+            .initialize(nodes)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the wait times out.
@@ -515,12 +694,17 @@ pub(crate) struct ServerWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<Type
 
 fn proposed(result: WriteResult) -> Proposed {
     match result {
-        Ok(response) => {
-            Proposed::Applied { log_id: to_log_id(&response.log_id), void: response.data == ApplyOutcome::Void }
-        }
+        Ok(response) => Proposed::Applied {
+            log_id: to_log_id(&response.log_id),
+            void: response.data == ApplyOutcome::Void,
+        },
         // openraft returns this error only before the entry has a log id.
-        Err(ClientWriteError::ForwardToLeader(forward)) => Proposed::Refused { why: format!("{:?}", forward.reason) },
-        Err(error) => Proposed::Unknown { why: error.to_string() },
+        Err(ClientWriteError::ForwardToLeader(forward)) => Proposed::Refused {
+            why: format!("{:?}", forward.reason),
+        },
+        Err(error) => Proposed::Unknown {
+            why: error.to_string(),
+        },
     }
 }
 
@@ -531,7 +715,9 @@ impl Consensus for Core {
     fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed> {
         let (sender, receiver) = oneshot::channel();
         if self.refusing.load(Ordering::Acquire) {
-            let why = "this node accepts no proposals: its disk hangs, or it is transferring leadership".to_owned();
+            let why =
+                "this node accepts no proposals: its disk hangs, or it is transferring leadership"
+                    .to_owned();
             drop(sender.send(Proposed::Refused { why }));
             return receiver;
         }
@@ -544,7 +730,11 @@ impl Consensus for Core {
             drop(sender.send(proposed));
         });
         let leader = CommittedLeaderId::new(term.0);
-        let request = self.raft.write(Proposal(payload)).responder(responder).with_leader(leader);
+        let request = self
+            .raft
+            .write(Proposal(payload))
+            .responder(responder)
+            .with_leader(leader);
         // The first poll queues the request, because openraft's channel holds far more than the merger has in flight.
         // If the channel is full or closed, the request is dropped with its sender, and the outcome is unknown.
         let queued = tokio::task::unconstrained(request.into_future()).now_or_never();
@@ -554,21 +744,32 @@ impl Consensus for Core {
         receiver
     }
 
-    fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
+    fn read_index(
+        &self,
+        term: Option<Term>,
+    ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
         let core = self.clone();
         Box::pin(async move {
             Ok(Some(match core.role() {
                 RaftRole::Elected { .. } => core.leader_read_index(term).await?,
                 RaftRole::Stopped { why } => return Err(ReadIndexError::Stopped { why }),
                 RaftRole::Following { .. } if term.is_some() => {
-                    return Err(ReadIndexError::NotLeading { leader: core.leader() });
+                    return Err(ReadIndexError::NotLeading {
+                        leader: core.leader(),
+                    });
                 }
-                RaftRole::Following { .. } => core.ask_leader(core.leader().ok_or(ReadIndexError::NoLeader)?).await?,
+                RaftRole::Following { .. } => {
+                    core.ask_leader(core.leader().ok_or(ReadIndexError::NoLeader)?)
+                        .await?
+                }
             }))
         })
     }
 
-    fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>> {
+    fn wait_applied(
+        &self,
+        log_id: Option<LogId>,
+    ) -> BoxFuture<'static, Result<(), ReadIndexError>> {
         let core = self.clone();
         Box::pin(async move {
             let Some(log_id) = log_id else { return Ok(()) };
@@ -587,18 +788,25 @@ impl Consensus for Core {
     fn quorum_frame_limit(&self) -> u64 {
         let membership = self.membership();
         let fresh = self.config.election_timeout.end * 2;
-        self.peers.spaces.frame_limit(self.id, membership.membership().get_joint_config(), fresh)
+        self.peers
+            .spaces
+            .frame_limit(self.id, membership.membership().get_joint_config(), fresh)
     }
 
     fn quorum_space(&self) -> QuorumSpace {
         let membership = self.membership();
         let membership = membership.membership();
         let fresh = self.config.election_timeout.end * 2;
-        let (level, id) = self.peers.spaces.of_quorum(self.id, membership.get_joint_config(), fresh);
+        let (level, id) =
+            self.peers
+                .spaces
+                .of_quorum(self.id, membership.get_joint_config(), fresh);
         if level == SpaceLevel::Normal {
             return QuorumSpace::default();
         }
-        let name = membership.get_node(&id).map_or_else(|| format!("{id:016x}"), |node| node.name.clone());
+        let name = membership
+            .get_node(&id)
+            .map_or_else(|| format!("{id:016x}"), |node| node.name.clone());
         QuorumSpace { level, node: name }
     }
 }
@@ -612,7 +820,10 @@ pub struct LeaderContact {
 
 impl Default for LeaderContact {
     fn default() -> Self {
-        Self { closed: Arc::default(), last_seen: Arc::new(Mutex::new(Instant::now())) }
+        Self {
+            closed: Arc::default(),
+            last_seen: Arc::new(Mutex::new(Instant::now())),
+        }
     }
 }
 

@@ -54,11 +54,19 @@ mod tests {
         let freshness = Freshness::default();
         let at = |index| Some(LogId::new(1, index));
         freshness.record(None, None, start);
-        assert_eq!(freshness.newest(), None, "nothing was committed, so nothing is known");
+        assert_eq!(
+            freshness.newest(),
+            None,
+            "nothing was committed, so nothing is known"
+        );
         freshness.record(at(5), at(3), start);
         assert_eq!(freshness.newest(), None);
         freshness.record(at(9), at(5), start + second);
-        assert_eq!(freshness.newest(), Some(start), "index 5 was the commit index a second ago");
+        assert_eq!(
+            freshness.newest(),
+            Some(start),
+            "index 5 was the commit index a second ago"
+        );
         freshness.record(at(9), at(9), start + second * 2);
         assert_eq!(freshness.newest(), Some(start + second * 2));
     }

@@ -88,7 +88,9 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
         let is_on = !peers.timings.is_off.load(Relaxed);
         let members = peers.members().into_iter().map(|(id, _)| id);
         let others = members.filter(|id| is_on && *id != peers.this());
-        let pings: Vec<_> = others.map(|id| measure(peers, id, lines.remove(&id))).collect();
+        let pings: Vec<_> = others
+            .map(|id| measure(peers, id, lines.remove(&id)))
+            .collect();
         lines = join_all(pings).await.into_iter().flatten().collect();
         tokio::time::sleep(PING_INTERVAL).await;
     }
@@ -96,7 +98,10 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
 
 /// Pings `peer` and records the result. Returns the connection for the next time, if the peer has answered.
 async fn measure(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(RaftId, Line)> {
-    let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, line)).await.ok().flatten();
+    let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, line))
+        .await
+        .ok()
+        .flatten();
     peers.links.with(peer, |link| {
         link.answers = answered.is_some();
         match &answered {
@@ -125,7 +130,10 @@ async fn round_trip(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(
 
 /// Returns `None` unless `peer` itself answers.
 async fn ping(peers: &Peers, peer: RaftId, client: &mut RaftClient<Channel>) -> Option<()> {
-    let request = wire::MeetRequest { envelope: peers.envelope(peer), addresses: Vec::new() };
+    let request = wire::MeetRequest {
+        envelope: peers.envelope(peer),
+        addresses: Vec::new(),
+    };
     let answer = client.meet(request).await.ok()?;
     (answer.get_ref().raft_id == peer.0).then_some(())
 }

@@ -44,7 +44,9 @@ use tokio::time::Instant;
 
 use super::vote_saves::VoteSaves;
 use crate::timings::Timings;
-use crate::types::{Entry, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote, to_vote};
+use crate::types::{
+    Entry, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote, to_vote,
+};
 
 /// Wraps an engine error for openraft, which treats every storage error as fatal.
 pub(crate) fn storage_error(error: StorageError) -> io::Error {
@@ -70,7 +72,9 @@ impl SwitchGate {
         let mut changes = self.0.subscribe();
         loop {
             if let Some(why) = &*changes.borrow_and_update() {
-                return Err(io::Error::other(format!("the seeded generation could not be switched in: {why}")));
+                return Err(io::Error::other(format!(
+                    "the seeded generation could not be switched in: {why}"
+                )));
             }
             if ready() {
                 return Ok(());
@@ -97,7 +101,14 @@ impl LogStore {
     #[must_use]
     pub fn new(engine: Engine, gate: SwitchGate, fail_points: FailPoints) -> Self {
         let committed = Arc::new(Mutex::new(engine.applied().log_id));
-        Self { engine, committed, gate, vote_saves: VoteSaves::default(), timings: Arc::default(), fail_points }
+        Self {
+            engine,
+            committed,
+            gate,
+            vote_saves: VoteSaves::default(),
+            timings: Arc::default(),
+            fail_points,
+        }
     }
 
     /// Returns the frames of `entries`. Received entries already have one. The leader's own are encoded here, in order.
@@ -110,7 +121,11 @@ impl LogStore {
                 let (kind, payload) = entry.frame_parts();
                 Frame::encode(kind, to_log_id(&entry.log_id), commit, chain, payload)
             });
-            assert_eq!(frame.log_id(), to_log_id(&entry.log_id), "an entry and its frame have the same log id");
+            assert_eq!(
+                frame.log_id(),
+                to_log_id(&entry.log_id),
+                "an entry and its frame have the same log id"
+            );
             chain = frame.chain();
             frames.push(frame);
         }
@@ -118,7 +133,11 @@ impl LogStore {
     }
 
     fn continues(&self, first: LogIndex) -> bool {
-        let next = self.engine.log_state().last.map_or(LogIndex(0), |last| last.index.next());
+        let next = self
+            .engine
+            .log_state()
+            .last
+            .map_or(LogIndex(0), |last| last.index.next());
         next == first
     }
 }
@@ -140,7 +159,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         if self.fail_points.is_set("vote_not_synced") {
-            return self.engine.save_vote(to_vote(vote), Box::new(drop)).map_err(storage_error);
+            return self
+                .engine
+                .save_vote(to_vote(vote), Box::new(drop))
+                .map_err(storage_error);
         }
         let _saving = self.vote_saves.begin();
         durable(|done| self.engine.save_vote(to_vote(vote), done)).await
@@ -157,11 +179,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         // A header may carry a commit index whose frame was lost with the end of the journal.
         let last = self.engine.log_state().last;
-        let clamped = if last.is_some_and(|last| last.index >= committed.index) { Some(committed) } else { last };
+        let clamped = if last.is_some_and(|last| last.index >= committed.index) {
+            Some(committed)
+        } else {
+            last
+        };
         Ok(clamped.map(to_raft_log_id))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -177,12 +207,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let frames = self.encode_frame(entries);
         if self.fail_points.is_set("acknowledge_before_sync") {
             callback.io_completed(Ok(()));
-            return self.engine.append(frames, Box::new(drop)).map_err(storage_error);
+            return self
+                .engine
+                .append(frames, Box::new(drop))
+                .map_err(storage_error);
         }
         self.timings.appended(&frames);
         let (timings, last) = (self.timings.clone(), frames[frames.len() - 1].log_id());
         let done: Done = Box::new(move |result| {
-            callback.io_completed(result.inspect(|()| timings.synced(last)).map_err(storage_error));
+            callback.io_completed(
+                result
+                    .inspect(|()| timings.synced(last))
+                    .map_err(storage_error),
+            );
         });
         self.engine.append(frames, done).map_err(storage_error)
     }
@@ -205,7 +242,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 async fn durable(queue: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), io::Error> {
     let (sender, receiver) = oneshot::channel();
     queue(Box::new(move |result| drop(sender.send(result)))).map_err(storage_error)?;
-    let result = receiver.await.map_err(|_| io::Error::other("the journal stopped before the write was durable"))?;
+    let result = receiver
+        .await
+        .map_err(|_| io::Error::other("the journal stopped before the write was durable"))?;
     result.map_err(storage_error)
 }
 
@@ -252,15 +291,26 @@ impl LogReader {
             return Ok(Vec::new());
         }
         let frames = match self.engine.read_frames(start, end, READ_BYTES) {
-            Ok(frames) if frames.first().is_some_and(|first| first.log_id().index == start) => frames,
+            Ok(frames)
+                if frames
+                    .first()
+                    .is_some_and(|first| first.log_id().index == start) =>
+            {
+                frames
+            }
             _ if !self.holds(start) => return Ok(Vec::new()),
             Ok(frames) => {
                 let found = frames.first().map(|frame| frame.log_id().to_string());
-                return Err(io::Error::other(format!("the journal returned {found:?} instead of entry {start}")));
+                return Err(io::Error::other(format!(
+                    "the journal returned {found:?} instead of entry {start}"
+                )));
             }
             Err(error) => return Err(storage_error(error)),
         };
-        frames.into_iter().map(|frame| Entry::from_frame(frame).map_err(io::Error::other)).collect()
+        frames
+            .into_iter()
+            .map(|frame| Entry::from_frame(frame).map_err(io::Error::other))
+            .collect()
     }
 
     /// Like [`Self::read_some`], but waits for a damaged frame to be repaired.
@@ -285,9 +335,11 @@ impl LogReader {
     }
 
     fn log_id(&self, index: u64) -> Result<LogId, io::Error> {
-        self.engine
-            .log_id(LogIndex(index))
-            .ok_or_else(|| io::Error::other(format!("the journal has no entry {index} between its first and its last")))
+        self.engine.log_id(LogIndex(index)).ok_or_else(|| {
+            io::Error::other(format!(
+                "the journal has no entry {index} between its first and its last"
+            ))
+        })
     }
 }
 
@@ -313,12 +365,19 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(self.engine.vote().map(to_raft_vote))
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         let (start, end) = self.clamp(&(start..end));
         self.read_repaired(start, end).await
     }
 
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + std::fmt::Debug + OptionalSend,
     {
@@ -326,13 +385,18 @@ impl RaftLogReader<TypeConfig> for LogReader {
         let chunks = stream::try_unfold((self.clone(), start), move |(reader, start)| async move {
             let chunk = reader.read_repaired(start, end).await?;
             let next = LogIndex(start.0 + chunk.len() as u64);
-            io::Result::Ok((next > start).then(|| (stream::iter(chunk.into_iter().map(Ok)), (reader, next))))
+            io::Result::Ok(
+                (next > start).then(|| (stream::iter(chunk.into_iter().map(Ok)), (reader, next))),
+            )
         });
         chunks.try_flatten()
     }
 
     /// The last log id of each leader in the range: a binary search for the end of each term.
-    async fn get_key_log_ids(&mut self, range: RangeInclusive<RaftLogId>) -> Result<Vec<RaftLogId>, io::Error> {
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<RaftLogId>,
+    ) -> Result<Vec<RaftLogId>, io::Error> {
         let last = to_log_id(range.end());
         let mut first = to_log_id(range.start());
         let mut keys = Vec::new();
@@ -365,8 +429,10 @@ pub(crate) async fn when_repaired<T, E>(
             Err(error) => error,
             done => return done,
         };
-        let repairable =
-            matches!(damage(&error), Some(StorageError::DamagedPage { .. } | StorageError::DamagedFrame { .. }));
+        let repairable = matches!(
+            damage(&error),
+            Some(StorageError::DamagedPage { .. } | StorageError::DamagedFrame { .. })
+        );
         if !repairable || Instant::now() >= end {
             return Err(error);
         }
@@ -391,7 +457,11 @@ mod tests {
     async fn a_read_that_races_with_a_truncation_returns_fewer_entries() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let identity = support::identity(1, "n", "h:1");
-        let engine = support::create(Arc::new(RealDisk::new()), &directory.path().join("n"), &identity);
+        let engine = support::create(
+            Arc::new(RealDisk::new()),
+            &directory.path().join("n"),
+            &identity,
+        );
         let mut chain = engine.last_chain();
         let frames = (0..4).map(|index| {
             let payload = Payload::new(bytes::Bytes::new());
@@ -400,29 +470,53 @@ mod tests {
             frame
         });
         let frames: Vec<Frame> = frames.collect();
-        durable(|done| engine.append(frames, done)).await.expect("durable");
+        durable(|done| engine.append(frames, done))
+            .await
+            .expect("durable");
         let mut reader = LogReader::new(engine.clone());
         let (start, end) = reader.clamp(&(2..4));
         assert_eq!(reader.read_some(start, end).expect("there").len(), 2);
         let mut streaming = reader.clone();
         let stream = streaming.entries_stream(2..4).await;
-        durable(|done| engine.cut_after(Some(LogId::new(1, 1)), done)).await.expect("durable");
+        durable(|done| engine.cut_after(Some(LogId::new(1, 1)), done))
+            .await
+            .expect("durable");
         // These reads chose their range before the truncation.
         assert_eq!(reader.read_some(start, end).expect("no error").len(), 0);
         assert_eq!(futures::StreamExt::count(stream).await, 0);
-        assert_eq!(reader.try_get_log_entries(1..4).await.expect("readable").len(), 1);
+        assert_eq!(
+            reader
+                .try_get_log_entries(1..4)
+                .await
+                .expect("readable")
+                .len(),
+            1
+        );
     }
 
     fn damaged() -> StorageError {
-        StorageError::DamagedPage { file: "data".into(), offset: 0, page: PageNumber(0), what: "rot".into() }
+        StorageError::DamagedPage {
+            file: "data".into(),
+            offset: 0,
+            page: PageNumber(0),
+            what: "rot".into(),
+        }
     }
 
     /// Returns the result and the number of attempts, if attempt number `repaired` succeeds.
-    async fn tried(timeout: Duration, repaired: u32, error: StorageError) -> (Result<(), StorageError>, u32) {
+    async fn tried(
+        timeout: Duration,
+        repaired: u32,
+        error: StorageError,
+    ) -> (Result<(), StorageError>, u32) {
         let tries = Cell::new(0);
         let work = || {
             tries.set(tries.get() + 1);
-            if tries.get() == repaired { Ok(()) } else { Err(error.clone()) }
+            if tries.get() == repaired {
+                Ok(())
+            } else {
+                Err(error.clone())
+            }
         };
         let ended = when_repaired(timeout, work, |error: &StorageError| Some(error.clone())).await;
         (ended, tries.get())
@@ -434,7 +528,12 @@ mod tests {
         assert!(ended.is_ok() && tries == 3);
         let (ended, tries) = tried(2 * REPAIR_POLL, u32::MAX, damaged()).await;
         assert!(matches!(ended, Err(StorageError::DamagedPage { .. })) && tries > 1);
-        let (ended, tries) = tried(REPAIR_TIMEOUT, u32::MAX, StorageError::Poisoned("gone".into())).await;
+        let (ended, tries) = tried(
+            REPAIR_TIMEOUT,
+            u32::MAX,
+            StorageError::Poisoned("gone".into()),
+        )
+        .await;
         assert!(ended.is_err() && tries == 1, "other errors are not retried");
     }
 }

@@ -28,11 +28,22 @@ pub(crate) fn check(
     term: Term,
     log_ids: impl Iterator<Item = LogId>,
 ) -> Result<(), Status> {
-    let Some(applied) = *core.applied.borrow() else { return Ok(()) };
+    let Some(applied) = *core.applied.borrow() else {
+        return Ok(());
+    };
     // The journal does not know a purged entry, but no applied entry has a later term than the last.
-    let differs =
-        |theirs: &LogId| theirs.term > applied.term || engine.log_id(theirs.index).is_some_and(|own| own != *theirs);
-    let Some(theirs) = log_ids.take_while(|theirs| theirs.index <= applied.index).find(differs) else { return Ok(()) };
+    let differs = |theirs: &LogId| {
+        theirs.term > applied.term
+            || engine
+                .log_id(theirs.index)
+                .is_some_and(|own| own != *theirs)
+    };
+    let Some(theirs) = log_ids
+        .take_while(|theirs| theirs.index <= applied.index)
+        .find(differs)
+    else {
+        return Ok(());
+    };
     if engine.vote().is_some_and(|vote| vote.term > term) || term < applied.term {
         return Ok(());
     }

@@ -154,16 +154,29 @@ impl Peers {
                 self.address_book.outdated(RaftId(*id));
             }
         }
-        let gone: Vec<RaftId> = addresses.keys().copied().filter(|id| membership.get_node(&id.0).is_none()).collect();
+        let gone: Vec<RaftId> = addresses
+            .keys()
+            .copied()
+            .filter(|id| membership.get_node(&id.0).is_none())
+            .collect();
         drop(addresses);
-        *self.members.lock() = membership.nodes().map(|(id, node)| (RaftId(*id), node.clone())).collect();
+        *self.members.lock() = membership
+            .nodes()
+            .map(|(id, node)| (RaftId(*id), node.clone()))
+            .collect();
         let mut connections = self.connections.lock();
         connections.retain(|(id, _), _| !gone.contains(id));
     }
 
     /// The seed sources for `target`, best first. Responses before `since` are ignored.
-    pub(crate) fn seed_sources(&self, target: RaftId, at_least: LogId, since: Instant) -> Vec<wire::SeedSource> {
-        self.positions.sources(&self.members.lock(), self.this, target, at_least, since)
+    pub(crate) fn seed_sources(
+        &self,
+        target: RaftId,
+        at_least: LogId,
+        since: Instant,
+    ) -> Vec<wire::SeedSource> {
+        self.positions
+            .sources(&self.members.lock(), self.this, target, at_least, since)
     }
 
     /// The listed address of a node, or its override.
@@ -179,17 +192,25 @@ impl Peers {
 
     /// The current address of a member: the discovered one, or else the listed one.
     pub(crate) fn way_to(&self, id: RaftId) -> Option<String> {
-        self.address_book.of(id).or_else(|| self.addresses.lock().get(&id).cloned())
+        self.address_book
+            .of(id)
+            .or_else(|| self.addresses.lock().get(&id).cloned())
     }
 
     /// Whether a test has overridden this member's address. Discovery then leaves it alone.
     pub(crate) fn has_address_override(&self, id: RaftId) -> bool {
-        self.members.lock().iter().any(|(member, node)| *member == id && self.reach.names(&node.name))
+        self.members
+            .lock()
+            .iter()
+            .any(|(member, node)| *member == id && self.reach.names(&node.name))
     }
 
     /// Records a node's address, unless one is already known.
     pub fn note_address(&self, id: RaftId, node: &NodeInfo) {
-        self.addresses.lock().entry(id).or_insert_with(|| self.address_of(node).to_owned());
+        self.addresses
+            .lock()
+            .entry(id)
+            .or_insert_with(|| self.address_of(node).to_owned());
     }
 
     /// Returns a client for `id`, which connects on first use.
@@ -202,10 +223,17 @@ impl Peers {
 
     /// The way to ask `id` for a probe or a read index.
     pub(crate) fn questions(&self, id: RaftId) -> Result<Arc<Questions>, PeerError> {
-        self.with_connection(id, Lane::Control, |connection| Arc::clone(&connection.questions))
+        self.with_connection(id, Lane::Control, |connection| {
+            Arc::clone(&connection.questions)
+        })
     }
 
-    fn with_connection<T>(&self, id: RaftId, lane: Lane, take: fn(&Connection) -> T) -> Result<T, PeerError> {
+    fn with_connection<T>(
+        &self,
+        id: RaftId,
+        lane: Lane,
+        take: fn(&Connection) -> T,
+    ) -> Result<T, PeerError> {
         let address = self.way_to(id).ok_or(PeerError::Unknown(id))?;
         let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(&(id, lane))
@@ -213,21 +241,42 @@ impl Peers {
         {
             return Ok(take(connection));
         }
-        let bad_address = |why| PeerError::BadAddress { id, address: address.clone(), why };
-        let channel = connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
+        let bad_address = |why| PeerError::BadAddress {
+            id,
+            address: address.clone(),
+            why,
+        };
+        let channel =
+            connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
         let questions = Arc::new(Questions::new(client_on(channel.clone())));
-        Ok(take(connections.entry((id, lane)).insert_entry(Connection { address, channel, questions }).get()))
+        Ok(take(
+            connections
+                .entry((id, lane))
+                .insert_entry(Connection {
+                    address,
+                    channel,
+                    questions,
+                })
+                .get(),
+        ))
     }
 
     /// Returns a client with a new connection to `address`, such as that of a seed source.
-    pub(crate) fn client_at(&self, address: &str, connect_limit: Duration) -> Result<RaftClient<Channel>, String> {
+    pub(crate) fn client_at(
+        &self,
+        address: &str,
+        connect_limit: Duration,
+    ) -> Result<RaftClient<Channel>, String> {
         connect(&self.reach.dialer, address, Lane::Data, connect_limit).map(client_on)
     }
 
     /// The name of the member with this id, if it is known and is not `name`.
     pub(crate) fn name_other_than(&self, id: RaftId, name: &str) -> Option<String> {
         let members = self.members.lock();
-        members.iter().find(|(member, node)| *member == id && node.name != name).map(|(_, node)| node.name.clone())
+        members
+            .iter()
+            .find(|(member, node)| *member == id && node.name != name)
+            .map(|(_, node)| node.name.clone())
     }
 }
 
@@ -241,9 +290,13 @@ pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Ch
 
 /// The settings that all connections between nodes have in common.
 pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     // Each late answer to a cancelled call counts as such a reset, and must not end the other calls.
-    Ok(endpoint.connect_timeout(connect_limit).tcp_nodelay(true).http2_max_local_error_reset_streams(usize::MAX))
+    Ok(endpoint
+        .connect_timeout(connect_limit)
+        .tcp_nodelay(true)
+        .http2_max_local_error_reset_streams(usize::MAX))
 }
 
 fn connect(dialer: &Dialer, address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
@@ -253,15 +306,17 @@ fn connect(dialer: &Dialer, address: &str, lane: Lane, limit: Duration) -> Resul
         .keep_alive_timeout(Duration::from_secs(5));
     let endpoint = match lane {
         Lane::Control => endpoint,
-        Lane::Data => {
-            endpoint.initial_stream_window_size(DATA_WINDOW_BYTES).initial_connection_window_size(DATA_WINDOW_BYTES * 2)
-        }
+        Lane::Data => endpoint
+            .initial_stream_window_size(DATA_WINDOW_BYTES)
+            .initial_connection_window_size(DATA_WINDOW_BYTES * 2),
     };
     Ok(dialer.connect_lazy(endpoint))
 }
 
 pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {
-    RaftClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
+    RaftClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 impl Probe for Peers {
@@ -269,7 +324,12 @@ impl Probe for Peers {
         if self.silence.is_active() {
             return None;
         }
-        let answer = self.questions(id).ok()?.probe(self.envelope(id), types::vote_to_wire(&vote)).await.ok()?;
+        let answer = self
+            .questions(id)
+            .ok()?
+            .probe(self.envelope(id), types::vote_to_wire(&vote))
+            .await
+            .ok()?;
         self.spaces.record(id.0, level_of(answer.space_level));
         match answer.result? {
             append_response::Result::Matching(_) => Some(true),

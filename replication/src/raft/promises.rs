@@ -56,12 +56,22 @@ impl Promises {
         let mut all = self.0.lock();
         let known = all.entry(peer).or_default();
         if term > known.term {
-            *known = Promise { term, matched: None, committed: known.committed };
+            *known = Promise {
+                term,
+                matched: None,
+                committed: known.committed,
+            };
         }
     }
 
     /// Records that a peer acknowledged `matched`. This node leads `term` and has applied up to `applied`.
-    pub(crate) fn acknowledged(&self, peer: RaftId, term: Term, matched: LogId, applied: Option<LogId>) {
+    pub(crate) fn acknowledged(
+        &self,
+        peer: RaftId,
+        term: Term,
+        matched: LogId,
+        applied: Option<LogId>,
+    ) {
         if matched.term != term {
             // The peer may have had an earlier leader's entry before it adopted this vote.
             return;
@@ -69,7 +79,11 @@ impl Promises {
         let mut all = self.0.lock();
         let known = all.entry(peer).or_default();
         if term > known.term {
-            *known = Promise { term, matched: None, committed: known.committed };
+            *known = Promise {
+                term,
+                matched: None,
+                committed: known.committed,
+            };
         }
         if term == known.term {
             known.matched = known.matched.max(Some(matched));
@@ -80,8 +94,9 @@ impl Promises {
     /// Whether a follower denies an entry that it acknowledged to this node in the term that this node leads now.
     pub(crate) fn is_denied(&self, peer: RaftId, term: Term, missing: LogId) -> bool {
         let all = self.0.lock();
-        all.get(&peer)
-            .is_some_and(|known| known.term == term && known.matched.is_some_and(|had| had.index >= missing.index))
+        all.get(&peer).is_some_and(|known| {
+            known.term == term && known.matched.is_some_and(|had| had.index >= missing.index)
+        })
     }
 
     /// Describes the promise to `this` node that a peer's reported `vote` and `last` log id break, if any.
@@ -104,12 +119,22 @@ impl Promises {
             ));
         }
         let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-        let promised = if same { known.matched.max(known.committed) } else { known.committed };
+        let promised = if same {
+            known.matched.max(known.committed)
+        } else {
+            known.committed
+        };
         if index(last) >= index(promised) {
             return None;
         }
-        let text = |log_id: Option<LogId>| log_id.map_or_else(|| "nothing".to_owned(), |log_id| log_id.to_string());
-        Some(format!("it acknowledged the log up to {}, and its directory has {}", text(promised), text(last)))
+        let text = |log_id: Option<LogId>| {
+            log_id.map_or_else(|| "nothing".to_owned(), |log_id| log_id.to_string())
+        };
+        Some(format!(
+            "it acknowledged the log up to {}, and its directory has {}",
+            text(promised),
+            text(last)
+        ))
     }
 }
 
@@ -122,12 +147,19 @@ mod tests {
     const PEER: RaftId = RaftId(2);
 
     fn vote(term: u64, node: u64) -> Option<Vote> {
-        Some(Vote { term: Term(term), node: Some(RaftId(node)), committed: false })
+        Some(Vote {
+            term: Term(term),
+            node: Some(RaftId(node)),
+            committed: false,
+        })
     }
 
     /// The vote of a node that follows an elected leader.
     fn led(term: u64, node: u64) -> Option<Vote> {
-        vote(term, node).map(|vote| Vote { committed: true, ..vote })
+        vote(term, node).map(|vote| Vote {
+            committed: true,
+            ..vote
+        })
     }
 
     fn at(term: u64, index: u64) -> Option<LogId> {
@@ -142,17 +174,36 @@ mod tests {
         promises.voted(PEER, Term(5));
         assert!(forgot(None, None) && forgot(vote(4, 1), None) && forgot(vote(5, 3), None));
         assert!(!forgot(vote(5, 1), None) && !forgot(vote(6, 3), None));
-        assert!(!forgot(led(5, 3), None), "it voted for this node, and another one was elected in that term");
+        assert!(
+            !forgot(led(5, 3), None),
+            "it voted for this node, and another one was elected in that term"
+        );
         promises.acknowledged(PEER, Term(5), LogId::new(4, 90), at(4, 90));
-        assert!(!forgot(vote(5, 1), at(4, 10)), "an entry of an earlier leader says nothing");
+        assert!(
+            !forgot(vote(5, 1), at(4, 10)),
+            "an entry of an earlier leader says nothing"
+        );
         promises.acknowledged(PEER, Term(5), LogId::new(5, 100), at(5, 98));
         promises.acknowledged(PEER, Term(5), LogId::new(5, 99), at(5, 99));
-        assert!(forgot(vote(5, 1), at(5, 99)) && !forgot(vote(5, 1), at(5, 100)) && forgot(vote(4, 1), at(5, 100)));
+        assert!(
+            forgot(vote(5, 1), at(5, 99))
+                && !forgot(vote(5, 1), at(5, 100))
+                && forgot(vote(4, 1), at(5, 100))
+        );
         // A later leader may truncate only uncommitted entries.
         assert!(!forgot(vote(6, 3), at(5, 99)) && forgot(vote(6, 3), at(5, 98)));
         promises.voted(PEER, Term(7));
-        assert!(forgot(vote(6, 3), at(6, 200)) && !forgot(vote(7, 1), at(5, 99)) && forgot(vote(7, 1), at(5, 98)));
-        assert!(promises.contradiction(THIS, RaftId(3), None, None).is_none(), "another one");
+        assert!(
+            forgot(vote(6, 3), at(6, 200))
+                && !forgot(vote(7, 1), at(5, 99))
+                && forgot(vote(7, 1), at(5, 98))
+        );
+        assert!(
+            promises
+                .contradiction(THIS, RaftId(3), None, None)
+                .is_none(),
+            "another one"
+        );
     }
 
     #[test]

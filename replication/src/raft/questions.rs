@@ -40,7 +40,11 @@ struct AskStream {
 
 impl Questions {
     pub(crate) fn new(client: RaftClient<Channel>) -> Self {
-        Self { client, idle: Mutex::default(), single_calls_until: Mutex::default() }
+        Self {
+            client,
+            idle: Mutex::default(),
+            single_calls_until: Mutex::default(),
+        }
     }
 
     /// Asks whether the peer accepts the leader of `vote`.
@@ -49,7 +53,14 @@ impl Questions {
         envelope: Option<wire::Envelope>,
         vote: wire::Vote,
     ) -> Result<wire::AppendResponse, Status> {
-        match self.ask(wire::AskRequest { envelope, vote: Some(vote), question: Question::Probe.into() }).await? {
+        match self
+            .ask(wire::AskRequest {
+                envelope,
+                vote: Some(vote),
+                question: Question::Probe.into(),
+            })
+            .await?
+        {
             Answer::Probe(response) => Ok(response),
             Answer::ReadIndex(_) => Err(no_answer()),
         }
@@ -61,7 +72,14 @@ impl Questions {
         envelope: Option<wire::Envelope>,
         vote: Option<wire::Vote>,
     ) -> Result<wire::ReadIndexResponse, Status> {
-        match self.ask(wire::AskRequest { envelope, vote, question: Question::ReadIndex.into() }).await? {
+        match self
+            .ask(wire::AskRequest {
+                envelope,
+                vote,
+                question: Question::ReadIndex.into(),
+            })
+            .await?
+        {
             Answer::ReadIndex(response) => Ok(response),
             Answer::Probe(_) => Err(no_answer()),
         }
@@ -80,28 +98,55 @@ impl Questions {
 
     async fn ask_in_new_call(&self, request: wire::AskRequest) -> Result<Answer, Status> {
         let mut client = self.client.clone();
-        if self.single_calls_until.lock().is_none_or(|until| until <= Instant::now()) {
+        if self
+            .single_calls_until
+            .lock()
+            .is_none_or(|until| until <= Instant::now())
+        {
             let (questions, outgoing) = mpsc::channel(1);
-            questions.try_send(request.clone()).expect("the channel is empty");
+            questions
+                .try_send(request.clone())
+                .expect("the channel is empty");
             match client.ask(ReceiverStream::new(outgoing)).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     *self.single_calls_until.lock() = Some(Instant::now() + SINGLE_CALLS);
                 }
-                answers => return self.receive(AskStream { questions, answers: answers?.into_inner() }).await,
+                answers => {
+                    return self
+                        .receive(AskStream {
+                            questions,
+                            answers: answers?.into_inner(),
+                        })
+                        .await;
+                }
             }
         }
         let (question, wire::AskRequest { envelope, vote, .. }) = (request.question(), request);
         Ok(if question == Question::Probe {
-            let heartbeat = wire::AppendRequest { envelope, vote, ..Default::default() };
+            let heartbeat = wire::AppendRequest {
+                envelope,
+                vote,
+                ..Default::default()
+            };
             Answer::Probe(client.heartbeat(heartbeat).await?.into_inner())
         } else {
-            Answer::ReadIndex(client.read_index(wire::ReadIndexRequest { envelope }).await?.into_inner())
+            Answer::ReadIndex(
+                client
+                    .read_index(wire::ReadIndexRequest { envelope })
+                    .await?
+                    .into_inner(),
+            )
         })
     }
 
     /// Waits for the answer, and then puts the stream back.
     async fn receive(&self, mut stream: AskStream) -> Result<Answer, Status> {
-        let answer = stream.answers.message().await?.and_then(|response| response.answer).ok_or_else(no_answer)?;
+        let answer = stream
+            .answers
+            .message()
+            .await?
+            .and_then(|response| response.answer)
+            .ok_or_else(no_answer)?;
         self.idle.lock().push(stream);
         Ok(answer)
     }

@@ -47,20 +47,34 @@ pub(super) enum Search {
     /// No probe has succeeded yet.
     Begins,
     /// The peer has all entries up to and including `upto`.
-    Has { upto: LogId, asked: Instant, answered: Instant },
+    Has {
+        upto: LogId,
+        asked: Instant,
+        answered: Instant,
+    },
     /// All requests are sent to the peer.
     Over,
 }
 
 impl Peer {
     /// Returns the request's last log id as a local answer, if the peer is known to have all its entries.
-    pub(super) async fn has_all_of(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> Option<RaftLogId> {
+    pub(super) async fn has_all_of(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<RaftLogId> {
         let end = request.entries.last()?.log_id;
         let (last, term) = (types::to_log_id(&end), Term(request.vote.leader_id.term));
         if self.search == Search::Begins {
             self.search = self.ask_for_end(request.vote, last).await;
         }
-        let Search::Has { upto, asked, answered } = self.search else { return None };
+        let Search::Has {
+            upto,
+            asked,
+            answered,
+        } = self.search
+        else {
+            return None;
+        };
         let of_term = |log_id: &RaftLogId| types::to_log_id(log_id).term == term;
         let tells = of_term(&end) && request.leader_commit.as_ref().is_some_and(of_term);
         if last > upto || tells || answered.elapsed() >= self.shared.config.heartbeat_interval {
@@ -78,7 +92,10 @@ impl Peer {
     async fn ask_for_end(&self, vote: RaftVote, last: LogId) -> Search {
         let (peers, engine) = (&self.shared.peers, &self.shared.engine);
         let term = Term(vote.leader_id.term);
-        let Some(place) = peers.ends.place(term, self.target, |index| engine.log_id(index)) else {
+        let Some(place) = peers
+            .ends
+            .place(term, self.target, |index| engine.log_id(index))
+        else {
             return Search::Over;
         };
         // There is no search if the log is short or the stream was reopened in the middle of a term.
@@ -88,25 +105,37 @@ impl Peer {
         if self.check_silence().is_err() {
             return Search::Begins;
         }
-        let Ok(mut client) = peers.client(self.target, Lane::Control) else { return Search::Begins };
+        let Ok(mut client) = peers.client(self.target, Lane::Control) else {
+            return Search::Begins;
+        };
         let asked = Instant::now();
         let question = AppendEntriesRequest {
             vote,
             prev_log_id: Some(types::to_raft_log_id(place)),
-            entries: self.first_entry(term, place.index.next()).into_iter().collect(),
+            entries: self
+                .first_entry(term, place.index.next())
+                .into_iter()
+                .collect(),
             leader_commit: None,
         };
-        let upto = question.entries.last().map_or(place, |entry: &Entry| types::to_log_id(&entry.log_id));
+        let upto = question
+            .entries
+            .last()
+            .map_or(place, |entry: &Entry| types::to_log_id(&entry.log_id));
         // The peer needs two syncs: one for the vote and one for the entry.
         let limit = self.shared.config.election_timeout.start;
         let call = client.heartbeat(self.append_request(&question));
-        let Ok(answer) = self.limited(RPCTypes::AppendEntries, limit, call).await else { return Search::Begins };
+        let Ok(answer) = self.limited(RPCTypes::AppendEntries, limit, call).await else {
+            return Search::Begins;
+        };
         self.shared.note_response(self.target, &answer);
         self.shared.note_promise(self.target, &answer);
         match append_from_wire(answer) {
-            Ok(Ok(Some(has))) if types::to_log_id(&has) == upto => {
-                Search::Has { upto, asked, answered: Instant::now() }
-            }
+            Ok(Ok(Some(has))) if types::to_log_id(&has) == upto => Search::Has {
+                upto,
+                asked,
+                answered: Instant::now(),
+            },
             _ => Search::Over,
         }
     }
@@ -118,8 +147,15 @@ impl Peer {
             return None;
         }
         let frames = engine.read_frames(index, index.next(), 0).ok()?;
-        let frame = frames.into_iter().next().filter(|frame| frame.kind() == FrameKind::Blank)?;
+        let frame = frames
+            .into_iter()
+            .next()
+            .filter(|frame| frame.kind() == FrameKind::Blank)?;
         let ours = self.shared.own_vote().is_some_and(|vote| vote.term == term);
-        if ours && frame.log_id() == wanted { Entry::from_frame(frame).ok() } else { None }
+        if ours && frame.log_id() == wanted {
+            Entry::from_frame(frame).ok()
+        } else {
+            None
+        }
     }
 }

@@ -30,8 +30,15 @@ impl Peer {
         let (shared, identity) = (&self.shared, self.shared.engine.identity());
         let since = tokio::time::Instant::now() - shared.config.election_timeout.end * 2;
         let mut sources = shared.peers.seed_sources(self.target, at_least, since);
-        let this = wire::SeedSource { raft_id: identity.raft_id.0, name: identity.name, address: identity.advertise };
-        match sources.iter_mut().find(|source| source.raft_id == this.raft_id) {
+        let this = wire::SeedSource {
+            raft_id: identity.raft_id.0,
+            name: identity.name,
+            address: identity.advertise,
+        };
+        match sources
+            .iter_mut()
+            .find(|source| source.raft_id == this.raft_id)
+        {
             Some(source) => *source = this,
             None => sources.push(this),
         }
@@ -61,9 +68,13 @@ impl Peer {
             let message = match next {
                 Err(_) => return Err(self.timeout(RPCTypes::InstallSnapshot, limit)),
                 // Back off, because a retry may start a whole seeding.
-                Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::from_string(status))),
+                Ok(Err(status)) => {
+                    return Err(RPCError::Unreachable(Unreachable::from_string(status)));
+                }
                 Ok(Ok(None)) => {
-                    return Err(RPCError::Unreachable(Unreachable::from_string("the seeding ended without a result")));
+                    return Err(RPCError::Unreachable(Unreachable::from_string(
+                        "the seeding ended without a result",
+                    )));
                 }
                 Ok(Ok(Some(message))) => message,
             };
@@ -71,7 +82,8 @@ impl Peer {
                 if let Some(installed) = message.installed {
                     hold.reached(types::plain_log_id_from_wire(installed));
                 }
-                let vote = types::vote_from_wire(message.vote).map_err(|status| rpc_error(&status))?;
+                let vote =
+                    types::vote_from_wire(message.vote).map_err(|status| rpc_error(&status))?;
                 return Ok(SnapshotResponse::new(vote));
             }
         }
@@ -109,19 +121,28 @@ impl PeerPositions {
         let answers = self.0.lock();
         let reached = |id: RaftId| {
             let answer = answers.get(&id).filter(|answer| answer.at >= since)?;
-            answer.matching.filter(|matching| matching.index >= at_least.index)
+            answer
+                .matching
+                .filter(|matching| matching.index >= at_least.index)
         };
-        let furthest = members.iter().filter_map(|(id, _)| reached(*id)).map(|matching| matching.index.0).max();
+        let furthest = members
+            .iter()
+            .filter_map(|(id, _)| reached(*id))
+            .map(|matching| matching.index.0)
+            .max();
         let rank = |id: RaftId| {
             // Any hash of both ids works, as long as different targets get different orders.
             let share = (id.0 ^ target.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             match (reached(id), furthest) {
-                (Some(matching), Some(furthest)) => (0, (furthest - matching.index.0) / ABOUT_AS_FAR, share),
+                (Some(matching), Some(furthest)) => {
+                    (0, (furthest - matching.index.0) / ABOUT_AS_FAR, share)
+                }
                 _ if id == this => (1, 0, 0),
                 _ => (2, 0, share),
             }
         };
-        let mut sources: Vec<&(RaftId, NodeInfo)> = members.iter().filter(|(id, _)| *id != target).collect();
+        let mut sources: Vec<&(RaftId, NodeInfo)> =
+            members.iter().filter(|(id, _)| *id != target).collect();
         sources.sort_by_key(|(id, _)| rank(*id));
         let source = |(id, node): &(RaftId, NodeInfo)| wire::SeedSource {
             raft_id: id.0,
@@ -153,14 +174,27 @@ impl SeedHolds {
         holds.next += 1;
         let key = holds.next;
         holds.held.insert(key, vec![log_id.index]);
-        SeedHold { holds: self.clone(), key }
+        SeedHold {
+            holds: self.clone(),
+            key,
+        }
     }
 
     /// The lowest held index, ignoring holds that retain more than `most` bytes. `bytes_from` returns the size of the
     /// journal after an index.
-    pub(crate) fn lowest(&self, most: u64, bytes_from: impl Fn(LogIndex) -> u64) -> Option<LogIndex> {
+    pub(crate) fn lowest(
+        &self,
+        most: u64,
+        bytes_from: impl Fn(LogIndex) -> u64,
+    ) -> Option<LogIndex> {
         let holds = self.0.lock();
-        holds.held.values().flatten().copied().filter(|held| bytes_from(*held) <= most).min()
+        holds
+            .held
+            .values()
+            .flatten()
+            .copied()
+            .filter(|held| bytes_from(*held) <= most)
+            .min()
     }
 }
 
@@ -210,14 +244,22 @@ mod tests {
         assert_eq!(holds.lowest(100, from(110)), Some(LogIndex(10)));
         assert_eq!(holds.lowest(100, from(111)), None);
         hold.reached(LogId::new(1, 90));
-        assert_eq!(holds.lowest(100, from(110)), Some(LogIndex(10)), "replication resumes there");
+        assert_eq!(
+            holds.lowest(100, from(110)),
+            Some(LogIndex(10)),
+            "replication resumes there"
+        );
         assert_eq!(holds.lowest(100, from(111)), Some(LogIndex(90)));
         drop(hold);
         assert_eq!(holds.lowest(100, from(90)), None);
     }
 
     fn node(name: &str) -> NodeInfo {
-        NodeInfo { name: name.to_owned(), address: format!("{name}:1"), ..NodeInfo::default() }
+        NodeInfo {
+            name: name.to_owned(),
+            address: format!("{name}:1"),
+            ..NodeInfo::default()
+        }
     }
 
     fn names(sources: &[wire::SeedSource]) -> Vec<&str> {
@@ -235,11 +277,24 @@ mod tests {
         let since = Instant::now();
         answers.record(RaftId(2), Some(LogId::new(1, 9_000)), since);
         answers.record(RaftId(3), Some(LogId::new(1, 5_000)), since);
-        answers.record(RaftId(4), Some(LogId::new(1, 9_999)), since - Duration::from_secs(1));
+        answers.record(
+            RaftId(4),
+            Some(LogId::new(1, 9_999)),
+            since - Duration::from_secs(1),
+        );
         answers.record(RaftId(5), Some(LogId::new(1, 10)), since);
         let sources = |target| {
-            let sources = answers.sources(&members, RaftId(1), RaftId(target), LogId::new(1, 4_000), since);
-            names(&sources).into_iter().map(str::to_owned).collect::<Vec<_>>()
+            let sources = answers.sources(
+                &members,
+                RaftId(1),
+                RaftId(target),
+                LogId::new(1, 4_000),
+                since,
+            );
+            names(&sources)
+                .into_iter()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
         };
         assert_eq!(sources(6)[..3], ["near", "far", "lead"]);
         let mut rest = sources(6)[3..].to_vec();
@@ -251,16 +306,23 @@ mod tests {
     #[test]
     fn followers_with_similar_lag_share_the_load() {
         let answers = PeerPositions::default();
-        let members: Vec<_> = (1..=5).map(|id| (RaftId(id << 40 | 77), node(&format!("n{id}")))).collect();
+        let members: Vec<_> = (1..=5)
+            .map(|id| (RaftId(id << 40 | 77), node(&format!("n{id}"))))
+            .collect();
         let since = Instant::now();
         for (id, _) in &members[1..] {
             answers.record(*id, Some(LogId::new(1, 9_000 + id.0 % 100)), since);
         }
         let first = |target: u64| {
             let at_least = LogId::new(1, 1);
-            answers.sources(&members, members[0].0, RaftId(target), at_least, since).remove(0).name
+            answers
+                .sources(&members, members[0].0, RaftId(target), at_least, since)
+                .remove(0)
+                .name
         };
-        let chosen: std::collections::BTreeSet<String> = (0..40).map(|n| first(0xfeed_0000_0000 + n * 7919)).collect();
+        let chosen: std::collections::BTreeSet<String> = (0..40)
+            .map(|n| first(0xfeed_0000_0000 + n * 7919))
+            .collect();
         assert!(chosen.len() >= 3, "{chosen:?}");
     }
 }

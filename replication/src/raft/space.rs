@@ -45,13 +45,20 @@ pub(crate) struct Spaces {
 
 /// Decodes a level. An unknown level from a later version counts as full, to be safe.
 pub(crate) fn level_of(number: u32) -> SpaceLevel {
-    let known = usize::try_from(number).ok().and_then(|number| SpaceLevel::ALL.get(number).copied());
+    let known = usize::try_from(number)
+        .ok()
+        .and_then(|number| SpaceLevel::ALL.get(number).copied());
     known.unwrap_or(SpaceLevel::Full)
 }
 
 /// Encodes a level for the wire.
 pub(crate) fn number_of(level: SpaceLevel) -> u32 {
-    SpaceLevel::ALL.iter().zip(0..).find(|(known, _)| **known == level).expect("`ALL` lists every level").1
+    SpaceLevel::ALL
+        .iter()
+        .zip(0..)
+        .find(|(known, _)| **known == level)
+        .expect("`ALL` lists every level")
+        .1
 }
 
 impl Spaces {
@@ -73,12 +80,19 @@ impl Spaces {
     pub(crate) fn record_available(&self, id: u64, level: SpaceLevel, bytes: u64) {
         // An older node reports 0 if its file system does not count its space.
         let is_unknown = bytes == 0 && level == SpaceLevel::Normal;
-        self.available.lock().insert(id, if is_unknown { u64::MAX } else { bytes });
+        self.available
+            .lock()
+            .insert(id, if is_unknown { u64::MAX } else { bytes });
     }
 
     /// The size of the largest frame that the best quorum of each of `voter_sets` has space for, in bytes. This node
     /// checks its own disk elsewhere.
-    pub(crate) fn frame_limit(&self, this: u64, voter_sets: &[BTreeSet<u64>], fresh: Duration) -> u64 {
+    pub(crate) fn frame_limit(
+        &self,
+        this: u64,
+        voter_sets: &[BTreeSet<u64>],
+        fresh: Duration,
+    ) -> u64 {
         let available = |id: &u64| {
             if *id == this {
                 return Some(u64::MAX);
@@ -91,7 +105,11 @@ impl Spaces {
             answered.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
             answered.get(voters.len() / 2).copied()
         };
-        let least = voter_sets.iter().filter_map(of_set).min().unwrap_or(u64::MAX);
+        let least = voter_sets
+            .iter()
+            .filter_map(of_set)
+            .min()
+            .unwrap_or(u64::MAX);
         (least / SPACE_PER_FRAME_BYTE).max(LEAST_ORDINARY_FRAME_BYTES)
     }
 
@@ -107,20 +125,40 @@ impl Spaces {
 
     /// The remaining pause before frames may be sent to a peer.
     pub(crate) fn pause(&self, id: u64) -> Duration {
-        self.refused.lock().get(&id).map_or(Duration::ZERO, |at| REFUSED_PAUSE.saturating_sub(at.elapsed()))
+        self.refused.lock().get(&id).map_or(Duration::ZERO, |at| {
+            REFUSED_PAUSE.saturating_sub(at.elapsed())
+        })
     }
 
     /// A peer's level, unless its report is older than `fresh`.
     pub(crate) fn level(&self, id: u64, fresh: Duration) -> Option<SpaceLevel> {
-        self.reports.lock().get(&id).filter(|report| report.at.elapsed() <= fresh).map(|report| report.level)
+        self.reports
+            .lock()
+            .get(&id)
+            .filter(|report| report.at.elapsed() <= fresh)
+            .map(|report| report.level)
     }
 
     /// The worst level in the best quorum of each of `voter_sets`, and a node at that level.
-    pub(crate) fn of_quorum(&self, this: u64, voter_sets: &[BTreeSet<u64>], fresh: Duration) -> (SpaceLevel, u64) {
+    pub(crate) fn of_quorum(
+        &self,
+        this: u64,
+        voter_sets: &[BTreeSet<u64>],
+        fresh: Duration,
+    ) -> (SpaceLevel, u64) {
         let own = (self.own().level, this);
         let of_set = |voters: &BTreeSet<u64>| {
-            let level = |id: u64| if id == this { Some(own.0) } else { self.level(id, fresh) };
-            let mut answered: Vec<_> = voters.iter().filter_map(|id| Some((level(*id)?, *id))).collect();
+            let level = |id: u64| {
+                if id == this {
+                    Some(own.0)
+                } else {
+                    self.level(id, fresh)
+                }
+            };
+            let mut answered: Vec<_> = voters
+                .iter()
+                .filter_map(|id| Some((level(*id)?, *id)))
+                .collect();
             answered.sort_unstable();
             answered.get(voters.len() / 2).copied()
         };
@@ -140,7 +178,9 @@ mod tests {
         let mut space = Space::default();
         space.level = own;
         spaces.set_own(space);
-        others.iter().for_each(|(id, level)| spaces.record(*id, *level));
+        others
+            .iter()
+            .for_each(|(id, level)| spaces.record(*id, *level));
         spaces
     }
 
@@ -152,15 +192,34 @@ mod tests {
     fn the_best_quorum_counts_and_this_node_is_in_it() {
         use SpaceLevel::{DeletesOnly, Full, NoGrowth, Normal};
         assert_eq!(of_three(Normal, &[(2, Normal), (3, Normal)]).0, Normal);
-        assert_eq!(of_three(Normal, &[(2, Full), (3, Normal)]).0, Normal, "one of three is not needed");
+        assert_eq!(
+            of_three(Normal, &[(2, Full), (3, Normal)]).0,
+            Normal,
+            "one of three is not needed"
+        );
         assert_eq!(of_three(Normal, &[(2, Full), (3, NoGrowth)]), (NoGrowth, 3));
-        assert_eq!(of_three(DeletesOnly, &[(2, Normal), (3, Normal)]), (DeletesOnly, 1));
-        assert_eq!(of_three(Normal, &[(2, DeletesOnly)]), (DeletesOnly, 2), "the third does not answer");
-        assert_eq!(of_three(Normal, &[]).0, Normal, "a missing quorum is not a space problem");
+        assert_eq!(
+            of_three(DeletesOnly, &[(2, Normal), (3, Normal)]),
+            (DeletesOnly, 1)
+        );
+        assert_eq!(
+            of_three(Normal, &[(2, DeletesOnly)]),
+            (DeletesOnly, 2),
+            "the third does not answer"
+        );
+        assert_eq!(
+            of_three(Normal, &[]).0,
+            Normal,
+            "a missing quorum is not a space problem"
+        );
         assert_eq!(of_three(Full, &[]), (Full, 1));
         let joint = [[1, 2, 3].into(), [1, 4].into()];
         let spaces = spaces(Normal, &[(2, Normal), (3, Normal), (4, Full)]);
-        assert_eq!(spaces.of_quorum(1, &joint, FRESH), (Full, 4), "a joint membership needs both");
+        assert_eq!(
+            spaces.of_quorum(1, &joint, FRESH),
+            (Full, 4),
+            "a joint membership needs both"
+        );
     }
 
     #[test]
@@ -175,15 +234,25 @@ mod tests {
         };
         assert_eq!(limit_mib(&[(2, 20), (3, 40)]), 10);
         assert_eq!(limit_mib(&[(2, 20)]), 5, "the third does not answer");
-        assert_eq!(limit_mib(&[(2, 0), (3, 0)]), 1, "the level decides about ordinary frames");
-        assert!(limit_mib(&[]) > 16, "a missing quorum is not a space problem");
+        assert_eq!(
+            limit_mib(&[(2, 0), (3, 0)]),
+            1,
+            "the level decides about ordinary frames"
+        );
+        assert!(
+            limit_mib(&[]) > 16,
+            "a missing quorum is not a space problem"
+        );
     }
 
     #[test]
     fn a_silent_node_is_in_no_quorum() {
         let spaces = spaces(SpaceLevel::Normal, &[(3, SpaceLevel::Full)]);
         spaces.record_at(2, SpaceLevel::Normal, Instant::now() - FRESH * 2);
-        assert_eq!(spaces.of_quorum(1, &[[1, 2, 3].into()], FRESH), (SpaceLevel::Full, 3));
+        assert_eq!(
+            spaces.of_quorum(1, &[[1, 2, 3].into()], FRESH),
+            (SpaceLevel::Full, 3)
+        );
     }
 
     #[test]
@@ -193,7 +262,10 @@ mod tests {
         spaces.refused(2);
         assert!(spaces.pause(2) > Duration::ZERO && spaces.pause(3).is_zero());
         assert_eq!(spaces.level(2, FRESH), Some(SpaceLevel::Full));
-        spaces.refused.lock().insert(2, Instant::now() - REFUSED_PAUSE);
+        spaces
+            .refused
+            .lock()
+            .insert(2, Instant::now() - REFUSED_PAUSE);
         assert_eq!(spaces.pause(2), Duration::ZERO);
     }
 
@@ -202,6 +274,9 @@ mod tests {
         for level in SpaceLevel::ALL {
             assert_eq!(level_of(number_of(level)), level);
         }
-        assert_eq!((level_of(0), level_of(9)), (SpaceLevel::Normal, SpaceLevel::Full));
+        assert_eq!(
+            (level_of(0), level_of(9)),
+            (SpaceLevel::Normal, SpaceLevel::Full)
+        );
     }
 }

@@ -42,7 +42,8 @@ use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, storage_error, wh
 use crate::consensus::MANY_PAGES;
 use crate::timings::Timings;
 use crate::types::{
-    ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec, to_log_id, to_raft_log_id,
+    ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec,
+    to_log_id, to_raft_log_id,
 };
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Ticket>;
@@ -103,15 +104,30 @@ pub(crate) fn meta_of(state: &AppliedState) -> Result<SnapshotMeta, io::Error> {
         }
         None => StoredMembership::new(None, Membership::default()),
     };
-    Ok(SnapshotMeta { last_log_id: state.log_id.map(to_raft_log_id), last_membership })
+    Ok(SnapshotMeta {
+        last_log_id: state.log_id.map(to_raft_log_id),
+        last_membership,
+    })
 }
 
 impl StateMachine {
     /// Creates the state machine, which publishes every applied log id to `applied`.
     #[must_use]
-    pub fn new(engine: Engine, applied: watch::Sender<Option<LogId>>, gate: SwitchGate, stop: StopReason) -> Self {
+    pub fn new(
+        engine: Engine,
+        applied: watch::Sender<Option<LogId>>,
+        gate: SwitchGate,
+        stop: StopReason,
+    ) -> Self {
         applied.send_replace(engine.applied().log_id);
-        Self { engine, applied, gate, stop, installed: None, timings: Arc::default() }
+        Self {
+            engine,
+            applied,
+            gate,
+            stop,
+            installed: None,
+            timings: Arc::default(),
+        }
     }
 
     fn fail(&self, error: impl std::fmt::Display) -> io::Error {
@@ -136,22 +152,35 @@ impl StateMachine {
             Ok(Applied::Blank | Applied::Membership) => Ok(ApplyOutcome::NoPages),
             Ok(Applied::Record { .. }) => Ok(ApplyOutcome::Applied),
             Ok(Applied::Void) => Ok(ApplyOutcome::Void),
-            Err(error) => Err(self.fail(format!("entry {} could not be applied: {error}", frame.log_id()))),
+            Err(error) => Err(self.fail(format!(
+                "entry {} could not be applied: {error}",
+                frame.log_id()
+            ))),
         }
     }
 
     /// Applies the journal's entries up to and including `target`.
     async fn apply_up_to(&self, target: LogId) -> Result<(), io::Error> {
         loop {
-            let next = self.engine.applied().log_id.map_or(LogIndex(0), |log_id| log_id.index.next());
+            let next = self
+                .engine
+                .applied()
+                .log_id
+                .map_or(LogIndex(0), |log_id| log_id.index.next());
             if next > target.index {
                 return Ok(());
             }
-            let read = || self.engine.read_frames(next, target.index.next(), READ_BYTES);
-            let frames =
-                when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone())).await.map_err(storage_error)?;
+            let read = || {
+                self.engine
+                    .read_frames(next, target.index.next(), READ_BYTES)
+            };
+            let frames = when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone()))
+                .await
+                .map_err(storage_error)?;
             if frames.is_empty() {
-                return Err(self.fail(format!("the journal has no entry {next}, which is committed")));
+                return Err(self.fail(format!(
+                    "the journal has no entry {next}, which is committed"
+                )));
             }
             for frame in &frames {
                 self.apply_repaired(frame).await?;
@@ -163,7 +192,9 @@ impl StateMachine {
     async fn switch(&self, seeded: Box<Seeded>) -> Result<(), io::Error> {
         match tokio::task::spawn_blocking(move || seeded.verified.switch()).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(self.fail(format!("the seeded generation is not usable: {error}"))),
+            Ok(Err(error)) => {
+                Err(self.fail(format!("the seeded generation is not usable: {error}")))
+            }
             Err(panic) => Err(self.fail(format!("switching generations panicked: {panic}"))),
         }
     }
@@ -183,7 +214,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let frame = entry.frame.as_ref().expect("an entry to apply comes from the journal, with its frame");
+            let frame = entry
+                .frame
+                .as_ref()
+                .expect("an entry to apply comes from the journal, with its frame");
             let began = Instant::now();
             let outcome = self.apply_repaired(frame).await?;
             self.timings.applied(frame.log_id(), began);
@@ -198,16 +232,30 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Declaration {
-        Declaration { engine: self.engine.clone() }
+        Declaration {
+            engine: self.engine.clone(),
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Ticket) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Ticket,
+    ) -> Result<(), io::Error> {
         let Ticket::Seeded(seeded) = snapshot else {
             return Err(self.fail("a declared checkpoint holds nothing to install"));
         };
-        let target = meta.last_log_id.as_ref().map(to_log_id).expect("openraft installs no empty snapshot");
+        let target = meta
+            .last_log_id
+            .as_ref()
+            .map(to_log_id)
+            .expect("openraft installs no empty snapshot");
         let held = self.engine.log_id(target.index) == Some(target);
-        let result = if held { self.apply_up_to(target).await } else { self.switch(seeded).await };
+        let result = if held {
+            self.apply_up_to(target).await
+        } else {
+            self.switch(seeded).await
+        };
         match &result {
             Ok(()) => {
                 self.installed = Some(meta.clone());
@@ -221,9 +269,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let checkpointed = meta_of(&self.engine.checkpointed())?;
-        let installed = self.installed.clone().filter(|meta| meta.last_log_id > checkpointed.last_log_id);
+        let installed = self
+            .installed
+            .clone()
+            .filter(|meta| meta.last_log_id > checkpointed.last_log_id);
         let meta = installed.unwrap_or(checkpointed);
-        Ok(meta.last_log_id.is_some().then_some(Snapshot { meta, snapshot: Ticket::Declared }))
+        Ok(meta.last_log_id.is_some().then_some(Snapshot {
+            meta,
+            snapshot: Ticket::Declared,
+        }))
     }
 }
 
@@ -236,7 +290,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Declaration {
     type SnapshotData = Ticket;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        Ok(Snapshot { meta: meta_of(&self.engine.checkpointed())?, snapshot: Ticket::Declared })
+        Ok(Snapshot {
+            meta: meta_of(&self.engine.checkpointed())?,
+            snapshot: Ticket::Declared,
+        })
     }
 }
 

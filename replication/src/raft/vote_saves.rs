@@ -62,7 +62,13 @@ impl VoteSaves {
     pub(crate) fn longest(&self) -> Duration {
         let saves = self.0.lock();
         let in_flight = saves.in_flight.map(|since| since.elapsed());
-        saves.done.iter().copied().chain(in_flight).max().unwrap_or_default()
+        saves
+            .done
+            .iter()
+            .copied()
+            .chain(in_flight)
+            .max()
+            .unwrap_or_default()
     }
 }
 

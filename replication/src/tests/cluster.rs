@@ -53,7 +53,15 @@ impl TestNode {
         let disk = LosingDisk::new();
         let engine = support::create(Arc::new(disk.clone()), &directory, &identity);
         let (config, wish) = (config.clone(), SeedFrom::Any);
-        let mut node = Self { identity, directory, config, disk, node: None, wish, runtime: None };
+        let mut node = Self {
+            identity,
+            directory,
+            config,
+            disk,
+            node: None,
+            wish,
+            runtime: None,
+        };
         node.run(engine, listener);
         node
     }
@@ -61,24 +69,40 @@ impl TestNode {
     /// Starts a node on the directory that `make` creates for its address.
     pub(super) fn in_directory(directory: &Path, make: impl FnOnce(&Path, &str)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        make(directory, &listener.local_addr().expect("bound").to_string());
+        make(
+            directory,
+            &listener.local_addr().expect("bound").to_string(),
+        );
         let disk = LosingDisk::new();
         let opened = Engine::open(Arc::new(disk.clone()), directory, support::options());
         let (engine, _) = opened.expect("the directory opens");
         let (identity, config) = (engine.identity(), NodeConfig::default());
         let (directory, wish) = (directory.to_path_buf(), SeedFrom::Any);
-        let mut node = Self { identity, directory, config, disk, node: None, wish, runtime: None };
+        let mut node = Self {
+            identity,
+            directory,
+            config,
+            disk,
+            node: None,
+            wish,
+            runtime: None,
+        };
         node.run(engine, listener);
         node
     }
 
     fn run(&mut self, engine: Engine, listener: TcpListener) {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("threads");
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .expect("threads");
         let node = runtime.block_on(async {
             listener.set_nonblocking(true).expect("a socket");
             let incoming = tokio::net::TcpListener::from_std(listener).expect("a listener");
-            let node = Node::start(engine, self.config.clone()).await.expect("the node starts");
+            let node = Node::start(engine, self.config.clone())
+                .await
+                .expect("the node starts");
             node.seed_from(self.wish.clone(), Box::new(|| ()));
             let server = tonic::transport::Server::builder().add_service(node.raft_server());
             tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(incoming)));
@@ -97,8 +121,11 @@ impl TestNode {
         assert!(self.runtime.is_none(), "the node is running");
         self.disk = disk;
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        let (engine, _) = Engine::open(disk, &self.directory, support::options()).expect("the directory opens");
-        let listener = retry("the port is free again", || TcpListener::bind(&self.identity.listen).ok());
+        let (engine, _) =
+            Engine::open(disk, &self.directory, support::options()).expect("the directory opens");
+        let listener = retry("the port is free again", || {
+            TcpListener::bind(&self.identity.listen).ok()
+        });
         self.run(engine, listener);
     }
 
@@ -122,15 +149,26 @@ impl TestNode {
     }
 
     pub(super) fn on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.runtime.as_ref().expect("the node is running").block_on(work)
+        self.runtime
+            .as_ref()
+            .expect("the node is running")
+            .block_on(work)
     }
 
-    pub(super) fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.runtime.as_ref().expect("the node is running").spawn(work)
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.runtime
+            .as_ref()
+            .expect("the node is running")
+            .spawn(work)
     }
 
     pub(super) fn leading(&self) -> Option<Term> {
-        self.node.as_ref().and_then(|node| node.leadership().borrow().leading())
+        self.node
+            .as_ref()
+            .and_then(|node| node.leadership().borrow().leading())
     }
 
     pub(super) fn add_request(&self, replace: bool) -> AddRequest {
@@ -147,7 +185,9 @@ impl TestNode {
     /// Puts one value through this node, which forwards it if necessary.
     pub(super) fn put(&self, key: &str, value: &[u8]) -> Result<TxnResponse, TxnError> {
         let value = std::str::from_utf8(value).expect("tests write text");
-        self.on(self.node().txn(test_requests::txn(vec![test_requests::put(TREE, key, value)])))
+        self.on(self.node().txn(test_requests::txn(vec![test_requests::put(
+            TREE, key, value,
+        )])))
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Vec<u8>> {
@@ -165,15 +205,23 @@ impl Drop for TestNode {
 
 /// Runs the full check on a directory and returns its data file.
 fn clean_data(disk: &Arc<dyn Disk>, directory: &Path) -> Vec<u8> {
-    let report = check_directory(disk, directory, &mut |_| {}).expect("the directory is not in use");
-    assert!(report.is_clean(), "{} is not clean: {report:#?}", directory.display());
+    let report =
+        check_directory(disk, directory, &mut |_| {}).expect("the directory is not in use");
+    assert!(
+        report.is_clean(),
+        "{} is not clean: {report:#?}",
+        directory.display()
+    );
     let home = directory.join(format!("g{}", report.generation.expect("a node has one").0));
     std::fs::read(home.join("data")).expect("a data file")
 }
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        assert!(self.closed || std::thread::panicking(), "a test of a cluster ends with TestCluster::close");
+        assert!(
+            self.closed || std::thread::panicking(),
+            "a test of a cluster ends with TestCluster::close"
+        );
     }
 }
 
@@ -211,12 +259,22 @@ impl TestCluster {
     /// Uses one configuration for the first node, which is the initial leader, and another for the rest.
     pub(super) fn start_each(count: u64, first: &NodeConfig, config: &NodeConfig) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let mut cluster = Self { root, nodes: Vec::new(), written: Mutex::default(), closed: false };
+        let mut cluster = Self {
+            root,
+            nodes: Vec::new(),
+            written: Mutex::default(),
+            closed: false,
+        };
         let first = TestNode::create(cluster.root.path(), "n1", 101, first);
         first.on(first.node().bootstrap()).expect("an empty log");
         cluster.nodes.push(first);
         for number in 2..=count {
-            let node = TestNode::create(cluster.root.path(), &format!("n{number}"), 100 + number, config);
+            let node = TestNode::create(
+                cluster.root.path(),
+                &format!("n{number}"),
+                100 + number,
+                config,
+            );
             cluster.nodes.push(node);
             cluster.join(cluster.nodes.len() - 1, false);
         }
@@ -226,15 +284,26 @@ impl TestCluster {
 
     /// Wraps a running node as a cluster that others can join.
     pub(super) fn around(root: tempfile::TempDir, first: TestNode) -> Self {
-        Self { root, nodes: vec![first], written: Mutex::default(), closed: false }
+        Self {
+            root,
+            nodes: vec![first],
+            written: Mutex::default(),
+            closed: false,
+        }
     }
 
     /// Creates a node and adds it as a voter.
     pub(super) fn grow(&mut self, name: &str, raft_id: u64) {
-        let identity =
-            NodeIdentity { cluster_id: self.nodes[0].identity.cluster_id, ..support::identity(raft_id, name, "") };
+        let identity = NodeIdentity {
+            cluster_id: self.nodes[0].identity.cluster_id,
+            ..support::identity(raft_id, name, "")
+        };
         let node = TestNode::in_directory(&self.root.path().join(name), |directory, address| {
-            let identity = NodeIdentity { listen: address.into(), advertise: address.into(), ..identity };
+            let identity = NodeIdentity {
+                listen: address.into(),
+                advertise: address.into(),
+                ..identity
+            };
             support::create(Arc::new(RealDisk::new()), directory, &identity).close();
         });
         self.nodes.push(node);
@@ -245,20 +314,27 @@ impl TestCluster {
     /// Waits until every node has committed the full set of voters and applied the leader's last entry. A node that
     /// does not know of its promotion yet would not campaign if the leader died.
     fn wait_until_all_know(&self) {
-        let all: BTreeSet<u64> = self.nodes.iter().map(|node| node.identity.raft_id.0).collect();
-        retry("every node knows all as voters and has what the leader has", || {
-            let last = self.leader().engine().log_state().last;
-            let knows = |node: &TestNode| {
-                let metrics = node.node().core().metrics();
-                let committed = &metrics.committed_membership_config;
-                let settled = committed.membership().get_joint_config().len() == 1;
-                settled
-                    && committed.voter_ids().collect::<BTreeSet<_>>() == all
-                    && committed.log_id() == metrics.membership_config.log_id()
-                    && node.engine().applied().log_id == last
-            };
-            self.nodes.iter().all(knows).then_some(())
-        });
+        let all: BTreeSet<u64> = self
+            .nodes
+            .iter()
+            .map(|node| node.identity.raft_id.0)
+            .collect();
+        retry(
+            "every node knows all as voters and has what the leader has",
+            || {
+                let last = self.leader().engine().log_state().last;
+                let knows = |node: &TestNode| {
+                    let metrics = node.node().core().metrics();
+                    let committed = &metrics.committed_membership_config;
+                    let settled = committed.membership().get_joint_config().len() == 1;
+                    settled
+                        && committed.voter_ids().collect::<BTreeSet<_>>() == all
+                        && committed.log_id() == metrics.membership_config.log_id()
+                        && node.engine().applied().log_id == last
+                };
+                self.nodes.iter().all(knows).then_some(())
+            },
+        );
     }
 
     /// Adds a node that runs, and waits until it votes.
@@ -268,14 +344,19 @@ impl TestCluster {
             let leader = self.leader();
             let added = leader.on(leader.node().add(node.add_request(replace)));
             let members = added.ok()?.members;
-            members.iter().any(|member| member.raft_id == node.identity.raft_id.0 && member.voter).then_some(())
+            members
+                .iter()
+                .any(|member| member.raft_id == node.identity.raft_id.0 && member.voter)
+                .then_some(())
         });
     }
 
     /// Waits for a leader that satisfies `is`.
     #[track_caller]
     pub(super) fn led_by(&self, is: impl Fn(usize) -> bool) -> usize {
-        retry("the right node leads", || Some(self.leader_index()).filter(|leader| is(*leader)))
+        retry("the right node leads", || {
+            Some(self.leader_index()).filter(|leader| is(*leader))
+        })
     }
 
     /// The node that leads, once there is one.
@@ -291,7 +372,11 @@ impl TestCluster {
             if let Some(index) = self.nodes.iter().position(|node| node.leading().is_some()) {
                 return index;
             }
-            assert!(started.elapsed() < TIMEOUT, "no leader:\n{}", self.describe());
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "no leader:\n{}",
+                self.describe()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -308,7 +393,9 @@ impl TestCluster {
     /// Writes through the current leader, retrying until the write commits.
     #[track_caller]
     pub(super) fn write(&self, key: &str, value: &[u8]) -> TxnResponse {
-        let answer = retry("a write is committed", || self.leader().put(key, value).ok());
+        let answer = retry("a write is committed", || {
+            self.leader().put(key, value).ok()
+        });
         self.written.lock().insert(key.to_owned(), value.to_vec());
         answer
     }
@@ -319,18 +406,26 @@ impl TestCluster {
     #[track_caller]
     pub(super) fn close(mut self) {
         for node in &mut self.nodes {
-            let stopped = |node: &Node| matches!(&*node.leadership().borrow(), Leadership::Stopped { .. });
+            let stopped =
+                |node: &Node| matches!(&*node.leadership().borrow(), Leadership::Stopped { .. });
             if node.node.as_ref().is_none_or(stopped) {
                 node.kill();
                 node.restart();
             }
         }
         let members = self.leader().node().members();
-        self.nodes.retain(|node| members.iter().any(|member| member.raft_id == node.identity.raft_id.0));
+        self.nodes.retain(|node| {
+            members
+                .iter()
+                .any(|member| member.raft_id == node.identity.raft_id.0)
+        });
         let written = std::mem::take(&mut *self.written.lock());
         for node in &self.nodes {
             retry("a node holds all that was acknowledged", || {
-                written.iter().all(|(key, value)| node.get(key).as_ref() == Some(value)).then_some(())
+                written
+                    .iter()
+                    .all(|(key, value)| node.get(key).as_ref() == Some(value))
+                    .then_some(())
             });
         }
         self.assert_equal();
@@ -338,13 +433,23 @@ impl TestCluster {
         let leader = self.leader_index();
         self.nodes.swap(0, leader);
         for node in self.nodes.iter_mut().rev() {
-            node.on(node.node().shutdown(false)).expect("a last checkpoint");
+            node.on(node.node().shutdown(false))
+                .expect("a last checkpoint");
             node.kill();
         }
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-        let files: Vec<Vec<u8>> = self.nodes.iter().map(|node| clean_data(&disk, &node.directory)).collect();
+        let files: Vec<Vec<u8>> = self
+            .nodes
+            .iter()
+            .map(|node| clean_data(&disk, &node.directory))
+            .collect();
         for (node, file) in self.nodes.iter().zip(&files) {
-            assert!(*file == files[0], "the data files of {} and {}", self.nodes[0].identity.name, node.identity.name);
+            assert!(
+                *file == files[0],
+                "the data files of {} and {}",
+                self.nodes[0].identity.name,
+                node.identity.name
+            );
         }
         self.closed = true;
     }
@@ -354,11 +459,20 @@ impl TestCluster {
     pub(super) fn assert_equal(&self) {
         let running = || self.nodes.iter().filter(|node| node.node.is_some());
         let states = retry("all nodes have applied the same", || {
-            let states: Vec<_> = running().map(|node| (node.identity.name.clone(), node.engine().applied())).collect();
-            states.windows(2).all(|pair| pair[0].1.log_id == pair[1].1.log_id).then_some(states)
+            let states: Vec<_> = running()
+                .map(|node| (node.identity.name.clone(), node.engine().applied()))
+                .collect();
+            states
+                .windows(2)
+                .all(|pair| pair[0].1.log_id == pair[1].1.log_id)
+                .then_some(states)
         });
         for pair in states.windows(2) {
-            assert_eq!(pair[0].1, pair[1].1, "{} and {} differ", pair[0].0, pair[1].0);
+            assert_eq!(
+                pair[0].1, pair[1].1,
+                "{} and {} differ",
+                pair[0].0, pair[1].0
+            );
         }
         for node in running().filter(|node| node.leading().is_none()) {
             let leadership = node.node().leadership().borrow().clone();

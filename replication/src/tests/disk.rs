@@ -24,14 +24,24 @@ use crate::types::{Entry, TypeConfig, to_raft_log_id};
 async fn append_while_syncs_hang(fail_points: FailPoints) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
-    let engine =
-        support::create(Arc::new(disk.clone()), &directory.path().join("n"), &support::identity(1, "n", "h:1"));
+    let engine = support::create(
+        Arc::new(disk.clone()),
+        &directory.path().join("n"),
+        &support::identity(1, "n", "h:1"),
+    );
     let mut store = LogStore::new(engine.clone(), SwitchGate::default(), fail_points);
     disk.hang_syncs(true);
     let (sender, mut flushed) = TypeConfig::oneshot();
     let entry = Entry::new_blank(to_raft_log_id(LogId::new(1, 0)));
-    store.append([entry], IOFlushed::signal(sender)).await.expect("queued");
-    assert_eq!(engine.log_state().last, Some(LogId::new(1, 0)), "it can be read at once");
+    store
+        .append([entry], IOFlushed::signal(sender))
+        .await
+        .expect("queued");
+    assert_eq!(
+        engine.log_state().last,
+        Some(LogId::new(1, 0)),
+        "it can be read at once"
+    );
     let mut vote = Box::pin(async move {
         let vote = openraft::impls::Vote::new(3, 1);
         store.save_vote(&vote).await.expect("saved");
@@ -71,8 +81,11 @@ async fn an_injected_vote_before_its_sync_is_found() {
 async fn the_duration_of_a_vote_save_is_recorded() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
-    let engine =
-        support::create(Arc::new(disk.clone()), &directory.path().join("n"), &support::identity(1, "n", "h:1"));
+    let engine = support::create(
+        Arc::new(disk.clone()),
+        &directory.path().join("n"),
+        &support::identity(1, "n", "h:1"),
+    );
     let mut store = LogStore::new(engine, SwitchGate::default(), FailPoints::default());
     let saves = store.vote_saves.clone();
     assert!(!saves.is_saving());
@@ -84,11 +97,17 @@ async fn the_duration_of_a_vote_save_is_recorded() {
     let early = (&mut vote).now_or_never().is_some();
     let (saving, began) = (saves.is_saving(), saves.longest());
     // The measured duration grows while the save hangs.
-    let hung = retry("it takes longer", || Some(saves.longest()).filter(|now| *now > began));
+    let hung = retry("it takes longer", || {
+        Some(saves.longest()).filter(|now| *now > began)
+    });
     disk.hang_syncs(false);
     vote.await;
     assert!(saving && !early);
-    assert!(!saves.is_saving() && saves.longest() >= hung, "{:?} of {hung:?}", saves.longest());
+    assert!(
+        !saves.is_saving() && saves.longest() >= hung,
+        "{:?} of {hung:?}",
+        saves.longest()
+    );
 }
 
 #[test]
@@ -102,14 +121,22 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     let moved = retry("another node leads", || {
-        (0..cluster.nodes.len()).find(|&other| other != hung && cluster.nodes[other].leading().is_some())
+        (0..cluster.nodes.len())
+            .find(|&other| other != hung && cluster.nodes[other].leading().is_some())
     });
     let other = &cluster.nodes[moved];
-    retry("a write is committed without the hung node", || other.put("after", b"z").ok());
+    retry("a write is committed without the hung node", || {
+        other.put("after", b"z").ok()
+    });
     node.disk.hang_syncs(false);
     cluster.assert_equal();
     for node in &cluster.nodes {
-        assert_eq!(node.get("after").as_deref(), Some(&b"z"[..]), "on {}", node.identity.name);
+        assert_eq!(
+            node.get("after").as_deref(),
+            Some(&b"z"[..]),
+            "on {}",
+            node.identity.name
+        );
     }
     cluster.close();
 }
@@ -138,7 +165,8 @@ fn hung_and_replaced() -> (TestCluster, usize, Instant) {
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     retry("another node leads and commits", || {
-        let other = (0..cluster.nodes.len()).find(|&other| other != hung && cluster.nodes[other].leading().is_some());
+        let other = (0..cluster.nodes.len())
+            .find(|&other| other != hung && cluster.nodes[other].leading().is_some());
         cluster.nodes[other?].put("after", b"z").ok()
     });
     (cluster, hung, began)
@@ -148,7 +176,9 @@ fn hung_and_replaced() -> (TestCluster, usize, Instant) {
 fn a_leader_that_was_replaced_while_its_disk_hung_is_a_follower_when_it_comes_back() {
     let (cluster, hung, began) = hung_and_replaced();
     let node = &cluster.nodes[hung];
-    retry("twelve election timeouts have passed", || (began.elapsed() > ELECTION * 12).then_some(()));
+    retry("twelve election timeouts have passed", || {
+        (began.elapsed() > ELECTION * 12).then_some(())
+    });
     let shown = node.node().leadership().borrow().clone();
     node.disk.hang_syncs(false);
     assert!(!matches!(shown, Leadership::Stopped { .. }), "{shown:?}");
@@ -189,9 +219,11 @@ fn a_leader_with_a_hanging_disk_and_no_successor_stops() {
     node.disk.hang_syncs(true);
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
-    let why = retry("the consensus stops", || match &*node.node().leadership().borrow() {
-        Leadership::Stopped { why } => Some(why.clone()),
-        _ => None,
+    let why = retry("the consensus stops", || {
+        match &*node.node().leadership().borrow() {
+            Leadership::Stopped { why } => Some(why.clone()),
+            _ => None,
+        }
     });
     assert!(why.contains("sync hangs"), "{why}");
     // Local reads continue.
@@ -213,14 +245,21 @@ fn a_failed_sync_stops_the_node_and_nothing_acknowledged_is_lost() {
     let request = node.node().clone();
     drop(node.spawn(async move { request.txn(txn(vec![put("t", "during", "y")])).await }));
     retry("the consensus of the node stops", || {
-        matches!(*node.node().leadership().borrow(), Leadership::Stopped { .. }).then_some(())
+        matches!(
+            *node.node().leadership().borrow(),
+            Leadership::Stopped { .. }
+        )
+        .then_some(())
     });
     cluster.write("after", b"z");
     cluster.nodes[failed].kill();
     cluster.nodes[failed].restart();
     cluster.write("later", b"w");
     cluster.assert_equal();
-    assert_eq!(cluster.nodes[failed].get("after").as_deref(), Some(&b"z"[..]));
+    assert_eq!(
+        cluster.nodes[failed].get("after").as_deref(),
+        Some(&b"z"[..])
+    );
     cluster.close();
 }
 
@@ -234,16 +273,34 @@ fn a_node_that_cannot_sync_its_data_file_stops_and_leadership_moves() {
     };
     for round in ["as the leader", "as a follower"] {
         let leads = cluster.leader_index();
-        let failed = if round == "as the leader" { leads } else { (leads + 1) % 3 };
+        let failed = if round == "as the leader" {
+            leads
+        } else {
+            (leads + 1) % 3
+        };
         cluster.write(round, b"y");
-        retry("the node has something to checkpoint", || cluster.nodes[failed].get(round));
+        retry("the node has something to checkpoint", || {
+            cluster.nodes[failed].get(round)
+        });
         cluster.nodes[failed].disk.fail_data_syncs(true);
-        cluster.nodes[failed].engine().checkpoint().expect_err("the data file is not synced");
-        let why = retry("the consensus of the node stops", || stopped(&cluster.nodes[failed]));
-        assert!(why.contains("storage has failed") && why.contains("injected sync failure"), "{why}");
+        cluster.nodes[failed]
+            .engine()
+            .checkpoint()
+            .expect_err("the data file is not synced");
+        let why = retry("the consensus of the node stops", || {
+            stopped(&cluster.nodes[failed])
+        });
+        assert!(
+            why.contains("storage has failed") && why.contains("injected sync failure"),
+            "{why}"
+        );
         cluster.write("after", round.as_bytes());
         assert_ne!(cluster.leader_index(), failed, "another leads");
-        assert_eq!(cluster.nodes[failed].get(round).as_deref(), Some(&b"y"[..]), "local reads continue");
+        assert_eq!(
+            cluster.nodes[failed].get(round).as_deref(),
+            Some(&b"y"[..]),
+            "local reads continue"
+        );
         cluster.nodes[failed].kill();
         cluster.nodes[failed].restart();
         cluster.write("later", round.as_bytes());

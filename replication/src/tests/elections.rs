@@ -49,11 +49,17 @@ fn a_node_whose_votes_take_too_long_says_so_until_they_do_not() {
     let mut cluster = TestCluster::start_with(3, &config);
     restart_on_slow_disks(&mut cluster, millis(160));
     let states = || cluster.nodes.iter().map(|node| node.node().status().state);
-    let state =
-        retry("a node explains the loop", || states().find(|state| state.starts_with("elections keep failing")));
-    assert!(state.contains("this node's disk takes") && state.contains("--election-timeout-ms"), "{state}");
+    let state = retry("a node explains the loop", || {
+        states().find(|state| state.starts_with("elections keep failing"))
+    });
+    assert!(
+        state.contains("this node's disk takes") && state.contains("--election-timeout-ms"),
+        "{state}"
+    );
     speed_up(&cluster);
     cluster.write("after", b"value");
-    retry("every node is ready", || states().all(|state| state == "ready").then_some(()));
+    retry("every node is ready", || {
+        states().all(|state| state == "ready").then_some(())
+    });
     cluster.close();
 }

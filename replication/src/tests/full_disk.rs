@@ -18,12 +18,19 @@ fn level(node: &TestNode) -> SpaceLevel {
 }
 
 fn last_index(node: &TestNode) -> u64 {
-    node.engine().log_state().last.map_or(0, |last| last.index.0)
+    node.engine()
+        .log_state()
+        .last
+        .map_or(0, |last| last.index.0)
 }
 
 fn assert_takes_part(node: &TestNode) {
     let shown = node.node().leadership().borrow().clone();
-    assert!(!matches!(shown, Leadership::Stopped { .. }), "{} stopped: {shown:?}", node.identity.name);
+    assert!(
+        !matches!(shown, Leadership::Stopped { .. }),
+        "{} stopped: {shown:?}",
+        node.identity.name
+    );
     assert_eq!(node.engine().status().failed, None);
 }
 
@@ -43,7 +50,10 @@ fn wait_for_refusal(cluster: &TestCluster) -> TxnError {
             _ => None,
         }
     });
-    assert_eq!((error.outcome, error.retryable), (Outcome::NotCommitted, false));
+    assert_eq!(
+        (error.outcome, error.retryable),
+        (Outcome::NotCommitted, false)
+    );
     error
 }
 
@@ -54,13 +64,21 @@ fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     let full = (cluster.leader_index() + 1) % 3;
     let node = &cluster.nodes[full];
     node.disk.set_space_limit(Some(0));
-    retry("it is short of space", || (level(node) == SpaceLevel::DeletesOnly).then_some(()));
+    retry("it is short of space", || {
+        (level(node) == SpaceLevel::DeletesOnly).then_some(())
+    });
     let mut written = 0;
     retry("it lags and has no space left", || {
         cluster.write(&format!("k{written}"), &VALUE);
         written += 1;
         let leader = cluster.leader();
-        let refused = !leader.node().core().peers.spaces.pause(node.identity.raft_id.0).is_zero();
+        let refused = !leader
+            .node()
+            .core()
+            .peers
+            .spaces
+            .pause(node.identity.raft_id.0)
+            .is_zero();
         (refused && last_index(node) + 20 < last_index(leader)).then_some(())
     });
     assert_takes_part(node);
@@ -74,7 +92,8 @@ fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     assert_takes_part(node);
     retry("its reserve is whole again", || {
         let space = node.engine().space();
-        (space.reserve_bytes == space.reserve_wanted_bytes && space.level == SpaceLevel::Normal).then_some(())
+        (space.reserve_bytes == space.reserve_wanted_bytes && space.level == SpaceLevel::Normal)
+            .then_some(())
     });
     cluster.close();
 }
@@ -106,12 +125,21 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
         cluster.nodes[node].disk.set_space_limit(Some(0));
     }
     let error = wait_for_refusal(&cluster);
-    assert!(error.message.contains("deletes only") && error.message.contains("Free space"), "{error}");
-    assert!(full.iter().any(|node| error.message.contains(&cluster.nodes[*node].identity.name)), "{error}");
+    assert!(
+        error.message.contains("deletes only") && error.message.contains("Free space"),
+        "{error}"
+    );
+    assert!(
+        full.iter()
+            .any(|node| error.message.contains(&cluster.nodes[*node].identity.name)),
+        "{error}"
+    );
     // All kinds of reads still work.
     let node = cluster.leader();
     assert!(node.on(node.node().read(Consistency::Linearizable)).is_ok());
-    retry("a delete is accepted", || delete_key(&cluster, "attempt1").ok());
+    retry("a delete is accepted", || {
+        delete_key(&cluster, "attempt1").ok()
+    });
     // Killed and started again on disks that are still full.
     for node in full {
         cluster.nodes[node].kill();
@@ -119,7 +147,9 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
         disk.set_space_limit(Some(0));
         cluster.nodes[node].restart_on(disk);
     }
-    retry("a delete is accepted", || delete_key(&cluster, "attempt2").ok());
+    retry("a delete is accepted", || {
+        delete_key(&cluster, "attempt2").ok()
+    });
     wait_for_refusal(&cluster);
     for node in full {
         assert_takes_part(&cluster.nodes[node]);
@@ -138,16 +168,32 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
     let leader = cluster.leader();
     let (term, core) = (leader.leading(), leader.node().core());
     // The followers go first: the leader would hand over to one that has not reported its shortage yet.
-    for node in cluster.nodes.iter().filter(|node| node.identity.raft_id != leader.identity.raft_id) {
+    for node in cluster
+        .nodes
+        .iter()
+        .filter(|node| node.identity.raft_id != leader.identity.raft_id)
+    {
         node.disk.set_space_limit(Some(0));
-        let reported = || core.peers.spaces.level(node.identity.raft_id.0, Duration::MAX);
-        retry("the leader knows of its shortage", || reported().filter(|level| *level != SpaceLevel::Normal));
+        let reported = || {
+            core.peers
+                .spaces
+                .level(node.identity.raft_id.0, Duration::MAX)
+        };
+        retry("the leader knows of its shortage", || {
+            reported().filter(|level| *level != SpaceLevel::Normal)
+        });
     }
     leader.disk.set_space_limit(Some(0));
-    retry("the watchdog has noticed", || (core.peers.spaces.own().level != SpaceLevel::Normal).then_some(()));
+    retry("the watchdog has noticed", || {
+        (core.peers.spaces.own().level != SpaceLevel::Normal).then_some(())
+    });
     assert_eq!(core.successor_with_space(), None);
     wait_for_refusal(&cluster);
-    assert_eq!(cluster.leader().leading(), term, "leadership does not move to another full node");
+    assert_eq!(
+        cluster.leader().leading(),
+        term,
+        "leadership does not move to another full node"
+    );
     for node in &cluster.nodes {
         node.disk.set_space_limit(None);
     }

@@ -16,23 +16,43 @@ fn append(node: &TestNode, term: u64, terms: &[u64]) -> Result<(), Status> {
     let mut chain = CHAIN_START;
     let mut frames = Vec::new();
     for (index, term) in (0..).zip(terms) {
-        let frame =
-            Frame::encode(FrameKind::Blank, LogId::new(*term, index), None, chain, Payload::new(bytes::Bytes::new()));
+        let frame = Frame::encode(
+            FrameKind::Blank,
+            LogId::new(*term, index),
+            None,
+            chain,
+            Payload::new(bytes::Bytes::new()),
+        );
         chain = frame.chain();
         frames.push(frame);
     }
     let leader = 200 + term;
     let request = wire::AppendRequest {
-        envelope: Some(types::envelope(CLUSTER, RaftId(leader), node.identity.raft_id)),
-        vote: Some(wire::Vote { term, node_id: leader, committed: true }),
+        envelope: Some(types::envelope(
+            CLUSTER,
+            RaftId(leader),
+            node.identity.raft_id,
+        )),
+        vote: Some(wire::Vote {
+            term,
+            node_id: leader,
+            committed: true,
+        }),
         previous: None,
         previous_chain: None,
         frames: frames.iter().map(types::frame_to_wire).collect(),
-        committed: frames.last().map(|last| types::plain_log_id_to_wire(last.log_id())),
+        committed: frames
+            .last()
+            .map(|last| types::plain_log_id_to_wire(last.log_id())),
     };
     node.on(async {
-        let mut client = RaftClient::connect(format!("http://{}", node.identity.listen)).await.expect("it listens");
-        let mut answers = client.append(tokio_stream::iter([request])).await?.into_inner();
+        let mut client = RaftClient::connect(format!("http://{}", node.identity.listen))
+            .await
+            .expect("it listens");
+        let mut answers = client
+            .append(tokio_stream::iter([request]))
+            .await?
+            .into_inner();
         answers.message().await.map(drop)
     })
 }
@@ -43,7 +63,9 @@ fn only_a_current_leader_that_lacks_applied_entries_stops_the_node() {
     let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
     append(&node, 3, &[1, 1, 3]).expect("accepted");
     let applied = || *node.node().core().applied.borrow();
-    retry("the entries are applied", || (applied() == Some(LogId::new(3, 2))).then_some(()));
+    retry("the entries are applied", || {
+        (applied() == Some(LogId::new(3, 2))).then_some(())
+    });
 
     append(&node, 2, &[1, 2]).expect("a deposed leader only learns of the higher vote");
     append(&node, 4, &[1, 1, 3, 4]).expect("a new leader with the same entries is accepted");
@@ -52,6 +74,13 @@ fn only_a_current_leader_that_lacks_applied_entries_stops_the_node() {
     let refusal = append(&node, 5, &[1, 5]).expect_err("its disk has lost two entries");
     assert_eq!(refusal.code(), Code::DataLoss, "{refusal}");
     let state = node.node().status().state;
-    assert!(state.starts_with("stopped: the cluster has lost acknowledged writes"), "{state}");
-    assert_eq!(node.engine().log_id(LogId::new(3, 2).index), Some(LogId::new(3, 2)), "it keeps its entries");
+    assert!(
+        state.starts_with("stopped: the cluster has lost acknowledged writes"),
+        "{state}"
+    );
+    assert_eq!(
+        node.engine().log_id(LogId::new(3, 2).index),
+        Some(LogId::new(3, 2)),
+        "it keeps its entries"
+    );
 }

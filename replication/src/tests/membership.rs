@@ -42,19 +42,45 @@ fn a_node_that_answers_is_neither_replaced_nor_moved() {
     let other = TestNode::create(cluster.root.path(), &name, 900, &NodeConfig::default());
     assert!(refused(add(&cluster, &other.add_request(true))).contains("still answers"));
     let known = cluster.nodes[living].add_request(false);
-    let elsewhere = AddRequest { address: "127.0.0.1:1".to_owned(), ..known.clone() };
+    let elsewhere = AddRequest {
+        address: "127.0.0.1:1".to_owned(),
+        ..known.clone()
+    };
     assert!(refused(add(&cluster, &elsewhere)).contains("still answers"));
-    assert!(refused(add(&cluster, &AddRequest { aim: OBSERVER, ..known })).contains("votes already"));
+    assert!(
+        refused(add(
+            &cluster,
+            &AddRequest {
+                aim: OBSERVER,
+                ..known
+            }
+        ))
+        .contains("votes already")
+    );
     assert_eq!(cluster.leader().node().members().len(), 3);
     // Once the node is down, its address can change. The move does not change its aim.
     cluster.nodes[living].kill();
-    retry("it moves", || add(&cluster, &AddRequest { aim: OBSERVER, ..elsewhere.clone() }).ok());
+    retry("it moves", || {
+        add(
+            &cluster,
+            &AddRequest {
+                aim: OBSERVER,
+                ..elsewhere.clone()
+            },
+        )
+        .ok()
+    });
     let leader = cluster.leader();
     let membership = leader.node().core().membership();
     let node = membership.get_node(&elsewhere.raft_id).expect("a member");
-    assert_eq!((node.address.as_str(), node.aim), ("127.0.0.1:1", Aim::Voter));
+    assert_eq!(
+        (node.address.as_str(), node.aim),
+        ("127.0.0.1:1", Aim::Voter)
+    );
     assert!(leader.node().members().iter().all(|member| member.voter));
-    retry("it moves back", || add(&cluster, &cluster.nodes[living].add_request(false)).ok());
+    retry("it moves back", || {
+        add(&cluster, &cluster.nodes[living].add_request(false)).ok()
+    });
     cluster.close();
 }
 
@@ -66,25 +92,42 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     cluster.nodes[replaced].kill();
     let other = TestNode::create(cluster.root.path(), &name, 900, &NodeConfig::default());
     // The old node returns before the promotion, which must then wait until it is down again.
-    let request = AddRequest { aim: OBSERVER, ..other.add_request(true) };
+    let request = AddRequest {
+        aim: OBSERVER,
+        ..other.add_request(true)
+    };
     retry("it is added", || add(&cluster, &request).ok());
     cluster.nodes[replaced].restart();
-    let wanted = AddRequest { aim: proto::Aim::Voter.into(), replace: false, ..request.clone() };
+    let wanted = AddRequest {
+        aim: proto::Aim::Voter.into(),
+        replace: false,
+        ..request.clone()
+    };
     retry("it is wanted as a voter", || add(&cluster, &wanted).ok());
     cluster.write("k", b"v");
-    retry("the new one has caught up", || (other.get("k").is_some()).then_some(()));
+    retry("the new one has caught up", || {
+        (other.get("k").is_some()).then_some(())
+    });
     let (started, mut round) = (Instant::now(), 0);
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", format!("{round}").as_bytes());
         let leader = cluster.leader();
-        let votes = leader.node().members().iter().any(|member| member.raft_id == 900 && member.voter);
+        let votes = leader
+            .node()
+            .members()
+            .iter()
+            .any(|member| member.raft_id == 900 && member.voter);
         assert!(!votes, "both nodes called {name} run");
         round += 1;
     }
     cluster.nodes[replaced].kill();
     retry("the new one votes", || {
         let members = cluster.leader().node().members();
-        (members.len() == 3 && members.iter().any(|member| member.raft_id == 900 && member.voter)).then_some(())
+        (members.len() == 3
+            && members
+                .iter()
+                .any(|member| member.raft_id == 900 && member.voter))
+        .then_some(())
     });
     cluster.nodes[replaced] = other;
     cluster.write("k", b"last");
@@ -94,15 +137,31 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
 #[test]
 fn malformed_add_requests_are_invalid() {
     let cluster = TestCluster::start(1);
-    let right =
-        AddRequest { name: "n2".to_owned(), raft_id: 7, address: "127.0.0.1:1".to_owned(), ..Default::default() };
+    let right = AddRequest {
+        name: "n2".to_owned(),
+        raft_id: 7,
+        address: "127.0.0.1:1".to_owned(),
+        ..Default::default()
+    };
     for wrong in [
-        AddRequest { name: "a b".to_owned(), ..right.clone() },
-        AddRequest { address: "nowhere".to_owned(), ..right.clone() },
-        AddRequest { raft_id: 0, ..right },
+        AddRequest {
+            name: "a b".to_owned(),
+            ..right.clone()
+        },
+        AddRequest {
+            address: "nowhere".to_owned(),
+            ..right.clone()
+        },
+        AddRequest {
+            raft_id: 0,
+            ..right
+        },
     ] {
         let result = add(&cluster, &wrong);
-        assert!(matches!(result, Err(NodeError::Invalid(_))), "{wrong:?}: {result:?}");
+        assert!(
+            matches!(result, Err(NodeError::Invalid(_))),
+            "{wrong:?}: {result:?}"
+        );
     }
     cluster.close();
 }
@@ -123,47 +182,91 @@ fn a_removal_that_leaves_no_quorum_needs_force_and_removes_the_dead_voters() {
     let (leader, dead) = (cluster.leader_index(), follower(&cluster));
     let living = 3 - leader - dead;
     cluster.nodes[dead].kill();
-    let (name, dead_name) = (cluster.nodes[living].identity.name.clone(), cluster.nodes[dead].identity.name.clone());
-    let request = RemoveRequest { name, ..RemoveRequest::default() };
+    let (name, dead_name) = (
+        cluster.nodes[living].identity.name.clone(),
+        cluster.nodes[dead].identity.name.clone(),
+    );
+    let request = RemoveRequest {
+        name,
+        ..RemoveRequest::default()
+    };
     let why = refused(remove(&cluster, &request));
-    assert!(why.contains("no quorum") && why.contains(&dead_name), "{why}");
-    let wrong = RemoveRequest { force_cluster_id: "yes".to_owned(), ..request.clone() };
+    assert!(
+        why.contains("no quorum") && why.contains(&dead_name),
+        "{why}"
+    );
+    let wrong = RemoveRequest {
+        force_cluster_id: "yes".to_owned(),
+        ..request.clone()
+    };
     let result = remove(&cluster, &wrong);
     assert!(matches!(result, Err(NodeError::Invalid(_))), "{result:?}");
     assert_eq!(cluster.leader().node().members().len(), 3);
     cluster.write("k", b"nothing was changed");
-    let forced = RemoveRequest { force_cluster_id: CLUSTER.to_string(), ..request };
+    let forced = RemoveRequest {
+        force_cluster_id: CLUSTER.to_string(),
+        ..request
+    };
     assert!(remove(&cluster, &forced).is_ok());
     let left = cluster.leader().node().members();
-    assert!(left.len() == 1 && left[0].raft_id == cluster.nodes[leader].identity.raft_id.0, "{left:?}");
+    assert!(
+        left.len() == 1 && left[0].raft_id == cluster.nodes[leader].identity.raft_id.0,
+        "{left:?}"
+    );
     cluster.write("k", b"the cluster works on");
-    let last = RemoveRequest { name: left[0].name.clone(), force_cluster_id: CLUSTER.to_string() };
-    let why = refused(cluster.leader().on(cluster.leader().node().remove(last.clone())).map(drop));
+    let last = RemoveRequest {
+        name: left[0].name.clone(),
+        force_cluster_id: CLUSTER.to_string(),
+    };
+    let why = refused(
+        cluster
+            .leader()
+            .on(cluster.leader().node().remove(last.clone()))
+            .map(drop),
+    );
     assert!(why.contains("the last voter"), "{why}");
     // The dead node returns and learns of its removal.
     cluster.nodes[dead].restart();
     retry("it knows", || {
         let node = &cluster.nodes[dead];
         drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
-        node.node().status().state.contains("removed or replaced").then_some(())
+        node.node()
+            .status()
+            .state
+            .contains("removed or replaced")
+            .then_some(())
     });
     cluster.close();
 }
 
 /// Waits until the leader reports a change as done.
-fn happens(what: &str, ask: impl Fn(&TestNode) -> Result<proto::ChangeResponse, NodeError>, cluster: &TestCluster) {
-    retry(what, || ask(cluster.leader()).ok().filter(|answer| answer.done));
+fn happens(
+    what: &str,
+    ask: impl Fn(&TestNode) -> Result<proto::ChangeResponse, NodeError>,
+    cluster: &TestCluster,
+) {
+    retry(what, || {
+        ask(cluster.leader()).ok().filter(|answer| answer.done)
+    });
 }
 
 fn is_voter(cluster: &TestCluster, raft_id: u64) -> bool {
-    cluster.leader().node().members().iter().any(|member| member.raft_id == raft_id && member.voter)
+    cluster
+        .leader()
+        .node()
+        .members()
+        .iter()
+        .any(|member| member.raft_id == raft_id && member.voter)
 }
 
 #[test]
 fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     let mut cluster = TestCluster::start(3);
     let other = TestNode::create(cluster.root.path(), "n4", 104, &NodeConfig::default());
-    let held = AddRequest { aim: proto::Aim::Learner.into(), ..other.add_request(true) };
+    let held = AddRequest {
+        aim: proto::Aim::Learner.into(),
+        ..other.add_request(true)
+    };
     retry("it is added", || add(&cluster, &held).ok());
     cluster.nodes.push(other);
     cluster.write("k", b"to the learner too");
@@ -175,23 +278,49 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
         round += 1;
     }
     // A repeated join request does not change the aim.
-    let request = proto::PromoteRequest { name: "n4".to_owned() };
-    happens("n4 votes", |leader| leader.on(leader.node().promote(request.clone())), &cluster);
+    let request = proto::PromoteRequest {
+        name: "n4".to_owned(),
+    };
+    happens(
+        "n4 votes",
+        |leader| leader.on(leader.node().promote(request.clone())),
+        &cluster,
+    );
     assert!(is_voter(&cluster, 104));
     assert!(add(&cluster, &held).is_ok() && is_voter(&cluster, 104));
 
     let leader = cluster.leader();
     let (name, id) = (leader.identity.name.clone(), leader.identity.raft_id.0);
-    let request = proto::ObserveRequest { name, ..Default::default() };
-    happens("the former leader is an observer", |leader| leader.on(leader.node().observe(request.clone())), &cluster);
+    let request = proto::ObserveRequest {
+        name,
+        ..Default::default()
+    };
+    happens(
+        "the former leader is an observer",
+        |leader| leader.on(leader.node().observe(request.clone())),
+        &cluster,
+    );
     let members = cluster.leader().node().members();
-    let observer = members.iter().find(|member| member.raft_id == id).expect("still a member");
-    assert!(!observer.voter && observer.aim() == proto::Aim::Observer && members.len() == 4, "{members:?}");
-    assert_ne!(cluster.leader().identity.raft_id.0, id, "an observer does not lead");
+    let observer = members
+        .iter()
+        .find(|member| member.raft_id == id)
+        .expect("still a member");
+    assert!(
+        !observer.voter && observer.aim() == proto::Aim::Observer && members.len() == 4,
+        "{members:?}"
+    );
+    assert_ne!(
+        cluster.leader().identity.raft_id.0,
+        id,
+        "an observer does not lead"
+    );
     let started = Instant::now();
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", b"observed");
-        assert!(!is_voter(&cluster, id), "an observer became a voter by itself");
+        assert!(
+            !is_voter(&cluster, id),
+            "an observer became a voter by itself"
+        );
     }
     cluster.close();
 }
@@ -202,7 +331,10 @@ fn a_demotion_that_leaves_no_quorum_is_rejected() {
     let (leader, dead) = (cluster.leader_index(), follower(&cluster));
     let name = cluster.nodes[3 - leader - dead].identity.name.clone();
     cluster.nodes[dead].kill();
-    let request = proto::ObserveRequest { name, ..Default::default() };
+    let request = proto::ObserveRequest {
+        name,
+        ..Default::default()
+    };
     let why = retry("a leader answers", || {
         let leader = cluster.leader();
         match leader.on(leader.node().observe(request.clone())) {
@@ -221,24 +353,44 @@ fn is_replaced(dead: bool) {
     let mut cluster = TestCluster::start(3);
     cluster.write("k", b"before");
     let old = follower(&cluster);
-    let (name, old_id) = (cluster.nodes[old].identity.name.clone(), cluster.nodes[old].identity.raft_id.0);
+    let (name, old_id) = (
+        cluster.nodes[old].identity.name.clone(),
+        cluster.nodes[old].identity.raft_id.0,
+    );
     if dead {
         cluster.nodes[old].kill();
     }
     let new = TestNode::create(cluster.root.path(), "n4", 104, &NodeConfig::default());
-    let request = proto::ReplaceRequest { old: name, new: Some(new.add_request(false)), old_may_be_alive: false };
+    let request = proto::ReplaceRequest {
+        old: name,
+        new: Some(new.add_request(false)),
+        old_may_be_alive: false,
+    };
     if !dead {
         let leader = cluster.leader();
         let why = refused(leader.on(leader.node().replace(request.clone())).map(drop));
         assert!(why.contains("--old-may-be-alive"), "{why}");
     }
-    let request = proto::ReplaceRequest { old_may_be_alive: !dead, ..request };
+    let request = proto::ReplaceRequest {
+        old_may_be_alive: !dead,
+        ..request
+    };
     retry("n4 took its place", || {
         let leader = cluster.leader();
         let answer = leader.on(leader.node().replace(request.clone())).ok()?;
-        let new = proto::AddRequest { name: "n5".to_owned(), raft_id: 105, ..new.add_request(false) };
-        let second = proto::ReplaceRequest { new: Some(new), ..request.clone() };
-        assert!(leader.on(leader.node().replace(second.clone())).is_err(), "two nodes replace one member");
+        let new = proto::AddRequest {
+            name: "n5".to_owned(),
+            raft_id: 105,
+            ..new.add_request(false)
+        };
+        let second = proto::ReplaceRequest {
+            new: Some(new),
+            ..request.clone()
+        };
+        assert!(
+            leader.on(leader.node().replace(second.clone())).is_err(),
+            "two nodes replace one member"
+        );
         let voters = answer.members.iter().filter(|member| member.voter).count();
         assert!(voters <= 3, "{:?}", answer.members);
         let has_old = answer.members.iter().any(|member| member.raft_id == old_id);
@@ -250,7 +402,11 @@ fn is_replaced(dead: bool) {
         retry("the old node learns of its removal", || {
             let node = &cluster.nodes[old];
             drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
-            node.node().status().state.contains("removed or replaced").then_some(())
+            node.node()
+                .status()
+                .state
+                .contains("removed or replaced")
+                .then_some(())
         });
     }
     cluster.nodes[old] = new;
@@ -300,21 +456,34 @@ fn learns_of_its_removal(leader_moves: bool) {
     cluster.write("k", b"v");
     cluster.assert_equal();
     let removed = follower(&cluster);
-    let request = RemoveRequest { name: cluster.nodes[removed].identity.name.clone(), ..Default::default() };
+    let request = RemoveRequest {
+        name: cluster.nodes[removed].identity.name.clone(),
+        ..Default::default()
+    };
     cluster.nodes[removed].kill();
     retry("it is removed", || {
         let leader = cluster.leader();
         drop(leader.on(leader.node().remove(request.clone())));
         let members = cluster.leader().node().members();
-        members.iter().all(|member| member.name != request.name).then_some(())
+        members
+            .iter()
+            .all(|member| member.name != request.name)
+            .then_some(())
     });
     if leader_moves {
         let leader = cluster.leader();
-        let other = leader.node().members().into_iter().find(|member| member.name != leader.identity.name);
+        let other = leader
+            .node()
+            .members()
+            .into_iter()
+            .find(|member| member.name != leader.identity.name);
         let other = other.expect("two are left").name;
         retry("the other leads", || {
             let leader = cluster.leader();
-            drop(leader.on(crate::cluster::leadership::transfer(leader.node().core(), &other)));
+            drop(leader.on(crate::cluster::leadership::transfer(
+                leader.node().core(),
+                &other,
+            )));
             (cluster.leader().identity.name == other).then_some(())
         });
     }
@@ -324,9 +493,15 @@ fn learns_of_its_removal(leader_moves: bool) {
         // As the server does at its start.
         drop(node.on(async { node.node().wait_ready(Duration::from_millis(200)).await }));
         let status = node.node().status();
-        status.state.contains("removed or replaced").then_some(status)
+        status
+            .state
+            .contains("removed or replaced")
+            .then_some(status)
     });
-    assert!(!status.voter && status.role == i32::from(calamus_proto::v1::Role::Outside), "{status:?}");
+    assert!(
+        !status.voter && status.role == i32::from(calamus_proto::v1::Role::Outside),
+        "{status:?}"
+    );
     let living = cluster.leader().node().status();
     assert!(living.voter && living.state == "ready", "{living:?}");
     cluster.close();

@@ -25,15 +25,26 @@ const A_WHILE: Duration = Duration::from_millis(300);
 /// The shortcuts last for the whole test.
 fn rare_heartbeats() -> NodeConfig {
     let election_timeout = Duration::from_secs(100)..Duration::from_secs(200);
-    NodeConfig { heartbeat_interval: Duration::from_secs(19), election_timeout, ..NodeConfig::default() }
+    NodeConfig {
+        heartbeat_interval: Duration::from_secs(19),
+        election_timeout,
+        ..NodeConfig::default()
+    }
 }
 
 fn setting() -> (tempfile::TempDir, Runtime) {
-    (tempfile::tempdir().expect("a temporary directory"), Runtime::new().expect("threads"))
+    (
+        tempfile::tempdir().expect("a temporary directory"),
+        Runtime::new().expect("threads"),
+    )
 }
 
 fn questions_to(address: &str, runtime: &Runtime) -> Questions {
-    Questions::new(runtime.block_on(RaftClient::connect(format!("http://{address}"))).expect("it listens"))
+    Questions::new(
+        runtime
+            .block_on(RaftClient::connect(format!("http://{address}")))
+            .expect("it listens"),
+    )
 }
 
 fn from(id: u64) -> Option<wire::Envelope> {
@@ -41,12 +52,19 @@ fn from(id: u64) -> Option<wire::Envelope> {
 }
 
 fn vote(term: u64, node_id: u64) -> wire::Vote {
-    wire::Vote { term, node_id, committed: true }
+    wire::Vote {
+        term,
+        node_id,
+        committed: true,
+    }
 }
 
 async fn accepts(questions: &Questions, term: u64, leader: u64) -> bool {
     let answer = questions.probe(from(leader), vote(term, leader)).await;
-    matches!(answer.expect("an answer").result, Some(Appended::Matching(_)))
+    matches!(
+        answer.expect("an answer").result,
+        Some(Appended::Matching(_))
+    )
 }
 
 /// The core has answered the first stream a moment ago, so only the engine's vote can refuse its last probe.
@@ -72,9 +90,14 @@ fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
         let ((has_begun, begun), (_release, released)) = (mpsc::channel(), mpsc::channel::<()>());
         let core = node.node().core().clone();
         let hang = move || has_begun.send(()).map(|()| released.recv());
-        drop(node.spawn(async move { core.raft.with_raft_state(|_| tokio::task::block_in_place(hang)).await }));
+        drop(node.spawn(async move {
+            core.raft
+                .with_raft_state(|_| tokio::task::block_in_place(hang))
+                .await
+        }));
         begun.recv().expect("the core runs");
-        let probe = |limit| runtime.block_on(async { timeout(limit, accepts(&questions, 1, 77)).await });
+        let probe =
+            |limit| runtime.block_on(async { timeout(limit, accepts(&questions, 1, 77)).await });
         if accepts_for_long {
             assert_eq!(probe(TIMEOUT), Ok(true));
         } else {
@@ -87,14 +110,24 @@ fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
 fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), rare_heartbeats(), &runtime);
-    let (term, questions) = (node.leading().expect("it leads").0, questions_to(&node.identity.listen, &runtime));
-    node.on(node.node().core().leader_read_index(None)).expect("the peers answer");
+    let (term, questions) = (
+        node.leading().expect("it leads").0,
+        questions_to(&node.identity.listen, &runtime),
+    );
+    node.on(node.node().core().leader_read_index(None))
+        .expect("the peers answer");
     peers.iter().for_each(ScriptedPeer::hold);
     runtime.block_on(async {
         let mut other = Box::pin(questions.read_index(from(102), Some(vote(term + 1, 103))));
         for _ in 0..20 {
-            assert!(poll!(&mut other).is_pending(), "no voter has accepted a probe");
-            questions.read_index(from(102), Some(vote(term, 101))).await.expect("it and the leader are a quorum");
+            assert!(
+                poll!(&mut other).is_pending(),
+                "no voter has accepted a probe"
+            );
+            questions
+                .read_index(from(102), Some(vote(term, 101)))
+                .await
+                .expect("it and the leader are a quorum");
         }
         peers[1].let_heartbeats();
         other.await.expect("a round confirms the leader");
@@ -106,10 +139,21 @@ fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
 fn a_leader_that_reaches_no_follower_stops_giving_them_read_indexes() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
-    let (term, questions) = (node.leading().expect("it leads").0, questions_to(&node.identity.listen, &runtime));
+    let (term, questions) = (
+        node.leading().expect("it leads").0,
+        questions_to(&node.identity.listen, &runtime),
+    );
     peers.iter().for_each(ScriptedPeer::hold);
-    let ask = || async { timeout(A_WHILE, questions.read_index(from(102), Some(vote(term, 101)))).await };
-    retry("a question waits for a round", || runtime.block_on(ask()).err());
+    let ask = || async {
+        timeout(
+            A_WHILE,
+            questions.read_index(from(102), Some(vote(term, 101))),
+        )
+        .await
+    };
+    retry("a question waits for a round", || {
+        runtime.block_on(ask()).err()
+    });
 }
 
 #[test]
@@ -130,14 +174,24 @@ fn an_answer_to_a_cancelled_question_is_not_taken_for_the_next() {
 fn a_question_survives_the_restart_of_its_peer() {
     let (root, runtime) = setting();
     let mut node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
-    let mut client =
-        runtime.block_on(RaftClient::connect(format!("http://{}", node.identity.listen))).expect("it listens");
+    let mut client = runtime
+        .block_on(RaftClient::connect(format!(
+            "http://{}",
+            node.identity.listen
+        )))
+        .expect("it listens");
     let questions = Questions::new(client.clone());
     assert!(runtime.block_on(accepts(&questions, 2, 77)));
     node.kill();
     node.restart();
-    let heartbeat = wire::AppendRequest { envelope: from(77), vote: Some(vote(2, 77)), ..Default::default() };
-    retry("the channel has reconnected", || runtime.block_on(client.heartbeat(heartbeat.clone())).ok());
+    let heartbeat = wire::AppendRequest {
+        envelope: from(77),
+        vote: Some(vote(2, 77)),
+        ..Default::default()
+    };
+    retry("the channel has reconnected", || {
+        runtime.block_on(client.heartbeat(heartbeat.clone())).ok()
+    });
     assert!(runtime.block_on(accepts(&questions, 2, 77)));
 }
 
@@ -148,7 +202,10 @@ fn an_older_peer_gets_single_calls() {
     let questions = questions_to(&runtime.block_on(ScriptedPeer::start()).address, &runtime);
     runtime.block_on(async {
         assert!(accepts(&questions, 1, 77).await && accepts(&questions, 1, 77).await);
-        let refusal = questions.read_index(from(77), None).await.expect_err("it never leads");
+        let refusal = questions
+            .read_index(from(77), None)
+            .await
+            .expect_err("it never leads");
         assert_eq!(refusal.code(), tonic::Code::FailedPrecondition);
     });
 }

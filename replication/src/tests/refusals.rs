@@ -28,7 +28,9 @@ fn lone() -> Lone {
 
 impl Lone {
     async fn client(&self) -> RaftClient<Channel> {
-        RaftClient::connect(format!("http://{}", self.node.identity.listen)).await.expect("it listens")
+        RaftClient::connect(format!("http://{}", self.node.identity.listen))
+            .await
+            .expect("it listens")
     }
 
     fn envelope(&self) -> wire::Envelope {
@@ -38,7 +40,11 @@ impl Lone {
     fn append(&self, frames: Vec<Frame>) -> wire::AppendRequest {
         wire::AppendRequest {
             envelope: Some(self.envelope()),
-            vote: Some(wire::Vote { term: 1, node_id: SENDER.0, committed: true }),
+            vote: Some(wire::Vote {
+                term: 1,
+                node_id: SENDER.0,
+                committed: true,
+            }),
             previous: None,
             previous_chain: None,
             frames: frames.iter().map(types::frame_to_wire).collect(),
@@ -47,25 +53,56 @@ impl Lone {
     }
 
     fn vote(&self, vote: wire::Vote, leader_transfer: bool) -> wire::VoteRequest {
-        wire::VoteRequest { envelope: Some(self.envelope()), vote: Some(vote), last_log: None, leader_transfer }
+        wire::VoteRequest {
+            envelope: Some(self.envelope()),
+            vote: Some(vote),
+            last_log: None,
+            leader_transfer,
+        }
     }
 
     /// Sends one request on a new stream and returns the response.
-    async fn send(&self, request: wire::AppendRequest) -> Result<wire::AppendResponse, tonic::Status> {
-        let mut answers = self.client().await.append(tokio_stream::iter([request])).await?.into_inner();
+    async fn send(
+        &self,
+        request: wire::AppendRequest,
+    ) -> Result<wire::AppendResponse, tonic::Status> {
+        let mut answers = self
+            .client()
+            .await
+            .append(tokio_stream::iter([request]))
+            .await?
+            .into_inner();
         Ok(answers.message().await?.expect("an answer"))
     }
 
     fn assert_untouched(&self) {
-        assert_eq!(self.node.engine().log_state().last, None, "something was appended");
+        assert_eq!(
+            self.node.engine().log_state().last,
+            None,
+            "something was appended"
+        );
         assert_eq!(self.node.engine().vote(), None, "a vote was saved");
     }
 }
 
 fn frames() -> Vec<Frame> {
-    let first = Frame::encode(FrameKind::Blank, LogId::new(1, 0), None, CHAIN_START, Payload::new(bytes::Bytes::new()));
-    let payload = Payload::new(bytes::Bytes::from_static(b"not a record, but never applied"));
-    let second = Frame::encode(FrameKind::Record, LogId::new(1, 1), None, first.chain(), payload);
+    let first = Frame::encode(
+        FrameKind::Blank,
+        LogId::new(1, 0),
+        None,
+        CHAIN_START,
+        Payload::new(bytes::Bytes::new()),
+    );
+    let payload = Payload::new(bytes::Bytes::from_static(
+        b"not a record, but never applied",
+    ));
+    let second = Frame::encode(
+        FrameKind::Record,
+        LogId::new(1, 1),
+        None,
+        first.chain(),
+        payload,
+    );
     vec![first, second]
 }
 
@@ -75,25 +112,47 @@ fn messages_of_another_cluster_or_for_another_node_are_refused() {
     let wrong = [
         types::envelope(ClusterId(1), SENDER, lone.node.identity.raft_id),
         types::envelope(CLUSTER, SENDER, RaftId(102)),
-        types::envelope(CLUSTER, lone.node.identity.raft_id, lone.node.identity.raft_id),
+        types::envelope(
+            CLUSTER,
+            lone.node.identity.raft_id,
+            lone.node.identity.raft_id,
+        ),
     ];
     lone.node.on(async {
         for envelope in wrong {
-            let append = wire::AppendRequest { envelope: Some(envelope.clone()), ..lone.append(frames()) };
+            let append = wire::AppendRequest {
+                envelope: Some(envelope.clone()),
+                ..lone.append(frames())
+            };
             let status = lone.send(append.clone()).await.expect_err("refused");
             assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-            let heartbeat = wire::AppendRequest { frames: Vec::new(), ..append };
-            let status = lone.client().await.heartbeat(heartbeat).await.expect_err("refused");
+            let heartbeat = wire::AppendRequest {
+                frames: Vec::new(),
+                ..append
+            };
+            let status = lone
+                .client()
+                .await
+                .heartbeat(heartbeat)
+                .await
+                .expect_err("refused");
             assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
             let vote = wire::VoteRequest {
                 envelope: Some(envelope.clone()),
-                vote: Some(wire::Vote { term: 9, node_id: envelope.from, committed: false }),
+                vote: Some(wire::Vote {
+                    term: 9,
+                    node_id: envelope.from,
+                    committed: false,
+                }),
                 last_log: None,
                 leader_transfer: false,
             };
             let status = lone.client().await.vote(vote).await.expect_err("refused");
             assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-            let seed = wire::SeedRequest { envelope: Some(envelope), ..wire::SeedRequest::default() };
+            let seed = wire::SeedRequest {
+                envelope: Some(envelope),
+                ..wire::SeedRequest::default()
+            };
             assert!(lone.client().await.seed(seed).await.is_err());
         }
     });
@@ -105,14 +164,34 @@ fn a_vote_that_is_not_the_senders_is_refused() {
     let lone = lone();
     lone.node.on(async {
         for vote in [
-            wire::Vote { term: 1, node_id: 78, committed: true },
-            wire::Vote { term: 1, node_id: SENDER.0, committed: false },
+            wire::Vote {
+                term: 1,
+                node_id: 78,
+                committed: true,
+            },
+            wire::Vote {
+                term: 1,
+                node_id: SENDER.0,
+                committed: false,
+            },
         ] {
-            let append = wire::AppendRequest { vote: Some(vote), ..lone.append(frames()) };
-            assert_eq!(lone.send(append).await.expect_err("refused").code(), Code::FailedPrecondition);
+            let append = wire::AppendRequest {
+                vote: Some(vote),
+                ..lone.append(frames())
+            };
+            assert_eq!(
+                lone.send(append).await.expect_err("refused").code(),
+                Code::FailedPrecondition
+            );
         }
-        let append = wire::AppendRequest { vote: None, ..lone.append(frames()) };
-        assert_eq!(lone.send(append).await.expect_err("refused").code(), Code::InvalidArgument);
+        let append = wire::AppendRequest {
+            vote: None,
+            ..lone.append(frames())
+        };
+        assert_eq!(
+            lone.send(append).await.expect_err("refused").code(),
+            Code::InvalidArgument
+        );
     });
     lone.assert_untouched();
 }
@@ -121,25 +200,66 @@ fn a_vote_that_is_not_the_senders_is_refused() {
 fn implausible_terms_and_indexes_are_rejected() {
     let lone = lone();
     lone.node.on(async {
-        let last = wire::LogId { term: 1, index: u64::MAX };
-        let heartbeat = wire::AppendRequest { previous: Some(last), ..lone.append(Vec::new()) };
-        let status = lone.client().await.heartbeat(heartbeat.clone()).await.expect_err("refused");
+        let last = wire::LogId {
+            term: 1,
+            index: u64::MAX,
+        };
+        let heartbeat = wire::AppendRequest {
+            previous: Some(last),
+            ..lone.append(Vec::new())
+        };
+        let status = lone
+            .client()
+            .await
+            .heartbeat(heartbeat.clone())
+            .await
+            .expect_err("refused");
         assert_eq!(status.code(), Code::DataLoss, "{status}");
         let status = lone.send(heartbeat).await.expect_err("refused");
         assert_eq!(status.code(), Code::DataLoss, "{status}");
         let payload = Payload::new(bytes::Bytes::new());
         let frame = Frame::encode(FrameKind::Blank, LogId::new(1, u64::MAX), None, 7, payload);
-        let previous = Some(wire::LogId { term: 1, index: u64::MAX - 1 });
-        let append = wire::AppendRequest { previous, previous_chain: Some(7), ..lone.append(vec![frame]) };
+        let previous = Some(wire::LogId {
+            term: 1,
+            index: u64::MAX - 1,
+        });
+        let append = wire::AppendRequest {
+            previous,
+            previous_chain: Some(7),
+            ..lone.append(vec![frame])
+        };
         let status = lone.send(append).await.expect_err("refused");
         assert_eq!(status.code(), Code::DataLoss, "{status}");
         for term in [u64::MAX, (1 << 32) + 1] {
-            let vote = wire::Vote { term, node_id: SENDER.0, committed: true };
-            let append = wire::AppendRequest { vote: Some(vote), ..lone.append(Vec::new()) };
-            let status = lone.client().await.heartbeat(append).await.expect_err("refused");
+            let vote = wire::Vote {
+                term,
+                node_id: SENDER.0,
+                committed: true,
+            };
+            let append = wire::AppendRequest {
+                vote: Some(vote),
+                ..lone.append(Vec::new())
+            };
+            let status = lone
+                .client()
+                .await
+                .heartbeat(append)
+                .await
+                .expect_err("refused");
             assert_eq!(status.code(), Code::InvalidArgument, "{status}");
-            let request = lone.vote(wire::Vote { committed: false, ..vote }, false);
-            let status = lone.client().await.vote(request.clone()).await.expect_err("refused");
+            let request = lone.vote(
+                wire::Vote {
+                    committed: false,
+                    ..vote
+                },
+                false,
+            );
+            let status = lone
+                .client()
+                .await
+                .vote(request.clone())
+                .await
+                .expect_err("refused");
             assert_eq!(status.code(), Code::InvalidArgument, "{status}");
             assert!(lone.client().await.pre_vote(request).await.is_err());
         }
@@ -151,15 +271,32 @@ fn implausible_terms_and_indexes_are_rejected() {
 fn leadership_is_not_handed_to_a_stranger() {
     let lone = lone();
     lone.node.on(async {
-        let vote = wire::Vote { term: 5, node_id: SENDER.0, committed: false };
-        let status = lone.client().await.vote(lone.vote(vote, true)).await.expect_err("refused");
+        let vote = wire::Vote {
+            term: 5,
+            node_id: SENDER.0,
+            committed: false,
+        };
+        let status = lone
+            .client()
+            .await
+            .vote(lone.vote(vote, true))
+            .await
+            .expect_err("refused");
         assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     });
     lone.assert_untouched();
     // Without the transfer flag, the request is valid.
     lone.node.on(async {
-        let vote = wire::Vote { term: 5, node_id: SENDER.0, committed: false };
-        lone.client().await.vote(lone.vote(vote, false)).await.expect("answered");
+        let vote = wire::Vote {
+            term: 5,
+            node_id: SENDER.0,
+            committed: false,
+        };
+        lone.client()
+            .await
+            .vote(lone.vote(vote, false))
+            .await
+            .expect("answered");
     });
     assert_eq!(lone.node.engine().vote().map(|vote| vote.term.0), Some(5));
 }
@@ -174,7 +311,11 @@ fn any_flipped_bit_in_a_frame_is_rejected() {
         for bit in (0..header + payload).step_by(11) {
             let mut request = right.clone();
             let raw = &mut request.frames[1];
-            let (part, bit) = if bit < header { (&mut raw.header, bit) } else { (&mut raw.payload, bit - header) };
+            let (part, bit) = if bit < header {
+                (&mut raw.header, bit)
+            } else {
+                (&mut raw.payload, bit - header)
+            };
             let mut bytes = part.to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
             *part = bytes.into();
@@ -189,9 +330,20 @@ fn any_flipped_bit_in_a_frame_is_rejected() {
 fn frames_that_do_not_follow_are_refused() {
     let lone = lone();
     let [first, second] = <[Frame; 2]>::try_from(frames()).expect("two");
-    let other = Frame::encode(FrameKind::Blank, LogId::new(1, 1), None, 12345, Payload::new(bytes::Bytes::new()));
-    let later =
-        Frame::encode(FrameKind::Blank, LogId::new(2, 1), None, first.chain(), Payload::new(bytes::Bytes::new()));
+    let other = Frame::encode(
+        FrameKind::Blank,
+        LogId::new(1, 1),
+        None,
+        12345,
+        Payload::new(bytes::Bytes::new()),
+    );
+    let later = Frame::encode(
+        FrameKind::Blank,
+        LogId::new(2, 1),
+        None,
+        first.chain(),
+        Payload::new(bytes::Bytes::new()),
+    );
     let broken = Frame::encode(
         FrameKind::Membership,
         LogId::new(1, 1),
@@ -212,9 +364,20 @@ fn frames_that_do_not_follow_are_refused() {
             assert_eq!(status.code(), Code::DataLoss, "{status}");
         }
         let record = Payload::new(bytes::Bytes::from_static(b"x"));
-        let record = Frame::encode(FrameKind::Record, LogId::new(1, 0), None, CHAIN_START, record);
+        let record = Frame::encode(
+            FrameKind::Record,
+            LogId::new(1, 0),
+            None,
+            CHAIN_START,
+            record,
+        );
         for frames in [frames(), vec![record]] {
-            let status = lone.client().await.heartbeat(lone.append(frames)).await.expect_err("refused");
+            let status = lone
+                .client()
+                .await
+                .heartbeat(lone.append(frames))
+                .await
+                .expect_err("refused");
             assert_eq!(
                 status.code(),
                 Code::InvalidArgument,
@@ -229,12 +392,23 @@ fn frames_that_do_not_follow_are_refused() {
 fn a_heartbeat_brings_the_first_entry_of_its_leader() {
     let lone = lone();
     let first = frames().remove(0);
-    let answer = lone.node.on(async { lone.client().await.heartbeat(lone.append(vec![first])).await }).expect("right");
+    let answer = lone
+        .node
+        .on(async {
+            lone.client()
+                .await
+                .heartbeat(lone.append(vec![first]))
+                .await
+        })
+        .expect("right");
     let Some(wire::append_response::Result::Matching(matching)) = &answer.get_ref().result else {
         panic!("{answer:?}")
     };
     assert_eq!(matching.log_id, Some(wire::LogId { term: 1, index: 0 }));
-    assert_eq!(lone.node.engine().log_state().durable, Some(LogId::new(1, 0)));
+    assert_eq!(
+        lone.node.engine().log_state().durable,
+        Some(LogId::new(1, 0))
+    );
 }
 
 #[test]
@@ -242,12 +416,23 @@ fn valid_frames_are_accepted_and_a_diverging_history_is_not() {
     let lone = lone();
     lone.node.on(async {
         let taken = lone.send(lone.append(frames())).await.expect("right");
-        let Some(wire::append_response::Result::Matching(matching)) = taken.result else { panic!("{taken:?}") };
+        let Some(wire::append_response::Result::Matching(matching)) = taken.result else {
+            panic!("{taken:?}")
+        };
         assert_eq!(matching.log_id, Some(wire::LogId { term: 1, index: 1 }));
         // The same log ids with other bytes.
         let payload = Payload::new(bytes::Bytes::from_static(b"x"));
-        let other = Frame::encode(FrameKind::Record, LogId::new(1, 0), None, CHAIN_START, payload);
-        let status = lone.send(lone.append(vec![other])).await.expect_err("refused");
+        let other = Frame::encode(
+            FrameKind::Record,
+            LogId::new(1, 0),
+            None,
+            CHAIN_START,
+            payload,
+        );
+        let status = lone
+            .send(lone.append(vec![other]))
+            .await
+            .expect_err("refused");
         assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     });
     assert_eq!(lone.node.engine().log_state().last, Some(LogId::new(1, 1)));

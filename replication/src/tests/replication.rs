@@ -21,7 +21,12 @@ pub(super) fn write_range(cluster: &TestCluster, numbers: std::ops::Range<u32>) 
 fn assert_holds(node: &TestNode, numbers: std::ops::Range<u32>) {
     for number in numbers {
         let found = node.get(&format!("k{number:05}"));
-        assert_eq!(found, Some(value(number)), "k{number:05} on {}", node.identity.name);
+        assert_eq!(
+            found,
+            Some(value(number)),
+            "k{number:05} on {}",
+            node.identity.name
+        );
     }
 }
 
@@ -57,7 +62,10 @@ fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     cluster.nodes[lost].kill();
     write_range(&cluster, 20..40);
     let now = retry("another leads", || cluster.leader().leading());
-    assert!(term.is_some_and(|term| now > term), "a new leader has a new term");
+    assert!(
+        term.is_some_and(|term| now > term),
+        "a new leader has a new term"
+    );
     cluster.nodes[lost].restart();
     write_range(&cluster, 40..50);
     cluster.assert_equal();
@@ -96,31 +104,50 @@ fn terms_around_a_restart(config: &NodeConfig) -> (Term, Term) {
 #[test]
 fn a_restarted_leader_never_leads_the_same_term_again() {
     let (before, after) = terms_around_a_restart(&NodeConfig::default());
-    assert!(after > before, "term {before} is led again, by a log that may be shorter");
+    assert!(
+        after > before,
+        "term {before} is led again, by a log that may be shorter"
+    );
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn resuming_a_term_after_a_restart_is_detected() {
     let fail_points = calamus_engine::replica::FailPoints::new("enable_leader_restore");
-    let config = NodeConfig { fail_points, ..NodeConfig::default() };
+    let config = NodeConfig {
+        fail_points,
+        ..NodeConfig::default()
+    };
     let (before, after) = terms_around_a_restart(&config);
-    assert_eq!(after, before, "the injected fault has no effect, so the test above proves nothing");
+    assert_eq!(
+        after, before,
+        "the injected fault has no effect, so the test above proves nothing"
+    );
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_leader_whose_merger_panics_is_replaced() {
     let fail_points = calamus_engine::replica::FailPoints::new("merger_panics");
-    let merger = crate::leader::merger::MergerOptions { fail_points, ..Default::default() };
-    let first = NodeConfig { merger, ..NodeConfig::default() };
+    let merger = crate::leader::merger::MergerOptions {
+        fail_points,
+        ..Default::default()
+    };
+    let first = NodeConfig {
+        merger,
+        ..NodeConfig::default()
+    };
     let cluster = TestCluster::start_each(3, &first, &NodeConfig::default());
-    let lost = retry("the first node leads", || cluster.nodes[0].leading().map(|_| &cluster.nodes[0]));
+    let lost = retry("the first node leads", || {
+        cluster.nodes[0].leading().map(|_| &cluster.nodes[0])
+    });
     let answer = lost.put("k", b"v").expect_err("nothing executes it");
     assert_eq!(answer.outcome, crate::error::Outcome::Unknown, "{answer}");
     write_range(&cluster, 0..5);
     assert_ne!(cluster.leader_index(), 0);
-    let Leadership::Stopped { why } = lost.node().leadership().borrow().clone() else { panic!("it has not stopped") };
+    let Leadership::Stopped { why } = lost.node().leadership().borrow().clone() else {
+        panic!("it has not stopped")
+    };
     assert!(why.contains("merger"), "{why}");
     cluster.close();
 }
@@ -134,7 +161,12 @@ fn leadership_moves_to_the_voter_that_is_named() {
     // Retry if an election interferes before or after the transfer.
     retry("the named voter leads", || {
         let leader = cluster.leader();
-        let moved = leader.on(crate::cluster::leadership::transfer(leader.node().core(), &name)).ok()?;
+        let moved = leader
+            .on(crate::cluster::leadership::transfer(
+                leader.node().core(),
+                &name,
+            ))
+            .ok()?;
         assert_eq!(moved, name);
         (cluster.leader_index() == to).then_some(())
     });
@@ -148,12 +180,21 @@ fn every_node_takes_writes_and_serves_linearizable_reads() {
     for (number, writer) in cluster.nodes.iter().enumerate() {
         let key = format!("by {}", writer.identity.name);
         let text = format!("round {number}");
-        let written = retry("it is committed through this node", || writer.put(&key, text.as_bytes()).ok());
+        let written = retry("it is committed through this node", || {
+            writer.put(&key, text.as_bytes()).ok()
+        });
         for node in &cluster.nodes {
             let read = || node.on(node.node().read(Consistency::Linearizable));
             let (read, point) = retry("a read point", || read().ok());
-            assert!(point.txn_id >= written.txn_id, "{} reads {point:?} after {written:?}", node.identity.name);
-            let entry = read.get(super::cluster::TREE, key.as_bytes()).expect("readable").expect("there");
+            assert!(
+                point.txn_id >= written.txn_id,
+                "{} reads {point:?} after {written:?}",
+                node.identity.name
+            );
+            let entry = read
+                .get(super::cluster::TREE, key.as_bytes())
+                .expect("readable")
+                .expect("there");
             assert_eq!(entry.value.to_vec().expect("readable"), text.as_bytes());
         }
     }
@@ -163,13 +204,18 @@ fn every_node_takes_writes_and_serves_linearizable_reads() {
         let term = cluster.nodes[leader].leading()?;
         let follower = &cluster.nodes[(leader + 1) % 3];
         let refused = follower.on(follower.node().core().read_index(Some(term)));
-        let (_, local) = follower.on(follower.node().read(Consistency::Local)).expect("a local read");
+        let (_, local) = follower
+            .on(follower.node().read(Consistency::Local))
+            .expect("a local read");
         let status = follower.node().status();
-        let same =
-            cluster.nodes[leader].leading() == Some(term) && status.leader == cluster.nodes[leader].identity.name;
+        let same = cluster.nodes[leader].leading() == Some(term)
+            && status.leader == cluster.nodes[leader].identity.name;
         (same && local.age_micros < 60_000_000).then_some((refused, status))
     });
-    assert!(matches!(refused, Err(ReadIndexError::NotLeading { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(ReadIndexError::NotLeading { .. })),
+        "{refused:?}"
+    );
     assert_eq!((status.voter, status.state.as_str()), (true, "ready"));
     cluster.close();
 }
@@ -180,9 +226,14 @@ fn a_node_that_is_shut_down_hands_leadership_over_and_opens_without_replay() {
     write_range(&cluster, 0..10);
     let leader = cluster.leader_index();
     let node = &cluster.nodes[leader];
-    node.on(node.node().shutdown(true)).expect("a last checkpoint");
+    node.on(node.node().shutdown(true))
+        .expect("a last checkpoint");
     let checkpointed = node.engine().checkpointed().log_id;
-    assert_eq!(checkpointed, node.engine().applied().log_id, "all that was applied is checkpointed");
+    assert_eq!(
+        checkpointed,
+        node.engine().applied().log_id,
+        "all that was applied is checkpointed"
+    );
     let shown = node.node().leadership().borrow().clone();
     assert!(matches!(shown, Leadership::Stopped { .. }), "{shown:?}");
     cluster.led_by(|other| other != leader);
@@ -221,7 +272,9 @@ fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
         node.engine().drop_staged();
         matches!(outcome, Ok(Ok(Proposed::Refused { .. }))).then_some(())
     });
-    retry("it does not show itself as leading", || node.leading().is_none().then_some(()));
+    retry("it does not show itself as leading", || {
+        node.leading().is_none().then_some(())
+    });
     assert_eq!(node.engine().applied().txn_id, before);
     cluster.nodes[(leader + 1) % 3].restart();
     write_range(&cluster, 5..10);
@@ -239,7 +292,11 @@ pub(super) fn purge_past(cluster: &TestCluster, index: u64) -> u32 {
         }
         let leader = cluster.leader().engine().clone();
         leader.checkpoint().expect("a checkpoint");
-        leader.log_state().last_purged.filter(|purged| purged.index.0 > index).map(|_| number)
+        leader
+            .log_state()
+            .last_purged
+            .filter(|purged| purged.index.0 > index)
+            .map(|_| number)
     })
 }
 
@@ -249,7 +306,13 @@ fn a_lagging_node_is_seeded_while_writes_continue() {
     write_range(&cluster, 0..10);
     cluster.assert_equal();
     let lagging = (cluster.leader_index() + 1) % 3;
-    let last = cluster.nodes[lagging].engine().log_state().last.expect("a log").index.0;
+    let last = cluster.nodes[lagging]
+        .engine()
+        .log_state()
+        .last
+        .expect("a log")
+        .index
+        .0;
     let generation = cluster.nodes[lagging].engine().status().generation;
     cluster.nodes[lagging].kill();
     purge_past(&cluster, last);
@@ -278,16 +341,25 @@ fn a_node_that_is_busy_being_seeded_is_asked_again_until_it_is_not() {
     purge_past(&cluster, 5);
     let node = TestNode::create(cluster.root.path(), "n2", 102, &NodeConfig::default());
     // Simulate an abandoned seeding that still holds the receiver.
-    let held = node.engine().seed_receiver().expect("a new node is not being seeded");
+    let held = node
+        .engine()
+        .seed_receiver()
+        .expect("a new node is not being seeded");
     cluster.nodes.push(node);
     let joining = &cluster.nodes[1];
     retry("the node is a learner", || {
         let leader = cluster.leader();
-        leader.on(leader.node().add(joining.add_request(false))).ok()
+        leader
+            .on(leader.node().add(joining.add_request(false)))
+            .ok()
     });
     let generation = joining.engine().status().generation;
     write_range(&cluster, 10..100);
-    assert_eq!(joining.engine().status().generation, generation, "it was seeded in spite of the other receiver");
+    assert_eq!(
+        joining.engine().status().generation,
+        generation,
+        "it was seeded in spite of the other receiver"
+    );
     assert!(joining.engine().applied().log_id.is_none());
     drop(held);
     cluster.join(1, false);
@@ -303,14 +375,24 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     write_range(&cluster, 0..10);
     cluster.assert_equal();
     let wiped = (cluster.leader_index() + 1) % 3;
-    let (name, old) = (cluster.nodes[wiped].identity.name.clone(), cluster.nodes[wiped].identity.raft_id.0);
+    let (name, old) = (
+        cluster.nodes[wiped].identity.name.clone(),
+        cluster.nodes[wiped].identity.raft_id.0,
+    );
     cluster.nodes[wiped].kill();
     std::fs::remove_dir_all(&cluster.nodes[wiped].directory).expect("removed");
     purge_past(&cluster, 5);
     let node = TestNode::create(cluster.root.path(), &name, 900, &NodeConfig::default());
     let leader = cluster.leader();
-    let refused = leader.on(leader.node().add(node.add_request(false))).expect_err("the name is taken");
-    assert!(refused.to_string().contains("say that this node replaces it"), "{refused}");
+    let refused = leader
+        .on(leader.node().add(node.add_request(false)))
+        .expect_err("the name is taken");
+    assert!(
+        refused
+            .to_string()
+            .contains("say that this node replaces it"),
+        "{refused}"
+    );
     cluster.nodes[wiped] = node;
     cluster.join(wiped, true);
     write_range(&cluster, 10..20);
@@ -318,9 +400,16 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     assert_holds(&cluster.nodes[wiped], 0..20);
     let members = cluster.leader().node().members();
     assert_eq!(members.len(), 3, "{members:?}");
-    assert!(members.iter().all(|member| member.raft_id != old && member.voter), "{members:?}");
+    assert!(
+        members
+            .iter()
+            .all(|member| member.raft_id != old && member.voter),
+        "{members:?}"
+    );
     // The new node counts: with the third node down, it forms the quorum with the leader.
-    let third = (0..3).find(|index| *index != wiped && *index != cluster.leader_index()).expect("three nodes");
+    let third = (0..3)
+        .find(|index| *index != wiped && *index != cluster.leader_index())
+        .expect("three nodes");
     cluster.nodes[third].kill();
     write_range(&cluster, 20..25);
     cluster.close();
@@ -368,7 +457,10 @@ fn a_removal_never_leaves_the_cluster_without_a_quorum() {
 fn a_leader_whose_process_is_gone_is_replaced_without_waiting_for_its_lease() {
     // The election timers alone would not fire before the test times out.
     let election_timeout = TIMEOUT * 2..TIMEOUT * 4;
-    let config = NodeConfig { election_timeout, ..NodeConfig::default() };
+    let config = NodeConfig {
+        election_timeout,
+        ..NodeConfig::default()
+    };
     let mut cluster = TestCluster::start_with(3, &config);
     for round in 0..3 {
         write_range(&cluster, round * 10..round * 10 + 10);

@@ -24,18 +24,39 @@ pub(super) fn leader_of_scripted(
 ) -> (TestNode, [ScriptedPeer; 2]) {
     // No election starts and no lease expires while the script runs.
     let election_timeout = Duration::from_secs(60)..Duration::from_secs(120);
-    let node = TestNode::create(root, "n1", 101, &NodeConfig { election_timeout, ..config });
-    let peers = runtime.block_on(async { [ScriptedPeer::start().await, ScriptedPeer::start().await] });
-    let addresses = [&node.identity.advertise, &peers[0].address, &peers[1].address];
+    let node = TestNode::create(
+        root,
+        "n1",
+        101,
+        &NodeConfig {
+            election_timeout,
+            ..config
+        },
+    );
+    let peers =
+        runtime.block_on(async { [ScriptedPeer::start().await, ScriptedPeer::start().await] });
+    let addresses = [
+        &node.identity.advertise,
+        &peers[0].address,
+        &peers[1].address,
+    ];
     let nodes: BTreeMap<u64, NodeInfo> = (101..)
         .zip(addresses)
         .map(|(id, address)| {
-            (id, NodeInfo { name: format!("n{}", id - 100), address: address.clone(), ..NodeInfo::default() })
+            (
+                id,
+                NodeInfo {
+                    name: format!("n{}", id - 100),
+                    address: address.clone(),
+                    ..NodeInfo::default()
+                },
+            )
         })
         .collect();
     let voters: BTreeSet<u64> = nodes.keys().copied().collect();
     let membership = Membership::new(vec![voters], nodes).expect("all are nodes");
-    node.on(node.node().core().initialize(&membership)).expect("an empty log");
+    node.on(node.node().core().initialize(&membership))
+        .expect("an empty log");
     retry("it leads", || node.leading());
     (node, peers)
 }
@@ -45,13 +66,18 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
     // The held streams must not time out.
-    let config = NodeConfig { answer_limit: std::time::Duration::from_secs(120), ..NodeConfig::default() };
+    let config = NodeConfig {
+        answer_limit: std::time::Duration::from_secs(120),
+        ..NodeConfig::default()
+    };
     let (node, [first, second]) = leader_of_scripted(root.path(), config, &runtime);
     let core = node.node().core();
     let catch_up = || {
         let last = node.engine().log_state().last;
         let has = |id| core.progress(id).matched == last.map(|last| last.index);
-        retry("both peers have caught up", || (has(102) && has(103)).then_some(()));
+        retry("both peers have caught up", || {
+            (has(102) && has(103)).then_some(())
+        });
         last
     };
     catch_up();
@@ -62,9 +88,19 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     second.hold();
     let client = node.node().clone();
     drop(node.spawn(async move { client.txn(txn(vec![put("t", "k", "v")])).await }));
-    let last = retry("it is in the log", || node.engine().log_state().last.filter(|last| Some(*last) != before));
-    let append = Arrived { last: Some(last), frames: 1 };
-    retry("both have it", || (first.arrived(append) && second.arrived(append)).then_some(()));
+    let last = retry("it is in the log", || {
+        node.engine()
+            .log_state()
+            .last
+            .filter(|last| Some(*last) != before)
+    });
+    let append = Arrived {
+        last: Some(last),
+        frames: 1,
+    };
+    retry("both have it", || {
+        (first.arrived(append) && second.arrived(append)).then_some(())
+    });
 
     // Both reads reach the core before any response does.
     let mut read = Box::pin(core.leader_read_index(None));
@@ -72,7 +108,10 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     node.on(async {
         assert!(poll!(&mut read).is_pending());
         assert!(poll!(&mut openrafts).is_pending());
-        core.raft.with_raft_state(|_| ()).await.expect("the core runs");
+        core.raft
+            .with_raft_state(|_| ())
+            .await
+            .expect("the core runs");
         // This poll starts the quorum round.
         assert!(poll!(&mut read).is_pending());
     });
@@ -80,12 +119,23 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     // old response arrive.
     first.let_appends_to(append);
     retry("it is committed", || node.get("k"));
-    let commit = Arrived { last: Some(last), frames: 0 };
-    retry("the second peer receives the commit", || second.arrived(commit).then_some(()));
+    let commit = Arrived {
+        last: Some(last),
+        frames: 0,
+    };
+    retry("the second peer receives the commit", || {
+        second.arrived(commit).then_some(())
+    });
     second.let_appends_to(append);
     let fooled = node.on(&mut openrafts).is_ok();
-    assert!(fooled, "openraft no longer confuses the responses: `openraft_gaps::read_index` can be removed");
-    assert!(node.on(async { (&mut read).now_or_never() }).is_none(), "no probe has been answered since the read began");
+    assert!(
+        fooled,
+        "openraft no longer confuses the responses: `openraft_gaps::read_index` can be removed"
+    );
+    assert!(
+        node.on(async { (&mut read).now_or_never() }).is_none(),
+        "no probe has been answered since the read began"
+    );
     // A response to a later probe confirms the read.
     second.let_heartbeats();
     assert_eq!(node.on(read), Ok(before.expect("the warm-up write")));
@@ -97,12 +147,18 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
 fn an_injected_read_index_without_a_quorum_is_found() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let fail_points = calamus_engine::replica::FailPoints::new("read_index_without_quorum");
-    let config = NodeConfig { fail_points, ..NodeConfig::default() };
+    let config = NodeConfig {
+        fail_points,
+        ..NodeConfig::default()
+    };
     let runtime = Runtime::new().expect("threads");
     let (node, [first, second]) = leader_of_scripted(root.path(), config, &runtime);
     first.hold();
     second.hold();
     let core = node.node().core();
     let read = node.on(async { tokio::time::timeout(TIMEOUT, core.leader_read_index(None)).await });
-    assert!(matches!(read, Ok(Ok(_))), "the injected fault has no effect, so the test above proves nothing: {read:?}");
+    assert!(
+        matches!(read, Ok(Ok(_))),
+        "the injected fault has no effect, so the test above proves nothing: {read:?}"
+    );
 }

@@ -44,7 +44,9 @@ pub(super) struct ScriptedPeer {
 impl ScriptedPeer {
     /// Starts a peer that responds to everything. It lives as long as the calling runtime.
     pub(super) async fn start() -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a free port");
         let peer = Self {
             address: listener.local_addr().expect("bound").to_string(),
             arrived: Arc::default(),
@@ -67,8 +69,13 @@ impl ScriptedPeer {
 
     /// Releases the responses up to and including this append, which must have arrived.
     pub(super) fn let_appends_to(&self, append: Arrived) {
-        let place = self.arrived.lock().iter().position(|arrived| *arrived == append);
-        self.answered.send_replace(place.expect("it has arrived") + 1);
+        let place = self
+            .arrived
+            .lock()
+            .iter()
+            .position(|arrived| *arrived == append);
+        self.answered
+            .send_replace(place.expect("it has arrived") + 1);
     }
 
     /// Lets all heartbeats be answered again.
@@ -106,15 +113,27 @@ fn answer(request: &wire::AppendRequest, entries: &Mutex<u64>) -> wire::AppendRe
         }
         _ => {
             *entries = (*entries).max(last.map_or(0, count));
-            append_response::Result::Matching(wire::Matching { log_id: last.map(types::plain_log_id_to_wire) })
+            append_response::Result::Matching(wire::Matching {
+                log_id: last.map(types::plain_log_id_to_wire),
+            })
         }
     };
-    wire::AppendResponse { result: Some(result), free_disk_bytes: 0, space_level: 0 }
+    wire::AppendResponse {
+        result: Some(result),
+        free_disk_bytes: 0,
+        space_level: 0,
+    }
 }
 
 fn last_of(request: &wire::AppendRequest) -> Option<LogId> {
-    let frame = request.frames.last().cloned().map(|raw| types::frame_from_wire(raw).expect("a frame"));
-    frame.map(|frame| frame.log_id()).or_else(|| request.previous.map(types::plain_log_id_from_wire))
+    let frame = request
+        .frames
+        .last()
+        .cloned()
+        .map(|raw| types::frame_from_wire(raw).expect("a frame"));
+    frame
+        .map(|frame| frame.log_id())
+        .or_else(|| request.previous.map(types::plain_log_id_from_wire))
 }
 
 type ScriptedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -130,17 +149,27 @@ impl Raft for ScriptedPeer {
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (sender, answers) = mpsc::channel(1000);
-        let (arrived, entries, mut inbound) =
-            (Arc::clone(&self.arrived), Arc::clone(&self.entries), request.into_inner());
+        let (arrived, entries, mut inbound) = (
+            Arc::clone(&self.arrived),
+            Arc::clone(&self.entries),
+            request.into_inner(),
+        );
         tokio::spawn(async move {
             while let Ok(Some(request)) = inbound.message().await {
                 let last = last_of(&request);
                 let number = {
                     let mut arrived = arrived.lock();
-                    arrived.push(Arrived { last, frames: request.frames.len() });
+                    arrived.push(Arrived {
+                        last,
+                        frames: request.frames.len(),
+                    });
                     arrived.len()
                 };
-                if sender.send((number, answer(&request, &entries))).await.is_err() {
+                if sender
+                    .send((number, answer(&request, &entries)))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -149,28 +178,51 @@ impl Raft for ScriptedPeer {
         let answers = ReceiverStream::new(answers).then(move |(number, answer)| {
             let mut answered = answered.clone();
             async move {
-                answered.wait_for(|answered| *answered >= number).await.expect("it lives as long as the runtime");
+                answered
+                    .wait_for(|answered| *answered >= number)
+                    .await
+                    .expect("it lives as long as the runtime");
                 Ok(answer)
             }
         });
         Ok(Response::new(answers.boxed()))
     }
 
-    async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendResponse>, Status> {
-        self.heartbeats.acquire().await.expect("never closed").forget();
+    async fn heartbeat(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> Result<Response<wire::AppendResponse>, Status> {
+        self.heartbeats
+            .acquire()
+            .await
+            .expect("never closed")
+            .forget();
         let request = request.get_ref();
         if !request.frames.is_empty() {
-            self.arrived.lock().push(Arrived { last: last_of(request), frames: request.frames.len() });
+            self.arrived.lock().push(Arrived {
+                last: last_of(request),
+                frames: request.frames.len(),
+            });
         }
         Ok(Response::new(answer(request, &self.entries)))
     }
 
-    async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
+    async fn vote(
+        &self,
+        request: Request<wire::VoteRequest>,
+    ) -> Result<Response<wire::VoteResponse>, Status> {
         let last_log = self.voted_end.lock().map(types::plain_log_id_to_wire);
-        Ok(Response::new(wire::VoteResponse { vote: request.get_ref().vote, granted: true, last_log }))
+        Ok(Response::new(wire::VoteResponse {
+            vote: request.get_ref().vote,
+            granted: true,
+            last_log,
+        }))
     }
 
-    async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
+    async fn pre_vote(
+        &self,
+        request: Request<wire::VoteRequest>,
+    ) -> Result<Response<wire::VoteResponse>, Status> {
         self.vote(request).await
     }
 
@@ -188,11 +240,17 @@ impl Raft for ScriptedPeer {
         Ok(Response::new(wire::LeaderLostResponse { lost: false }))
     }
 
-    async fn meet(&self, _: Request<wire::MeetRequest>) -> Result<Response<wire::MeetResponse>, Status> {
+    async fn meet(
+        &self,
+        _: Request<wire::MeetRequest>,
+    ) -> Result<Response<wire::MeetResponse>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn introduce(&self, _: Request<wire::IntroduceRequest>) -> Result<Response<wire::IntroduceResponse>, Status> {
+    async fn introduce(
+        &self,
+        _: Request<wire::IntroduceRequest>,
+    ) -> Result<Response<wire::IntroduceResponse>, Status> {
         Ok(Response::new(wire::IntroduceResponse::default()))
     }
 
@@ -203,7 +261,10 @@ impl Raft for ScriptedPeer {
         Err(Status::failed_precondition("a scripted peer never leads"))
     }
 
-    async fn forward(&self, _: Request<wire::ForwardRequest>) -> Result<Response<TxnResponse>, Status> {
+    async fn forward(
+        &self,
+        _: Request<wire::ForwardRequest>,
+    ) -> Result<Response<TxnResponse>, Status> {
         Err(Status::failed_precondition("a scripted peer never leads"))
     }
 
@@ -214,7 +275,10 @@ impl Raft for ScriptedPeer {
         Err(Status::unavailable("a scripted peer has no pages"))
     }
 
-    async fn seed(&self, _: Request<wire::SeedRequest>) -> Result<Response<Self::SeedStream>, Status> {
+    async fn seed(
+        &self,
+        _: Request<wire::SeedRequest>,
+    ) -> Result<Response<Self::SeedStream>, Status> {
         Err(Status::unavailable("a scripted peer has no pages"))
     }
 

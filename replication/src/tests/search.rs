@@ -19,7 +19,10 @@ const ENTRIES: u64 = 200;
 fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let root = tempfile::tempdir().expect("a temporary directory");
     // Keep the probe's result valid even on a busy machine.
-    let config = NodeConfig { heartbeat_interval: Duration::from_secs(20), ..NodeConfig::default() };
+    let config = NodeConfig {
+        heartbeat_interval: Duration::from_secs(20),
+        ..NodeConfig::default()
+    };
     let runtime = Runtime::new().expect("threads");
     let (mut node, peers) = leader_of_scripted(root.path(), config, &runtime);
     while last(&node).index.0 + 1 < ENTRIES {
@@ -27,37 +30,72 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     }
     let arrived = |peer: &ScriptedPeer| peer.appends().len();
     retry("the peers were sent all", || {
-        let has = |peer: &ScriptedPeer| peer.arrived(Arrived { last: Some(last(&node)), frames: 0 });
+        let has = |peer: &ScriptedPeer| {
+            peer.arrived(Arrived {
+                last: Some(last(&node)),
+                frames: 0,
+            })
+        };
         peers.iter().all(has).then_some(())
     });
-    let (before, term) = ([arrived(&peers[0]), arrived(&peers[1])], node.leading().expect("no other node is elected"));
+    let (before, term) = (
+        [arrived(&peers[0]), arrived(&peers[1])],
+        node.leading().expect("no other node is elected"),
+    );
     for peer in &peers {
         peer.set_log(
-            said.checked_sub(1).map(|index| node.engine().log_id(LogIndex(index)).expect("it is there")),
+            said.checked_sub(1)
+                .map(|index| node.engine().log_id(LogIndex(index)).expect("it is there")),
             entries,
         );
     }
     node.kill();
     node.restart();
-    node.on(node.node().core().raft.trigger().elect(false)).expect("the node is running");
+    node.on(node.node().core().raft.trigger().elect(false))
+        .expect("the node is running");
     let now = retry("it leads again", || node.leading());
     let end = last(&node);
     assert!(now > term && end.term == now);
-    retry("both have all", || peers.iter().all(|peer| peer.entries() > end.index.0).then_some(()));
-    let sent = peers.iter().zip(before).map(|(peer, before)| peer.appends().split_off(before));
-    (sent.min_by_key(|sent| sent.iter().map(|append| append.frames).sum::<usize>()).expect("two peers"), end)
+    retry("both have all", || {
+        peers
+            .iter()
+            .all(|peer| peer.entries() > end.index.0)
+            .then_some(())
+    });
+    let sent = peers
+        .iter()
+        .zip(before)
+        .map(|(peer, before)| peer.appends().split_off(before));
+    (
+        sent.min_by_key(|sent| sent.iter().map(|append| append.frames).sum::<usize>())
+            .expect("two peers"),
+        end,
+    )
 }
 
 fn last(node: &TestNode) -> LogId {
-    node.engine().log_state().last.expect("it has its own first entry")
+    node.engine()
+        .log_state()
+        .last
+        .expect("it has its own first entry")
 }
 
 #[test]
 fn an_up_to_date_peer_receives_the_first_entry_at_once() {
     let (appends, end) = elected_again(ENTRIES, ENTRIES);
     // An empty append may be a late one from before the restart.
-    let sent: Vec<_> = appends.into_iter().filter(|append| append.frames > 0).collect();
-    assert_eq!(sent.first(), Some(&Arrived { last: Some(end), frames: 1 }), "{sent:?}");
+    let sent: Vec<_> = appends
+        .into_iter()
+        .filter(|append| append.frames > 0)
+        .collect();
+    assert_eq!(
+        sent.first(),
+        Some(&Arrived {
+            last: Some(end),
+            frames: 1
+        }),
+        "{sent:?}"
+    );
     // If the other peer was faster, openraft's last step is sent, because it announces the commit.
     let frames: usize = sent.iter().map(|append| append.frames).sum();
     assert!(frames <= 10, "{sent:?}");

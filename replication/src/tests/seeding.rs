@@ -22,12 +22,18 @@ use crate::raft::state_machine::{Seeded, StateMachine, StopReason, Ticket, meta_
 use crate::types::to_log_id;
 
 fn engine(root: &Path, name: &str) -> Engine {
-    support::create(Arc::new(RealDisk::new()), &root.join(name), &support::identity(1, name, "nowhere:1"))
+    support::create(
+        Arc::new(RealDisk::new()),
+        &root.join(name),
+        &support::identity(1, name, "nowhere:1"),
+    )
 }
 
 fn append(engine: &Engine, frames: Vec<Frame>) {
     let (done, durable) = std::sync::mpsc::channel();
-    engine.append(frames, Box::new(move |result| drop(done.send(result)))).expect("the journal takes frames");
+    engine
+        .append(frames, Box::new(move |result| drop(done.send(result))))
+        .expect("the journal takes frames");
     durable.recv().expect("called").expect("durable");
 }
 
@@ -36,11 +42,19 @@ fn commit(engine: &Engine, number: u64) {
     let mut batch = engine.begin_batch().expect("a batch");
     batch.begin_txn();
     batch.create_tree(TREE).expect("works");
-    batch.put(TREE, &number.to_be_bytes(), &[7; 3000]).expect("fits");
+    batch
+        .put(TREE, &number.to_be_bytes(), &[7; 3000])
+        .expect("fits");
     batch.commit_txn();
     let staged = batch.seal(number).expect("sealed").expect("changed");
     let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
-    let frame = Frame::encode(FrameKind::Record, LogId::new(1, index), None, engine.last_chain(), staged.payload);
+    let frame = Frame::encode(
+        FrameKind::Record,
+        LogId::new(1, index),
+        None,
+        engine.last_chain(),
+        staged.payload,
+    );
     append(engine, vec![frame.clone()]);
     engine.apply(&frame).expect("its own");
 }
@@ -49,7 +63,14 @@ fn commit(engine: &Engine, number: u64) {
 fn seed_over_a_checkpoint(source: &Engine, target: &Engine) -> Seeded {
     let mut stream = source.seed_source(u64::MAX).expect("a source");
     let mut receiver = target.seed_receiver().expect("a receiver");
-    receiver.feed(stream.next(64 << 10).expect("readable").expect("a manifest")).expect("right");
+    receiver
+        .feed(
+            stream
+                .next(64 << 10)
+                .expect("readable")
+                .expect("a manifest"),
+        )
+        .expect("right");
     commit(source, 1000);
     source.checkpoint().expect("works");
     while let Some(chunk) = stream.next(64 << 10).expect("readable") {
@@ -57,12 +78,19 @@ fn seed_over_a_checkpoint(source: &Engine, target: &Engine) -> Seeded {
     }
     let verified = receiver.verify().expect("right");
     let meta = meta_of(&verified.applied()).expect("no membership");
-    Seeded { verified, meta, bytes: 0 }
+    Seeded {
+        verified,
+        meta,
+        bytes: 0,
+    }
 }
 
 /// Where a stream of `engine` ends.
 fn end_of_stream(engine: &Engine) -> Option<LogId> {
-    let mut stream = engine.seed_source(u64::MAX).expect("a source").frames_beside();
+    let mut stream = engine
+        .seed_source(u64::MAX)
+        .expect("a source")
+        .frames_beside();
     let chunks = std::iter::from_fn(|| stream.next(64 << 10).expect("readable"));
     chunks.last().and_then(|chunk| match chunk {
         SeedChunk::Done { last, .. } => last,
@@ -80,24 +108,54 @@ async fn offers_what_it_installed(held: bool) {
     let seeded = seed_over_a_checkpoint(&source, &target);
     let end = to_log_id(&seeded.meta.last_log_id.expect("not empty"));
     if held {
-        append(&target, source.read_frames(LogIndex(0), end.index.next(), usize::MAX).expect("kept"));
+        append(
+            &target,
+            source
+                .read_frames(LogIndex(0), end.index.next(), usize::MAX)
+                .expect("kept"),
+        );
     }
     let applied = watch::Sender::new(None);
-    let mut machine = StateMachine::new(target.clone(), applied, SwitchGate::default(), StopReason::default());
+    let mut machine = StateMachine::new(
+        target.clone(),
+        applied,
+        SwitchGate::default(),
+        StopReason::default(),
+    );
     let meta = seeded.meta.clone();
-    machine.install_snapshot(&meta, Ticket::Seeded(Box::new(seeded))).await.expect("installed");
+    machine
+        .install_snapshot(&meta, Ticket::Seeded(Box::new(seeded)))
+        .await
+        .expect("installed");
     assert_eq!(target.applied().log_id, Some(end));
     let checkpointed = target.checkpointed().log_id;
-    assert!(checkpointed.is_none_or(|checkpointed| checkpointed.index < end.index), "{checkpointed:?} reaches {end}");
+    assert!(
+        checkpointed.is_none_or(|checkpointed| checkpointed.index < end.index),
+        "{checkpointed:?} reaches {end}"
+    );
     // openraft has purged up to `end`.
-    let current = machine.get_current_snapshot().await.expect("readable").expect("there");
+    let current = machine
+        .get_current_snapshot()
+        .await
+        .expect("readable")
+        .expect("there");
     assert_eq!(current.meta, meta, "less is offered than was purged");
-    assert!(end_of_stream(&target) >= Some(end), "a seeding would end too early");
+    assert!(
+        end_of_stream(&target) >= Some(end),
+        "a seeding would end too early"
+    );
     // A later checkpoint supersedes the installed snapshot.
     commit(&target, 2000);
     target.checkpoint().expect("works");
-    let current = machine.get_current_snapshot().await.expect("readable").expect("there");
-    assert_eq!(current.meta, meta_of(&target.checkpointed()).expect("no membership"));
+    let current = machine
+        .get_current_snapshot()
+        .await
+        .expect("readable")
+        .expect("there");
+    assert_eq!(
+        current.meta,
+        meta_of(&target.checkpointed()).expect("no membership")
+    );
 }
 
 #[tokio::test]
@@ -114,19 +172,27 @@ async fn a_node_that_held_the_end_of_its_seed_offers_it_too() {
 /// ended after its checkpoint.
 fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
     let engine = cluster.nodes[node].engine();
-    let (last, generation) = (engine.log_state().last.expect("a log").index.0, engine.status().generation);
+    let (last, generation) = (
+        engine.log_state().last.expect("a log").index.0,
+        engine.status().generation,
+    );
     cluster.nodes[node].kill();
     purge_past(cluster, last);
     cluster.nodes[node].restart();
     let mut number = 0;
     retry("the node is seeded", || {
-        cluster.write(&format!("load{}", number % 7), format!("{number}").as_bytes());
+        cluster.write(
+            &format!("load{}", number % 7),
+            format!("{number}").as_bytes(),
+        );
         cluster.leader().engine().checkpoint().expect("works");
         number += 1;
         (cluster.nodes[node].engine().status().generation > generation).then_some(())
     });
     let checkpointed = cluster.nodes[node].engine().checkpointed().log_id;
-    let declared = retry("it is installed", || cluster.nodes[node].node().core().declared_snapshot());
+    let declared = retry("it is installed", || {
+        cluster.nodes[node].node().core().declared_snapshot()
+    });
     checkpointed.is_none_or(|checkpointed| checkpointed.index < declared.index)
 }
 
@@ -145,12 +211,17 @@ fn a_seeded_node_that_leads_seeds_the_next() {
     let name = cluster.nodes[seeded].identity.name.clone();
     retry("the seeded node leads", || {
         let leader = cluster.leader();
-        drop(leader.on(crate::cluster::leadership::transfer(leader.node().core(), &name)));
+        drop(leader.on(crate::cluster::leadership::transfer(
+            leader.node().core(),
+            &name,
+        )));
         cluster.nodes[seeded].leading()
     });
     cluster.nodes[lagging].restart();
     let end = cluster.nodes[seeded].engine().applied().log_id;
-    retry("the lagging one catches up", || (cluster.nodes[lagging].engine().applied().log_id >= end).then_some(()));
+    retry("the lagging one catches up", || {
+        (cluster.nodes[lagging].engine().applied().log_id >= end).then_some(())
+    });
     cluster.close();
 }
 
@@ -159,11 +230,23 @@ const STALL: Duration = Duration::from_millis(500);
 /// A cluster of three in which one node needs seeding, with `trouble` injected into its new generation. Returns that
 /// node too.
 fn seeded_with(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize) {
-    let mut cluster = TestCluster::start_with(3, &NodeConfig { seed_stall_limit: STALL, ..NodeConfig::default() });
+    let mut cluster = TestCluster::start_with(
+        3,
+        &NodeConfig {
+            seed_stall_limit: STALL,
+            ..NodeConfig::default()
+        },
+    );
     write_range(&cluster, 0..10);
     cluster.assert_equal();
     let lagging = (cluster.leader_index() + 1) % 3;
-    let last = cluster.nodes[lagging].engine().log_state().last.expect("a log").index.0;
+    let last = cluster.nodes[lagging]
+        .engine()
+        .log_state()
+        .last
+        .expect("a log")
+        .index
+        .0;
     cluster.nodes[lagging].kill();
     purge_past(&cluster, last);
     let disk = LosingDisk::new();
@@ -177,9 +260,19 @@ fn a_leader_waits_for_a_verification_that_takes_long() {
     let (cluster, lagging) = seeded_with(|disk, home| disk.delay_reads(home, STALL / 20));
     let started = Instant::now();
     let node = &cluster.nodes[lagging];
-    retry("the node is seeded", || (node.engine().status().generation.0 == 2).then_some(()));
-    assert!(started.elapsed() > STALL * 3, "it took {:?}, so this proves nothing", started.elapsed());
-    assert_eq!(node.node().seeding().begun(), 1, "the seeding was restarted");
+    retry("the node is seeded", || {
+        (node.engine().status().generation.0 == 2).then_some(())
+    });
+    assert!(
+        started.elapsed() > STALL * 3,
+        "it took {:?}, so this proves nothing",
+        started.elapsed()
+    );
+    assert_eq!(
+        node.node().seeding().begun(),
+        1,
+        "the seeding was restarted"
+    );
     cluster.write("after", b"x");
     cluster.close();
 }
@@ -187,17 +280,32 @@ fn a_leader_waits_for_a_verification_that_takes_long() {
 #[test]
 fn a_voter_that_verifies_its_seeding_votes() {
     let (mut cluster, lagging) = seeded_with(|disk, home| disk.hang_reads(Some(home)));
-    retry("it verifies", || (cluster.nodes[lagging].disk.reads_hanging() > 0).then_some(()));
+    retry("it verifies", || {
+        (cluster.nodes[lagging].disk.reads_hanging() > 0).then_some(())
+    });
     let lost = cluster.leader_index();
     cluster.nodes[lost].kill();
     let third = 3 - lost - lagging;
-    retry("the third node is elected, with the vote of the one that verifies", || {
-        matches!(cluster.nodes[third].node().core().role(), RaftRole::Elected { .. }).then_some(())
-    });
-    assert!(cluster.nodes[lagging].disk.reads_hanging() > 0, "the verification has already ended");
+    retry(
+        "the third node is elected, with the vote of the one that verifies",
+        || {
+            matches!(
+                cluster.nodes[third].node().core().role(),
+                RaftRole::Elected { .. }
+            )
+            .then_some(())
+        },
+    );
+    assert!(
+        cluster.nodes[lagging].disk.reads_hanging() > 0,
+        "the verification has already ended"
+    );
     // The instructing leader is gone, but the receiver stays busy until the verification ends.
     let another = cluster.nodes[lagging].engine().seed_receiver();
-    assert!(matches!(another, Err(SeedError::Busy)), "a second seeding could begin concurrently");
+    assert!(
+        matches!(another, Err(SeedError::Busy)),
+        "a second seeding could begin concurrently"
+    );
     cluster.nodes[lagging].disk.hang_reads(None);
     cluster.nodes[lost].restart();
     write_range(&cluster, 3000..3005);

@@ -31,7 +31,13 @@ fn filled(count: u64, config: &NodeConfig) -> (TestCluster, usize) {
         cluster.write(&format!("large{number}"), &[b'x'; 64 << 10]);
     }
     let lagging = (cluster.leader_index() + 1) % cluster.nodes.len();
-    let last = cluster.nodes[lagging].engine().log_state().last.expect("a log").index.0;
+    let last = cluster.nodes[lagging]
+        .engine()
+        .log_state()
+        .last
+        .expect("a log")
+        .index
+        .0;
     cluster.nodes[lagging].kill();
     purge_all_past(&cluster, lagging, last);
     (cluster, lagging)
@@ -40,18 +46,31 @@ fn filled(count: u64, config: &NodeConfig) -> (TestCluster, usize) {
 /// Writes and checkpoints until all nodes except `lagging` have purged the frames up to `index`.
 fn purge_all_past(cluster: &TestCluster, lagging: usize, index: u64) {
     purge_past(cluster, index);
-    for (_, node) in cluster.nodes.iter().enumerate().filter(|(number, _)| *number != lagging) {
+    for (_, node) in cluster
+        .nodes
+        .iter()
+        .enumerate()
+        .filter(|(number, _)| *number != lagging)
+    {
         retry("the others purge, too", || {
             node.engine().checkpoint().expect("works");
             // A checkpoint removes the logically purged frames.
-            let frame = node.engine().read_frames(LogIndex(index), LogIndex(index + 1), 1);
+            let frame = node
+                .engine()
+                .read_frames(LogIndex(index), LogIndex(index + 1), 1);
             frame.is_err().then_some(())
         });
     }
 }
 
 fn slow(count: u64) -> (TestCluster, usize) {
-    filled(count, &NodeConfig { seed_bytes_per_second: SLOW, ..NodeConfig::default() })
+    filled(
+        count,
+        &NodeConfig {
+            seed_bytes_per_second: SLOW,
+            ..NodeConfig::default()
+        },
+    )
 }
 
 /// Waits until some pages have arrived, and returns their source.
@@ -64,11 +83,17 @@ fn wait_for_some_pages(cluster: &TestCluster, node: usize) -> String {
 }
 
 fn is_seeded(cluster: &TestCluster, node: usize) {
-    retry("the node is seeded", || (cluster.nodes[node].engine().status().generation.0 > 1).then_some(()));
+    retry("the node is seeded", || {
+        (cluster.nodes[node].engine().status().generation.0 > 1).then_some(())
+    });
 }
 
 fn index_of(cluster: &TestCluster, name: &str) -> usize {
-    cluster.nodes.iter().position(|node| node.identity.name == name).expect("a node of this name")
+    cluster
+        .nodes
+        .iter()
+        .position(|node| node.identity.name == name)
+        .expect("a node of this name")
 }
 
 #[test]
@@ -76,11 +101,18 @@ fn a_follower_is_the_source_and_another_resumes_when_it_dies() {
     let (mut cluster, lagging) = slow(5);
     cluster.nodes[lagging].restart();
     let source = index_of(&cluster, &wait_for_some_pages(&cluster, lagging));
-    assert_ne!(source, cluster.leader_index(), "a follower spares the leader");
+    assert_ne!(
+        source,
+        cluster.leader_index(),
+        "a follower spares the leader"
+    );
     cluster.nodes[source].kill();
     let mut number = 0;
     retry("the node is seeded", || {
-        cluster.write(&format!("meanwhile{}", number % 7), format!("{number}").as_bytes());
+        cluster.write(
+            &format!("meanwhile{}", number % 7),
+            format!("{number}").as_bytes(),
+        );
         number += 1;
         (cluster.nodes[lagging].engine().status().generation.0 > 1).then_some(())
     });
@@ -101,15 +133,21 @@ fn a_seeding_resumes_under_the_next_leader() {
     is_seeded(&cluster, lagging);
     let handle = cluster.nodes[lagging].node();
     assert_eq!(handle.seeding().begun(), 1, "pages were sent twice");
-    assert!(handle.seeding().resumed() > 0, "the leader's end was not noticed, so this proves nothing");
+    assert!(
+        handle.seeding().resumed() > 0,
+        "the leader's end was not noticed, so this proves nothing"
+    );
     cluster.nodes[leader].restart();
     cluster.close();
 }
 
 #[test]
 fn an_abandoned_seeding_is_dropped_after_a_while() {
-    let config =
-        NodeConfig { seed_bytes_per_second: SLOW, seed_keep: Duration::from_millis(200), ..NodeConfig::default() };
+    let config = NodeConfig {
+        seed_bytes_per_second: SLOW,
+        seed_keep: Duration::from_millis(200),
+        ..NodeConfig::default()
+    };
     let (mut cluster, lagging) = filled(3, &config);
     cluster.nodes[lagging].restart();
     wait_for_some_pages(&cluster, lagging);
@@ -119,8 +157,16 @@ fn an_abandoned_seeding_is_dropped_after_a_while() {
     others.iter().for_each(|node| cluster.nodes[*node].kill());
     retry("the space is free again", || (!home.exists()).then_some(()));
     // The receiver is released only after its files are removed.
-    retry("the next seeding can begin", || cluster.nodes[lagging].engine().seed_receiver().ok().map(drop));
-    others.iter().for_each(|node| cluster.nodes[*node].restart());
+    retry("the next seeding can begin", || {
+        cluster.nodes[lagging]
+            .engine()
+            .seed_receiver()
+            .ok()
+            .map(drop)
+    });
+    others
+        .iter()
+        .for_each(|node| cluster.nodes[*node].restart());
     is_seeded(&cluster, lagging);
     cluster.close();
 }
@@ -137,41 +183,76 @@ fn the_operator_chooses_the_source_even_in_the_middle() {
     let on_seeded = move || {
         count.fetch_add(1, Ordering::Relaxed);
     };
-    cluster.nodes[lagging].node().seed_from(SeedFrom::Leader, Box::new(on_seeded));
+    cluster.nodes[lagging]
+        .node()
+        .seed_from(SeedFrom::Leader, Box::new(on_seeded));
     retry("it comes from the leader", || {
         (cluster.nodes[lagging].node().seeding().source().as_ref() == Some(&leader)).then_some(())
     });
     is_seeded(&cluster, lagging);
-    retry("the callback has run", || (fulfilled.load(Ordering::Relaxed) == 1).then_some(()));
-    assert_eq!(cluster.nodes[lagging].node().seeding().begun(), 1, "pages were sent twice");
+    retry("the callback has run", || {
+        (fulfilled.load(Ordering::Relaxed) == 1).then_some(())
+    });
+    assert_eq!(
+        cluster.nodes[lagging].node().seeding().begun(),
+        1,
+        "pages were sent twice"
+    );
     cluster.close();
 }
 
 /// Seeds a node from backups. `purged` is whether the other nodes have purged the frames after the last backup.
 fn seed_from_backups(purged: bool) {
     let (mut cluster, lagging) = filled(3, &NodeConfig::default());
-    let store = DirectoryStore::new(Arc::new(RealDisk::new()), &cluster.root.path().join("backups"));
+    let store = DirectoryStore::new(
+        Arc::new(RealDisk::new()),
+        &cluster.root.path().join("backups"),
+    );
     let backups = Backups::new(Arc::new(store), BackupOptions::default());
     let mut proceed = |_| ControlFlow::Continue(());
-    backups.full(cluster.leader().engine(), &mut proceed).expect("works");
+    backups
+        .full(cluster.leader().engine(), &mut proceed)
+        .expect("works");
     cluster.write("between", b"x");
-    backups.incremental(cluster.leader().engine(), &mut proceed).expect("works");
+    backups
+        .incremental(cluster.leader().engine(), &mut proceed)
+        .expect("works");
     if purged {
-        let end = cluster.leader().engine().applied().log_id.expect("not empty").index.0;
+        let end = cluster
+            .leader()
+            .engine()
+            .applied()
+            .log_id
+            .expect("not empty")
+            .index
+            .0;
         purge_all_past(&cluster, lagging, end);
     }
     cluster.write("lagging", b"x");
     let served = |cluster: &TestCluster| -> u64 {
-        let others = cluster.nodes.iter().enumerate().filter(|(node, _)| *node != lagging);
-        others.map(|(_, node)| node.node().status().seedings_served).sum()
+        let others = cluster
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(node, _)| *node != lagging);
+        others
+            .map(|(_, node)| node.node().status().seedings_served)
+            .sum()
     };
     let before = served(&cluster);
     let archive = SeedArchive::new("backups", backups, cluster.leader().engine());
     cluster.nodes[lagging].wish = SeedFrom::Archive(Arc::new(archive));
     cluster.nodes[lagging].restart();
     is_seeded(&cluster, lagging);
-    assert_eq!(cluster.nodes[lagging].node().seeding().begun(), u64::from(purged), "pages of other nodes");
-    assert!(served(&cluster) > before, "the frames after the backups come from a node");
+    assert_eq!(
+        cluster.nodes[lagging].node().seeding().begun(),
+        u64::from(purged),
+        "pages of other nodes"
+    );
+    assert!(
+        served(&cluster) > before,
+        "the frames after the backups come from a node"
+    );
     cluster.close();
 }
 
@@ -189,7 +270,11 @@ fn backups_older_than_every_journal_are_skipped() {
 fn instruct(cluster: &TestCluster, node: &TestNode, vote: &RaftVote, at_least: LogId) {
     let first = &cluster.nodes[0];
     let request = wire::InstallSnapshotRequest {
-        envelope: Some(types::envelope(support::CLUSTER, first.identity.raft_id, node.identity.raft_id)),
+        envelope: Some(types::envelope(
+            support::CLUSTER,
+            first.identity.raft_id,
+            node.identity.raft_id,
+        )),
         vote: Some(types::vote_to_wire(vote)),
         at_least: Some(types::plain_log_id_to_wire(at_least)),
         sources: vec![wire::SeedSource {
@@ -199,8 +284,13 @@ fn instruct(cluster: &TestCluster, node: &TestNode, vote: &RaftVote, at_least: L
         }],
     };
     first.on(async {
-        let mut client = peers::client_at(&node.identity.advertise, Duration::from_secs(1)).expect("an address");
-        let mut answers = client.install_snapshot(request).await.expect("taken").into_inner();
+        let mut client =
+            peers::client_at(&node.identity.advertise, Duration::from_secs(1)).expect("an address");
+        let mut answers = client
+            .install_snapshot(request)
+            .await
+            .expect("taken")
+            .into_inner();
         while let Ok(Some(_)) = answers.message().await {}
     });
 }
@@ -219,12 +309,28 @@ fn entries_of_a_later_term_wait_for_its_leader() {
     assert!(now > old);
     let new = TestNode::create(cluster.root.path(), "n9", 109, &NodeConfig::default());
     instruct(&cluster, &new, &old, at_least);
-    assert_eq!(new.engine().status().generation.0, 1, "it was switched in under the wrong leader");
-    assert!(!matches!(*new.node().leadership().borrow(), Leadership::Stopped { .. }));
+    assert_eq!(
+        new.engine().status().generation.0,
+        1,
+        "it was switched in under the wrong leader"
+    );
+    assert!(!matches!(
+        *new.node().leadership().borrow(),
+        Leadership::Stopped { .. }
+    ));
     instruct(&cluster, &new, &now, at_least);
-    retry("it is seeded", || (new.engine().status().generation.0 == 2).then_some(()));
-    assert_eq!(new.node().seeding().begun(), 1, "the received data is reused");
-    assert_eq!(new.engine().applied().digest, cluster.nodes[0].engine().applied().digest);
+    retry("it is seeded", || {
+        (new.engine().status().generation.0 == 2).then_some(())
+    });
+    assert_eq!(
+        new.node().seeding().begun(),
+        1,
+        "the received data is reused"
+    );
+    assert_eq!(
+        new.engine().applied().digest,
+        cluster.nodes[0].engine().applied().digest
+    );
     cluster.close();
 }
 
@@ -235,15 +341,26 @@ fn a_source_with_a_damaged_page_does_not_block_seeding() {
     let leader = cluster.leader_index();
     let source = 3 - leader - lagging;
     let generation = cluster.nodes[source].engine().status().generation.0;
-    let path = cluster.nodes[source].directory.join(format!("g{generation}/data"));
+    let path = cluster.nodes[source]
+        .directory
+        .join(format!("g{generation}/data"));
     let page = |offset: u64| 1_000 * 8_192 + offset;
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(&path).expect("a file");
+    let file = std::fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open(&path)
+        .expect("a file");
     let mut sound = [0; 64];
-    file.read_exact_at(&mut sound, page(4_096)).expect("there is such a page");
-    file.write_all_at(&[0xee; 64], page(4_096)).expect("written");
+    file.read_exact_at(&mut sound, page(4_096))
+        .expect("there is such a page");
+    file.write_all_at(&[0xee; 64], page(4_096))
+        .expect("written");
     cluster.nodes[lagging].restart();
     is_seeded(&cluster, lagging);
-    assert!(cluster.nodes[source].engine().damage_counts().found > 0, "the damaged page was never read");
+    assert!(
+        cluster.nodes[source].engine().damage_counts().found > 0,
+        "the damaged page was never read"
+    );
     file.write_all_at(&sound, page(4_096)).expect("written");
     cluster.close();
 }
@@ -252,14 +369,22 @@ fn a_source_with_a_damaged_page_does_not_block_seeding() {
 #[test]
 fn a_hung_source_does_not_block_seeding() {
     let stall = Duration::from_secs(2);
-    let config = NodeConfig { seed_bytes_per_second: SLOW, seed_stall_limit: stall, ..NodeConfig::default() };
+    let config = NodeConfig {
+        seed_bytes_per_second: SLOW,
+        seed_stall_limit: stall,
+        ..NodeConfig::default()
+    };
     let (mut cluster, lagging) = filled(3, &config);
     cluster.nodes[lagging].restart();
     let source = index_of(&cluster, &wait_for_some_pages(&cluster, lagging));
     let data = cluster.nodes[source].directory.join("g1/data");
     cluster.nodes[source].disk.hang_reads(Some(&data));
     is_seeded(&cluster, lagging);
-    assert_eq!(cluster.nodes[lagging].node().seeding().begun(), 1, "pages were sent twice");
+    assert_eq!(
+        cluster.nodes[lagging].node().seeding().begun(),
+        1,
+        "pages were sent twice"
+    );
     cluster.nodes[source].disk.hang_reads(None);
     cluster.close();
 }
@@ -269,14 +394,30 @@ fn a_hung_source_does_not_block_seeding() {
 fn several_nodes_are_seeded_at_once() {
     let (mut cluster, first) = slow(5);
     let leader = cluster.leader_index();
-    let second = (0..5).find(|node| *node != first && *node != leader).expect("there are five");
-    let last = cluster.nodes[second].engine().log_state().last.expect("a log").index.0;
+    let second = (0..5)
+        .find(|node| *node != first && *node != leader)
+        .expect("there are five");
+    let last = cluster.nodes[second]
+        .engine()
+        .log_state()
+        .last
+        .expect("a log")
+        .index
+        .0;
     cluster.nodes[second].kill();
     purge_past(&cluster, last);
-    for (number, node) in cluster.nodes.iter().enumerate().filter(|(number, _)| ![first, second].contains(number)) {
+    for (number, node) in cluster
+        .nodes
+        .iter()
+        .enumerate()
+        .filter(|(number, _)| ![first, second].contains(number))
+    {
         retry(&format!("node {number} purges, too"), || {
             node.engine().checkpoint().expect("works");
-            node.engine().read_frames(LogIndex(last), LogIndex(last + 1), 1).is_err().then_some(())
+            node.engine()
+                .read_frames(LogIndex(last), LogIndex(last + 1), 1)
+                .is_err()
+                .then_some(())
         });
     }
     for node in [first, second] {
@@ -297,7 +438,10 @@ fn several_nodes_are_seeded_at_once() {
 /// runs only once the node is seeded.
 #[test]
 fn a_seeding_survives_a_stalled_leader() {
-    let config = NodeConfig { seed_bytes_per_second: SLOW / 2, ..NodeConfig::default() };
+    let config = NodeConfig {
+        seed_bytes_per_second: SLOW / 2,
+        ..NodeConfig::default()
+    };
     let (mut cluster, lagging) = filled(3, &config);
     cluster.nodes[lagging].restart();
     let source = index_of(&cluster, &wait_for_some_pages(&cluster, lagging));
@@ -308,7 +452,9 @@ fn a_seeding_survives_a_stalled_leader() {
     let on_seeded = move || {
         count.fetch_add(1, Ordering::Relaxed);
     };
-    cluster.nodes[lagging].node().seed_from(SeedFrom::Any, Box::new(on_seeded));
+    cluster.nodes[lagging]
+        .node()
+        .seed_from(SeedFrom::Any, Box::new(on_seeded));
     let before = cluster.nodes[lagging].node().core().metrics().vote;
     // Block the leader's only thread.
     let (proceed, wait) = std::sync::mpsc::channel::<()>();
@@ -316,12 +462,22 @@ fn a_seeding_survives_a_stalled_leader() {
     retry("the node is seeded", || {
         let early = fulfilled.load(Ordering::Relaxed) > 0;
         let seeded = cluster.nodes[lagging].engine().status().generation.0 > 1;
-        assert!(!early || seeded, "the callback ran before the node was seeded");
+        assert!(
+            !early || seeded,
+            "the callback ran before the node was seeded"
+        );
         seeded.then_some(())
     });
-    assert_eq!(cluster.nodes[lagging].node().seeding().begun(), 1, "pages were sent twice");
+    assert_eq!(
+        cluster.nodes[lagging].node().seeding().begun(),
+        1,
+        "pages were sent twice"
+    );
     let after = cluster.nodes[lagging].node().core().metrics().vote;
-    assert!(after > before, "leadership did not move, so this proves nothing");
+    assert!(
+        after > before,
+        "leadership did not move, so this proves nothing"
+    );
     drop(proceed);
     cluster.close();
 }

@@ -14,7 +14,9 @@ use calamus_disk::ids::{LogId, LogIndex, Term};
 use calamus_engine::journal::{Frame, FrameKind, Payload};
 use calamus_engine::replica::{Engine, FailPoints};
 use futures::{Stream, TryStreamExt};
-use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{
+    EntryResponder, IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
+};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{LogState, OptionalSend, StorageError};
@@ -24,14 +26,25 @@ use tokio::sync::{oneshot, watch};
 use super::support;
 use crate::raft::log_store::{LogReader, LogStore, SwitchGate};
 use crate::raft::state_machine::{Declaration, StateMachine, StopReason, Ticket, meta_of};
-use crate::types::{Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig, to_log_id};
+use crate::types::{
+    Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig, to_log_id,
+};
 
 /// Appends blanks at [from, to) and waits until they are durable.
 async fn fill(engine: &Engine, from: u64, to: u64, term: Term) {
     let mut chain = engine.last_chain();
     let frames = (from..to).map(|index| {
-        let log_id = LogId { term, index: LogIndex(index) };
-        let frame = Frame::encode(FrameKind::Blank, log_id, None, chain, Payload::new(bytes::Bytes::new()));
+        let log_id = LogId {
+            term,
+            index: LogIndex(index),
+        };
+        let frame = Frame::encode(
+            FrameKind::Blank,
+            log_id,
+            None,
+            chain,
+            Payload::new(bytes::Bytes::new()),
+        );
         chain = frame.chain();
         frame
     });
@@ -43,7 +56,9 @@ async fn append(engine: &Engine, frames: Vec<Frame>) {
         return;
     }
     let (sender, receiver) = oneshot::channel();
-    engine.append(frames, Box::new(move |result| drop(sender.send(result)))).expect("the journal takes frames");
+    engine
+        .append(frames, Box::new(move |result| drop(sender.send(result))))
+        .expect("the journal takes frames");
     receiver.await.expect("called").expect("durable");
 }
 
@@ -78,7 +93,11 @@ impl RaftLogStorage<TypeConfig> for SuiteLog {
         self.inner.read_committed().await
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -113,8 +132,14 @@ struct SuiteMachine {
 struct SuiteTicket(Engine);
 
 impl SuiteMachine {
-    fn wrap(&self, snapshot: SnapshotOf<TypeConfig, Ticket>) -> SnapshotOf<TypeConfig, SuiteTicket> {
-        openraft::Snapshot { meta: snapshot.meta, snapshot: SuiteTicket(self.engine.clone()) }
+    fn wrap(
+        &self,
+        snapshot: SnapshotOf<TypeConfig, Ticket>,
+    ) -> SnapshotOf<TypeConfig, SuiteTicket> {
+        openraft::Snapshot {
+            meta: snapshot.meta,
+            snapshot: SuiteTicket(self.engine.clone()),
+        }
     }
 }
 
@@ -134,9 +159,17 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
             let log_id = to_log_id(&entry.log_id);
             let last = self.engine.log_state().last;
             let next = last.map_or(0, |last| last.index.0 + 1);
-            fill(&self.engine, next, log_id.index.0, last.map_or(Term(0), |last| last.term)).await;
-            let skipped =
-                self.engine.read_frames(LogIndex(next), log_id.index, usize::MAX).map_err(io::Error::other)?;
+            fill(
+                &self.engine,
+                next,
+                log_id.index.0,
+                last.map_or(Term(0), |last| last.term),
+            )
+            .await;
+            let skipped = self
+                .engine
+                .read_frames(LogIndex(next), log_id.index, usize::MAX)
+                .map_err(io::Error::other)?;
             for frame in &skipped {
                 self.engine.apply(frame).map_err(io::Error::other)?;
             }
@@ -144,28 +177,49 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
             let frame = Frame::encode(kind, log_id, None, self.engine.last_chain(), payload);
             append(&self.engine, vec![frame.clone()]).await;
             entry.frame = Some(frame);
-            self.inner.apply(futures::stream::iter([Ok((entry, responder))])).await?;
+            self.inner
+                .apply(futures::stream::iter([Ok((entry, responder))]))
+                .await?;
         }
         Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SuiteBuilder {
-        SuiteBuilder { inner: self.inner.get_snapshot_builder().await, engine: self.engine.clone() }
+        SuiteBuilder {
+            inner: self.inner.get_snapshot_builder().await,
+            engine: self.engine.clone(),
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SuiteTicket) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SuiteTicket,
+    ) -> Result<(), io::Error> {
         let mut source = snapshot.0.seed_source(u64::MAX).map_err(io::Error::other)?;
         let mut receiver = self.engine.seed_receiver().map_err(io::Error::other)?;
         while let Some(chunk) = source.next(64 << 10).map_err(io::Error::other)? {
             receiver.feed(chunk).map_err(io::Error::other)?;
         }
         let verified = receiver.verify().map_err(io::Error::other)?;
-        let seeded = crate::raft::state_machine::Seeded { verified, meta: meta.clone(), bytes: 0 };
-        self.inner.install_snapshot(meta, Ticket::Seeded(Box::new(seeded))).await
+        let seeded = crate::raft::state_machine::Seeded {
+            verified,
+            meta: meta.clone(),
+            bytes: 0,
+        };
+        self.inner
+            .install_snapshot(meta, Ticket::Seeded(Box::new(seeded)))
+            .await
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SuiteTicket>>, io::Error> {
-        Ok(self.inner.get_current_snapshot().await?.map(|snapshot| self.wrap(snapshot)))
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<SnapshotOf<TypeConfig, SuiteTicket>>, io::Error> {
+        Ok(self
+            .inner
+            .get_current_snapshot()
+            .await?
+            .map(|snapshot| self.wrap(snapshot)))
     }
 }
 
@@ -181,7 +235,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SuiteBuilder {
         self.engine.checkpoint().map_err(io::Error::other)?;
         let snapshot = self.inner.build_snapshot().await?;
         assert_eq!(snapshot.meta, meta_of(&self.engine.checkpointed())?);
-        Ok(openraft::Snapshot { meta: snapshot.meta, snapshot: SuiteTicket(self.engine.clone()) })
+        Ok(openraft::Snapshot {
+            meta: snapshot.meta,
+            snapshot: SuiteTicket(self.engine.clone()),
+        })
     }
 }
 
@@ -204,8 +261,20 @@ impl StoreBuilder<TypeConfig, SuiteLog, SuiteMachine, TempDir> for Builder {
             engine: log,
             last: None,
         };
-        let inner = StateMachine::new(machine.clone(), watch::Sender::new(None), gate, StopReason::default());
-        Ok((directory, store, SuiteMachine { inner, engine: machine }))
+        let inner = StateMachine::new(
+            machine.clone(),
+            watch::Sender::new(None),
+            gate,
+            StopReason::default(),
+        );
+        Ok((
+            directory,
+            store,
+            SuiteMachine {
+                inner,
+                engine: machine,
+            },
+        ))
     }
 }
 

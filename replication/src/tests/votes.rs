@@ -15,14 +15,25 @@ const TERM: u64 = 7;
 
 /// Asks the node at this address for its vote.
 async fn is_granted(address: String, candidate: u64) -> bool {
-    let mut client = RaftClient::connect(format!("http://{address}")).await.expect("it listens");
+    let mut client = RaftClient::connect(format!("http://{address}"))
+        .await
+        .expect("it listens");
     let request = wire::VoteRequest {
         envelope: Some(types::envelope(CLUSTER, RaftId(candidate), RaftId(VOTER))),
-        vote: Some(wire::Vote { term: TERM, node_id: candidate, committed: false }),
+        vote: Some(wire::Vote {
+            term: TERM,
+            node_id: candidate,
+            committed: false,
+        }),
         last_log: None,
         leader_transfer: false,
     };
-    client.vote(request).await.expect("it answers").into_inner().granted
+    client
+        .vote(request)
+        .await
+        .expect("it answers")
+        .into_inner()
+        .granted
 }
 
 /// A node votes while its syncs hang, loses power once the candidate has the vote, and is then asked by a second
@@ -34,11 +45,16 @@ fn votes_twice(config: &NodeConfig) -> bool {
     node.disk.hang_syncs(true);
     let first = node.spawn(is_granted(address.clone(), CANDIDATES[0]));
     let saving = || node.node().core().vote_saves.is_saving();
-    retry("the vote is given, or waits for its sync", || (first.is_finished() || saving()).then_some(()));
+    retry("the vote is given, or waits for its sync", || {
+        (first.is_finished() || saving()).then_some(())
+    });
     if !first.is_finished() {
         node.disk.hang_syncs(false);
     }
-    assert!(node.on(first).expect("it runs to its end"), "the first candidate gets the vote");
+    assert!(
+        node.on(first).expect("it runs to its end"),
+        "the first candidate gets the vote"
+    );
     node.kill();
     node.restart();
     node.on(is_granted(address, CANDIDATES[1]))
@@ -46,37 +62,66 @@ fn votes_twice(config: &NodeConfig) -> bool {
 
 #[test]
 fn a_granted_vote_survives_a_power_loss() {
-    assert!(!votes_twice(&NodeConfig::default()), "two candidates have one vote in one term");
+    assert!(
+        !votes_twice(&NodeConfig::default()),
+        "two candidates have one vote in one term"
+    );
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn an_injected_vote_that_is_not_synced_is_found() {
     let fail_points = calamus_engine::replica::FailPoints::new("vote_not_synced");
-    let config = NodeConfig { fail_points, ..NodeConfig::default() };
-    assert!(votes_twice(&config), "the injected fault has no effect, so the test above proves nothing");
+    let config = NodeConfig {
+        fail_points,
+        ..NodeConfig::default()
+    };
+    assert!(
+        votes_twice(&config),
+        "the injected fault has no effect, so the test above proves nothing"
+    );
 }
 
 /// Two candidates can collide so that one wins and is deposed at once, while a third voter already follows it.
 #[test]
 fn followers_of_a_deposed_leader_vote_without_waiting_for_their_leases() {
     // No lease ends while the test waits.
-    let config = NodeConfig { election_timeout: TIMEOUT * 2..TIMEOUT * 4, ..NodeConfig::default() };
+    let config = NodeConfig {
+        election_timeout: TIMEOUT * 2..TIMEOUT * 4,
+        ..NodeConfig::default()
+    };
     let cluster = TestCluster::start_with(3, &config);
     let (leader, candidate) = (&cluster.nodes[0], cluster.nodes[1].identity.raft_id);
     let term = leader.leading().expect("the first node leads");
     let request = wire::VoteRequest {
         envelope: Some(types::envelope(CLUSTER, candidate, leader.identity.raft_id)),
-        vote: Some(wire::Vote { term: term.0 + 1, node_id: candidate.0, committed: false }),
-        last_log: Some(wire::LogId { term: term.0, index: 1_000 }),
+        vote: Some(wire::Vote {
+            term: term.0 + 1,
+            node_id: candidate.0,
+            committed: false,
+        }),
+        last_log: Some(wire::LogId {
+            term: term.0,
+            index: 1_000,
+        }),
         leader_transfer: true,
     };
     let answer = leader.on(async {
         let address = format!("http://{}", leader.identity.advertise);
-        RaftClient::connect(address).await.expect("it listens").vote(request).await.expect("it answers")
+        RaftClient::connect(address)
+            .await
+            .expect("it listens")
+            .vote(request)
+            .await
+            .expect("it answers")
     });
     assert!(answer.into_inner().granted, "the leader is deposed");
-    retry("a later term has a leader", || cluster.nodes.iter().find(|node| node.leading() > Some(term)));
+    retry("a later term has a leader", || {
+        cluster
+            .nodes
+            .iter()
+            .find(|node| node.leading() > Some(term))
+    });
     cluster.write("key", b"value");
     cluster.close();
 }

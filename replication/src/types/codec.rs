@@ -59,7 +59,11 @@ pub fn encode(membership: &Membership) -> Bytes {
         out.put_u64_le(*id);
         out.put_u8(flags(node));
         for text in [&node.name, &node.address] {
-            assert!(text.len() <= MAX_TEXT_BYTES, "a name or address of {} bytes", text.len());
+            assert!(
+                text.len() <= MAX_TEXT_BYTES,
+                "a name or address of {} bytes",
+                text.len()
+            );
             out.put_u16_le(count(text.len()));
             out.put_slice(text.as_bytes());
         }
@@ -74,7 +78,11 @@ fn flags(node: &NodeInfo) -> u8 {
         Aim::Learner => LEARNER,
         Aim::Observer => OBSERVER,
     };
-    if node.replaces.is_some() { aim | REPLACES } else { aim }
+    if node.replaces.is_some() {
+        aim | REPLACES
+    } else {
+        aim
+    }
 }
 
 fn aim_of(flags: u8) -> Option<Aim> {
@@ -93,13 +101,22 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn error(&self, what: impl Into<String>) -> MembershipError {
-        MembershipError { offset: self.offset, what: what.into() }
+        MembershipError {
+            offset: self.offset,
+            what: what.into(),
+        }
     }
 
     fn take(&mut self, length: usize) -> Result<&[u8], MembershipError> {
-        let end = self.offset.checked_add(length).filter(|end| *end <= self.bytes.len());
+        let end = self
+            .offset
+            .checked_add(length)
+            .filter(|end| *end <= self.bytes.len());
         let Some(end) = end else {
-            return Err(self.error(format!("{length} bytes needed, {} left", self.bytes.len() - self.offset)));
+            return Err(self.error(format!(
+                "{length} bytes needed, {} left",
+                self.bytes.len() - self.offset
+            )));
         };
         let part = &self.bytes[self.offset..end];
         self.offset = end;
@@ -107,11 +124,15 @@ impl Reader<'_> {
     }
 
     fn u16(&mut self) -> Result<u16, MembershipError> {
-        Ok(u16::from_le_bytes(self.take(2)?.try_into().expect("2 bytes")))
+        Ok(u16::from_le_bytes(
+            self.take(2)?.try_into().expect("2 bytes"),
+        ))
     }
 
     fn u64(&mut self) -> Result<u64, MembershipError> {
-        Ok(u64::from_le_bytes(self.take(8)?.try_into().expect("8 bytes")))
+        Ok(u64::from_le_bytes(
+            self.take(8)?.try_into().expect("8 bytes"),
+        ))
     }
 
     fn text(&mut self) -> Result<String, MembershipError> {
@@ -131,7 +152,10 @@ impl Reader<'_> {
 pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
     let mut reader = Reader { bytes, offset: 0 };
     if reader.take(4)? != MAGIC {
-        return Err(MembershipError { offset: 0, what: "no membership magic".to_owned() });
+        return Err(MembershipError {
+            offset: 0,
+            what: "no membership magic".to_owned(),
+        });
     }
     let (sets, nodes) = (reader.u16()?, reader.u16()?);
     if sets > 2 {
@@ -156,10 +180,24 @@ pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
             return Err(reader.error("nodes out of order"));
         }
         let flags = reader.take(1)?[0];
-        let Some(aim) = aim_of(flags) else { return Err(reader.error(format!("unknown flags {flags:#04x}"))) };
+        let Some(aim) = aim_of(flags) else {
+            return Err(reader.error(format!("unknown flags {flags:#04x}")));
+        };
         let (name, address) = (reader.text()?, reader.text()?);
-        let replaces = if flags & REPLACES != 0 { Some(reader.u64()?) } else { None };
-        infos.insert(id, NodeInfo { name, address, aim, replaces });
+        let replaces = if flags & REPLACES != 0 {
+            Some(reader.u64()?)
+        } else {
+            None
+        };
+        infos.insert(
+            id,
+            NodeInfo {
+                name,
+                address,
+                aim,
+                replaces,
+            },
+        );
     }
     if reader.offset != bytes.len() {
         return Err(reader.error(format!("{} bytes too many", bytes.len() - reader.offset)));

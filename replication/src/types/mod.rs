@@ -149,7 +149,11 @@ impl Entry {
             FrameKind::Membership => EntryBody::Membership(codec::decode(frame.payload().bytes())?),
             FrameKind::Record => EntryBody::Normal(Proposal(frame.payload().clone())),
         };
-        Ok(Self { log_id: to_raft_log_id(frame.log_id()), body, frame: Some(frame) })
+        Ok(Self {
+            log_id: to_raft_log_id(frame.log_id()),
+            body,
+            frame: Some(frame),
+        })
     }
 
     /// Kind and payload of the frame that this entry becomes.
@@ -157,7 +161,10 @@ impl Entry {
     pub fn frame_parts(&self) -> (FrameKind, Payload) {
         match &self.body {
             EntryBody::Blank => (FrameKind::Blank, Payload::new(bytes::Bytes::new())),
-            EntryBody::Membership(membership) => (FrameKind::Membership, Payload::new(codec::encode(membership))),
+            EntryBody::Membership(membership) => (
+                FrameKind::Membership,
+                Payload::new(codec::encode(membership)),
+            ),
             EntryBody::Normal(proposal) => (FrameKind::Record, proposal.0.clone()),
         }
     }
@@ -180,7 +187,11 @@ impl RaftEntry for Entry {
     type Payload = EntryBody;
 
     fn new(log_id: RaftLogId, payload: EntryBody) -> Self {
-        Self { log_id, body: payload, frame: None }
+        Self {
+            log_id,
+            body: payload,
+            frame: None,
+        }
     }
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {
@@ -188,7 +199,10 @@ impl RaftEntry for Entry {
     }
 
     fn set_log_id(&mut self, new: RaftLogId) {
-        assert!(self.frame.is_none(), "the log id of a sealed frame never changes");
+        assert!(
+            self.frame.is_none(),
+            "the log id of a sealed frame never changes"
+        );
         self.log_id = new;
     }
 
@@ -229,26 +243,42 @@ pub fn to_raft_log_id(log_id: LogId) -> RaftLogId {
 /// Converts an openraft log id to the engine's type.
 #[must_use]
 pub fn to_log_id(log_id: &RaftLogId) -> LogId {
-    LogId { term: Term(log_id.committed_leader_id().term), index: LogIndex(log_id.index()) }
+    LogId {
+        term: Term(log_id.committed_leader_id().term),
+        index: LogIndex(log_id.index()),
+    }
 }
 
 /// Converts an engine vote to openraft's type.
 #[must_use]
 pub fn to_raft_vote(vote: Vote) -> RaftVote {
     let node = vote.node.map_or(0, |id| id.0);
-    RaftVote::from_leader_id(LeaderId { term: vote.term.0, voted_for: node }, vote.committed)
+    RaftVote::from_leader_id(
+        LeaderId {
+            term: vote.term.0,
+            voted_for: node,
+        },
+        vote.committed,
+    )
 }
 
 /// Converts an openraft vote to the engine's type.
 #[must_use]
 pub fn to_vote(vote: &RaftVote) -> Vote {
-    Vote { term: Term(vote.leader_id.term), node: Some(RaftId(vote.leader_id.voted_for)), committed: vote.committed }
+    Vote {
+        term: Term(vote.leader_id.term),
+        node: Some(RaftId(vote.leader_id.voted_for)),
+        committed: vote.committed,
+    }
 }
 
 /// Encodes an openraft log id.
 #[must_use]
 pub fn log_id_to_wire(log_id: &RaftLogId) -> wire::LogId {
-    wire::LogId { term: log_id.committed_leader_id().term, index: log_id.index() }
+    wire::LogId {
+        term: log_id.committed_leader_id().term,
+        index: log_id.index(),
+    }
 }
 
 /// Decodes an openraft log id.
@@ -260,7 +290,10 @@ pub fn log_id_from_wire(log_id: wire::LogId) -> RaftLogId {
 /// Encodes an engine log id.
 #[must_use]
 pub fn plain_log_id_to_wire(log_id: LogId) -> wire::LogId {
-    wire::LogId { term: log_id.term.0, index: log_id.index.0 }
+    wire::LogId {
+        term: log_id.term.0,
+        index: log_id.index.0,
+    }
 }
 
 /// Decodes an engine log id.
@@ -272,7 +305,11 @@ pub fn plain_log_id_from_wire(log_id: wire::LogId) -> LogId {
 /// Encodes a vote.
 #[must_use]
 pub fn vote_to_wire(vote: &RaftVote) -> wire::Vote {
-    wire::Vote { term: vote.leader_id.term, node_id: vote.leader_id.voted_for, committed: vote.committed }
+    wire::Vote {
+        term: vote.leader_id.term,
+        node_id: vote.leader_id.voted_for,
+        committed: vote.committed,
+    }
 }
 
 /// Decodes a required vote.
@@ -281,13 +318,22 @@ pub fn vote_to_wire(vote: &RaftVote) -> wire::Vote {
 /// `INVALID_ARGUMENT` if it is missing.
 pub fn vote_from_wire(vote: Option<wire::Vote>) -> Result<RaftVote, Status> {
     let vote = vote.ok_or_else(|| Status::invalid_argument("the message has no vote"))?;
-    Ok(RaftVote::from_leader_id(LeaderId { term: vote.term, voted_for: vote.node_id }, vote.committed))
+    Ok(RaftVote::from_leader_id(
+        LeaderId {
+            term: vote.term,
+            voted_for: vote.node_id,
+        },
+        vote.committed,
+    ))
 }
 
 /// Encodes a frame without copying its payload.
 #[must_use]
 pub fn frame_to_wire(frame: &Frame) -> wire::RawFrame {
-    wire::RawFrame { header: bytes::Bytes::copy_from_slice(frame.header()), payload: frame.payload().bytes().clone() }
+    wire::RawFrame {
+        header: bytes::Bytes::copy_from_slice(frame.header()),
+        payload: frame.payload().bytes().clone(),
+    }
 }
 
 /// Decodes a frame and verifies its checksums.
@@ -301,17 +347,29 @@ pub fn frame_from_wire(raw: wire::RawFrame) -> Result<Frame, FrameError> {
 /// Builds the envelope that identifies a message's cluster, sender and recipient.
 #[must_use]
 pub fn envelope(cluster: ClusterId, from: RaftId, to: RaftId) -> wire::Envelope {
-    wire::Envelope { cluster_id: bytes::Bytes::copy_from_slice(&cluster.0.to_be_bytes()), from: from.0, to: to.0 }
+    wire::Envelope {
+        cluster_id: bytes::Bytes::copy_from_slice(&cluster.0.to_be_bytes()),
+        from: from.0,
+        to: to.0,
+    }
 }
 
 /// Checks that a message is addressed to this node in this cluster. Returns the sender.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` for no envelope, `FAILED_PRECONDITION` naming both sides for any other mismatch.
-pub fn check_envelope(envelope: Option<&wire::Envelope>, cluster: ClusterId, this: RaftId) -> Result<RaftId, Status> {
-    let envelope = envelope.ok_or_else(|| Status::invalid_argument("the message has no envelope"))?;
-    let sent: [u8; 16] =
-        envelope.cluster_id.as_ref().try_into().map_err(|_| Status::invalid_argument("a cluster id has 16 bytes"))?;
+pub fn check_envelope(
+    envelope: Option<&wire::Envelope>,
+    cluster: ClusterId,
+    this: RaftId,
+) -> Result<RaftId, Status> {
+    let envelope =
+        envelope.ok_or_else(|| Status::invalid_argument("the message has no envelope"))?;
+    let sent: [u8; 16] = envelope
+        .cluster_id
+        .as_ref()
+        .try_into()
+        .map_err(|_| Status::invalid_argument("a cluster id has 16 bytes"))?;
     let sent = ClusterId(u128::from_be_bytes(sent));
     if sent != cluster {
         return Err(Status::failed_precondition(format!(
@@ -325,7 +383,10 @@ pub fn check_envelope(envelope: Option<&wire::Envelope>, cluster: ClusterId, thi
         )));
     }
     if envelope.from == this.0 {
-        return Err(Status::failed_precondition(format!("the sender claims this node's raft id {:016x}", this.0)));
+        return Err(Status::failed_precondition(format!(
+            "the sender claims this node's raft id {:016x}",
+            this.0
+        )));
     }
     Ok(RaftId(envelope.from))
 }
@@ -363,31 +424,61 @@ mod tests {
     #[test]
     fn only_the_right_cluster_and_addressee_pass() {
         let (me, peer) = (RaftId(1), RaftId(2));
-        assert_eq!(check_envelope(Some(&envelope(CLUSTER, peer, me)), CLUSTER, me).expect("right"), peer);
-        for wrong in [envelope(ClusterId(8), peer, me), envelope(CLUSTER, peer, RaftId(3)), envelope(CLUSTER, me, me)] {
+        assert_eq!(
+            check_envelope(Some(&envelope(CLUSTER, peer, me)), CLUSTER, me).expect("right"),
+            peer
+        );
+        for wrong in [
+            envelope(ClusterId(8), peer, me),
+            envelope(CLUSTER, peer, RaftId(3)),
+            envelope(CLUSTER, me, me),
+        ] {
             let status = check_envelope(Some(&wrong), CLUSTER, me).expect_err("wrong");
             assert_eq!(status.code(), tonic::Code::FailedPrecondition);
         }
         let mut short = envelope(CLUSTER, peer, me);
         short.cluster_id = bytes::Bytes::from_static(b"short");
-        assert_eq!(check_envelope(Some(&short), CLUSTER, me).expect_err("bad").code(), tonic::Code::InvalidArgument);
-        assert_eq!(check_envelope(None, CLUSTER, me).expect_err("none").code(), tonic::Code::InvalidArgument);
+        assert_eq!(
+            check_envelope(Some(&short), CLUSTER, me)
+                .expect_err("bad")
+                .code(),
+            tonic::Code::InvalidArgument
+        );
+        assert_eq!(
+            check_envelope(None, CLUSTER, me).expect_err("none").code(),
+            tonic::Code::InvalidArgument
+        );
     }
 
     #[test]
     fn only_a_removal_notice_carries_a_log_id() {
         let as_of = LogId::new(3, 17);
-        assert_eq!(removed_as_of(&removed_status("gone".to_owned(), as_of)), Some(as_of));
+        assert_eq!(
+            removed_as_of(&removed_status("gone".to_owned(), as_of)),
+            Some(as_of)
+        );
         assert_eq!(removed_as_of(&Status::failed_precondition("gone")), None);
     }
 
     #[test]
     fn votes_and_log_ids_round_trip() {
-        let vote = RaftVote::from_leader_id(LeaderId { term: 9, voted_for: 4 }, true);
+        let vote = RaftVote::from_leader_id(
+            LeaderId {
+                term: 9,
+                voted_for: 4,
+            },
+            true,
+        );
         assert_eq!(to_raft_vote(to_vote(&vote)), vote);
-        assert_eq!(vote_from_wire(Some(vote_to_wire(&vote))).expect("there"), vote);
+        assert_eq!(
+            vote_from_wire(Some(vote_to_wire(&vote))).expect("there"),
+            vote
+        );
         let log_id = LogId::new(3, 17);
         assert_eq!(to_log_id(&to_raft_log_id(log_id)), log_id);
-        assert_eq!(log_id_from_wire(log_id_to_wire(&to_raft_log_id(log_id))), to_raft_log_id(log_id));
+        assert_eq!(
+            log_id_from_wire(log_id_to_wire(&to_raft_log_id(log_id))),
+            to_raft_log_id(log_id)
+        );
     }
 }

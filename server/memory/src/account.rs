@@ -101,18 +101,26 @@ impl Call {
     }
 
     pub fn waits_for_client(&self) -> bool {
-        self.is_held_up.load(Relaxed) || self.is_starved.load(Relaxed) || self.unsent_frames.load(Relaxed) > 0
+        self.is_held_up.load(Relaxed)
+            || self.is_starved.load(Relaxed)
+            || self.unsent_frames.load(Relaxed) > 0
     }
 
     fn claim_for_answer(&self, bytes: usize) -> Claim {
         let bytes = bytes.saturating_mul(self.factor);
-        Claim { lane: self.budget().sizes.lane_of_answer(bytes), bytes }
+        Claim {
+            lane: self.budget().sizes.lane_of_answer(bytes),
+            bytes,
+        }
     }
 
     fn check_size(&self, claim: Claim) -> Result<(), Shortage> {
         let capacity_bytes = self.budget().sizes.capacity(claim.lane);
         if claim.bytes > capacity_bytes {
-            return Err(self.refuse(Shortage::TooLarge { lane: claim.lane, capacity_bytes }));
+            return Err(self.refuse(Shortage::TooLarge {
+                lane: claim.lane,
+                capacity_bytes,
+            }));
         }
         Ok(())
     }
@@ -124,7 +132,8 @@ impl Call {
 
     pub fn release_kept(&self) {
         let Kept { answers, requests } = std::mem::take(&mut *self.kept.lock());
-        self.backlog.fetch_sub(answers.len() + requests.len(), SeqCst);
+        self.backlog
+            .fetch_sub(answers.len() + requests.len(), SeqCst);
         for claim in answers.into_iter().map(|(claim, _)| claim).chain(requests) {
             self.budget().release(self, claim);
         }
@@ -195,7 +204,9 @@ impl Account {
     /// The size of the largest answer, in bytes.
     #[must_use]
     pub fn largest_answer(&self) -> usize {
-        let Some(call) = &self.0 else { return usize::MAX };
+        let Some(call) = &self.0 else {
+            return usize::MAX;
+        };
         FREE_BYTES.max(call.budget().sizes.capacity(Lane::Large) / call.factor)
     }
 
@@ -209,11 +220,16 @@ impl Account {
     /// # Errors
     /// If the answer exceeds [`Self::largest_answer`], or its turn has not come within 20 s.
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Shortage> {
-        let Some(call) = self.paying(bytes) else { return Ok(Reservation::default()) };
+        let Some(call) = self.paying(bytes) else {
+            return Ok(Reservation::default());
+        };
         let claim = call.claim_for_answer(bytes);
         call.check_size(claim)?;
         // Boxed, so that the futures of small calls stay small.
-        let turn = Box::pin(tokio::time::timeout(PATIENCE, call.budget().wait(call, claim)));
+        let turn = Box::pin(tokio::time::timeout(
+            PATIENCE,
+            call.budget().wait(call, claim),
+        ));
         turn.await.map_err(|_| call.refuse(Shortage::Busy))
     }
 
@@ -228,13 +244,17 @@ impl Account {
     /// Like [`Self::reserve_at_most`], but waits for as long as it takes. For a stream that has begun.
     pub async fn wait_for(&self, bytes: usize) -> Reservation {
         let bytes = bytes.min(self.largest_answer());
-        let Some(call) = self.paying(bytes) else { return Reservation::default() };
+        let Some(call) = self.paying(bytes) else {
+            return Reservation::default();
+        };
         Box::pin(call.budget().wait(call, call.claim_for_answer(bytes))).await
     }
 
     /// Makes a reservation cover an answer of `bytes`, if that needs no wait. Otherwise it stays as it is.
     pub fn try_cover(&self, reservation: &mut Reservation, bytes: usize) -> bool {
-        let Some(call) = self.paying(bytes) else { return true };
+        let Some(call) = self.paying(bytes) else {
+            return true;
+        };
         bytes <= self.largest_answer() && reservation.try_grow(call, call.claim_for_answer(bytes))
     }
 
@@ -243,18 +263,41 @@ impl Account {
     ///
     /// # Errors
     /// If that does not fit now. The reservation stays as it is.
-    pub fn cover_request(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Shortage> {
-        let Some(call) = self.paying(bytes) else { return Ok(()) };
-        let claim = Claim { lane: Lane::Requests, bytes };
+    pub fn cover_request(
+        &self,
+        reservation: &mut Reservation,
+        bytes: usize,
+    ) -> Result<(), Shortage> {
+        let Some(call) = self.paying(bytes) else {
+            return Ok(());
+        };
+        let claim = Claim {
+            lane: Lane::Requests,
+            bytes,
+        };
         call.check_size(claim)?;
-        if reservation.try_grow(call, claim) { Ok(()) } else { Err(call.refuse(Shortage::Busy)) }
+        if reservation.try_grow(call, claim) {
+            Ok(())
+        } else {
+            Err(call.refuse(Shortage::Busy))
+        }
     }
 
     /// Waits for the memory of the next request of a stream, or for the whole lane if that is less.
     pub async fn wait_for_request(&self, bytes: usize) -> Reservation {
-        let Some(call) = self.paying(bytes) else { return Reservation::default() };
+        let Some(call) = self.paying(bytes) else {
+            return Reservation::default();
+        };
         let bytes = bytes.min(call.budget().sizes.capacity(Lane::Requests));
-        call.budget().wait(call, Claim { lane: Lane::Requests, bytes }).await
+        call.budget()
+            .wait(
+                call,
+                Claim {
+                    lane: Lane::Requests,
+                    bytes,
+                },
+            )
+            .await
     }
 
     /// Notes whether the node waits for the rest of a request. `false` counts as progress.
@@ -268,7 +311,9 @@ impl Account {
 
     /// Keeps the reservation of a complete request until the call ends, or until [`Self::take_requests`].
     pub fn keep_request(&self, mut reservation: Reservation) {
-        let Some(call) = reservation.call.take() else { return };
+        let Some(call) = reservation.call.take() else {
+            return;
+        };
         let mut kept = call.kept.lock();
         kept.requests.push(reservation.claim);
         call.backlog.fetch_add(1, SeqCst);
@@ -277,16 +322,27 @@ impl Account {
     /// Takes over the reservations of the requests that a stream has received so far.
     #[must_use]
     pub fn take_requests(&self) -> Vec<Reservation> {
-        let Some(call) = self.0.as_ref().filter(|call| call.backlog.load(Relaxed) > 0) else { return Vec::new() };
+        let Some(call) = self
+            .0
+            .as_ref()
+            .filter(|call| call.backlog.load(Relaxed) > 0)
+        else {
+            return Vec::new();
+        };
         let claims = std::mem::take(&mut call.kept.lock().requests);
         call.backlog.fetch_sub(claims.len(), SeqCst);
-        claims.into_iter().map(|claim| Reservation::granted(call.clone(), claim)).collect()
+        claims
+            .into_iter()
+            .map(|claim| Reservation::granted(call.clone(), claim))
+            .collect()
     }
 
     /// Keeps the reservation of an answer until it is encoded. `encoded_bytes` is asked only if anything is reserved. It
     /// must not be more than the call then sends.
     pub fn queue(&self, mut reservation: Reservation, encoded_bytes: impl FnOnce() -> usize) {
-        let Some(call) = reservation.call.take() else { return };
+        let Some(call) = reservation.call.take() else {
+            return;
+        };
         let entry = (reservation.claim, encoded_bytes());
         let mut kept = call.kept.lock();
         kept.answers.push_back(entry);
@@ -322,7 +378,10 @@ pub struct Reservation {
 
 impl Reservation {
     pub(crate) fn granted(call: Arc<Call>, claim: Claim) -> Reservation {
-        Reservation { call: Some(call), claim }
+        Reservation {
+            call: Some(call),
+            claim,
+        }
     }
 
     /// Whether it holds nothing.
@@ -350,7 +409,11 @@ impl Reservation {
             *self = Reservation::default();
             return;
         }
-        let factor = if self.claim.lane == Lane::Requests { 1 } else { call.factor };
+        let factor = if self.claim.lane == Lane::Requests {
+            1
+        } else {
+            call.factor
+        };
         self.resize(self.claim.bytes.min(bytes.saturating_mul(factor)));
     }
 

@@ -59,13 +59,26 @@ impl OwnBody {
     }
 
     /// A body whose producer limits the bytes in flight itself.
-    pub fn of_pieces(pieces: impl Stream<Item = Result<Piece, Status>> + Send + 'static) -> OwnBody {
+    pub fn of_pieces(
+        pieces: impl Stream<Item = Result<Piece, Status>> + Send + 'static,
+    ) -> OwnBody {
         OwnBody::new(pieces.boxed(), append_piece, true)
     }
 
-    fn new<T: 'static>(items: BoxStream<'static, Result<T, Status>>, append: Append<T>, is_paced: bool) -> OwnBody {
-        let frames = Frames { items: Some(items), append, end: None };
-        OwnBody { body: Arc::new(Mutex::new(Some(Body::new(frames)))), is_paced }
+    fn new<T: 'static>(
+        items: BoxStream<'static, Result<T, Status>>,
+        append: Append<T>,
+        is_paced: bool,
+    ) -> OwnBody {
+        let frames = Frames {
+            items: Some(items),
+            append,
+            end: None,
+        };
+        OwnBody {
+            body: Arc::new(Mutex::new(Some(Body::new(frames)))),
+            is_paced,
+        }
     }
 
     /// The response of a handler. `empty` is a stream without messages, of the type that the handler must return.
@@ -105,7 +118,8 @@ type Append<T> = fn(T, &mut Filled) -> Result<(), Status>;
 
 fn append_message<M: Message>(message: M, frame: &mut Filled) -> Result<(), Status> {
     let length = message.encoded_len();
-    let header = message_header(length).ok_or_else(|| Status::resource_exhausted("the message exceeds 4 GiB"))?;
+    let header = message_header(length)
+        .ok_or_else(|| Status::resource_exhausted("the message exceeds 4 GiB"))?;
     frame.bytes.reserve(header.len() + length);
     frame.bytes.extend_from_slice(&header);
     message.encode(&mut frame.bytes).expect("a vector grows");
@@ -118,7 +132,12 @@ fn append_piece(Piece { bytes, permit }: Piece, frame: &mut Filled) -> Result<()
             earlier.merge(permit);
             frame.bytes.extend_from_slice(&bytes);
         }
-        None => *frame = Filled { bytes, permit: Some(permit) },
+        None => {
+            *frame = Filled {
+                bytes,
+                permit: Some(permit),
+            }
+        }
     }
     Ok(())
 }
@@ -135,7 +154,10 @@ impl<T> http_body::Body for Frames<T> {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let mut frame = Filled::default();
         while frame.bytes.len() < FRAME_BYTES
@@ -152,13 +174,19 @@ impl<T> http_body::Body for Frames<T> {
             }
         }
         if !frame.bytes.is_empty() {
-            let bytes = if frame.permit.is_some() { Bytes::from_owner(frame) } else { frame.bytes.into() };
+            let bytes = if frame.permit.is_some() {
+                Bytes::from_owner(frame)
+            } else {
+                frame.bytes.into()
+            };
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
         if this.items.is_some() {
             return Poll::Pending;
         }
-        let Some(status) = this.end.take() else { return Poll::Ready(None) };
+        let Some(status) = this.end.take() else {
+            return Poll::Ready(None);
+        };
         let mut trailers = HeaderMap::new();
         let added = status.add_header(&mut trailers);
         Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))

@@ -130,7 +130,11 @@ impl Budget {
     #[must_use]
     pub fn new(total_bytes: usize, client_answer_bytes: usize) -> Arc<Budget> {
         let sizes = Sizes::new(total_bytes, client_answer_bytes);
-        Arc::new(Budget { sizes, state: Mutex::default(), refused: AtomicU64::new(0) })
+        Arc::new(Budget {
+            sizes,
+            state: Mutex::default(),
+            refused: AtomicU64::new(0),
+        })
     }
 
     /// Starts the task that closes the connections of stalled calls. It ends with the budget.
@@ -142,7 +146,9 @@ impl Budget {
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(ROUND).await;
-                let Some(budget) = budget.upgrade() else { return };
+                let Some(budget) = budget.upgrade() else {
+                    return;
+                };
                 budget.cut_stalled();
             }
         });
@@ -151,7 +157,10 @@ impl Budget {
     /// A new client, which holds nothing.
     #[must_use]
     pub fn client(self: &Arc<Self>) -> Arc<Client> {
-        Arc::new(Client { budget: self.clone(), lanes: Default::default() })
+        Arc::new(Client {
+            budget: self.clone(),
+            lanes: Default::default(),
+        })
     }
 
     /// The current state.
@@ -165,7 +174,12 @@ impl Budget {
             waiting: state.lanes[lane as usize].waiters.len(),
         };
         let lanes = Lane::ALL.map(describe).to_vec();
-        Figures { lanes, waits: state.waits, refused: self.refused.load(Relaxed), cuts: state.cuts }
+        Figures {
+            lanes,
+            waits: state.waits,
+            refused: self.refused.load(Relaxed),
+            cuts: state.cuts,
+        }
     }
 
     pub(crate) fn count_refusal(&self) {
@@ -191,7 +205,9 @@ impl Budget {
             return false;
         }
         let lane = &mut state.lanes[new.lane as usize];
-        if lane.is_blocked || lane.used_bytes - kept_bytes + new.bytes > self.sizes.capacity(new.lane) {
+        if lane.is_blocked
+            || lane.used_bytes - kept_bytes + new.bytes > self.sizes.capacity(new.lane)
+        {
             lane.short_until = short_until;
             return false;
         }
@@ -206,7 +222,14 @@ impl Budget {
     /// Changes the size of a claim whether or not that fits.
     pub(crate) fn resize(&self, call: &Arc<Call>, old: Claim, bytes: usize) {
         let mut state = self.state.lock();
-        self.add(&mut state, call, Claim { lane: old.lane, bytes });
+        self.add(
+            &mut state,
+            call,
+            Claim {
+                lane: old.lane,
+                bytes,
+            },
+        );
         self.remove(&mut state, call, old);
         self.serve(state, old.lane);
     }
@@ -225,10 +248,22 @@ impl Budget {
             return Reservation::granted(call.clone(), claim);
         }
         // It is declared first, so that it runs after the receiver is dropped.
-        let _leave = Leave { budget: self, lane: claim.lane };
+        let _leave = Leave {
+            budget: self,
+            lane: claim.lane,
+        };
         let (turn, granted) = oneshot::channel();
-        self.enqueue(claim.lane, Waiter { call: call.clone(), bytes: claim.bytes, turn });
-        granted.await.expect("a waiter leaves the queue only with its reservation")
+        self.enqueue(
+            claim.lane,
+            Waiter {
+                call: call.clone(),
+                bytes: claim.bytes,
+                turn,
+            },
+        );
+        granted
+            .await
+            .expect("a waiter leaves the queue only with its reservation")
     }
 
     fn enqueue(&self, lane: Lane, waiter: Waiter) {
@@ -249,7 +284,10 @@ impl Budget {
         let mut passed: Vec<*const Client> = Vec::new();
         for waiter in waiters {
             let client = &waiter.call.client;
-            let claim = Claim { lane, bytes: waiter.bytes };
+            let claim = Claim {
+                lane,
+                bytes: waiter.bytes,
+            };
             if waiter.turn.is_closed() {
                 client.lane(lane).waiters.fetch_sub(1, Relaxed);
                 gone.push(waiter);
@@ -258,7 +296,9 @@ impl Budget {
             if !is_blocked && !passed.contains(&Arc::as_ptr(client)) {
                 if !self.fits_share(client, 0, claim) {
                     passed.push(Arc::as_ptr(client));
-                } else if state.lanes[lane as usize].used_bytes + claim.bytes > self.sizes.capacity(lane) {
+                } else if state.lanes[lane as usize].used_bytes + claim.bytes
+                    > self.sizes.capacity(lane)
+                {
                     is_blocked = true;
                 } else {
                     client.lane(lane).waiters.fetch_sub(1, Relaxed);
@@ -289,9 +329,20 @@ impl Budget {
             return;
         }
         state.lanes[lane as usize].used_bytes += bytes;
-        call.client.lane(lane).counted_bytes.fetch_add(bytes.min(self.sizes.share(lane)), Relaxed);
-        let new_holder = || Holder { call: Arc::downgrade(call), bytes: [0; 3], moves: 0, idle_rounds: 0 };
-        let holder = state.holders.entry(Arc::as_ptr(call).addr()).or_insert_with(new_holder);
+        call.client
+            .lane(lane)
+            .counted_bytes
+            .fetch_add(bytes.min(self.sizes.share(lane)), Relaxed);
+        let new_holder = || Holder {
+            call: Arc::downgrade(call),
+            bytes: [0; 3],
+            moves: 0,
+            idle_rounds: 0,
+        };
+        let holder = state
+            .holders
+            .entry(Arc::as_ptr(call).addr())
+            .or_insert_with(new_holder);
         holder.bytes[lane as usize] += bytes;
     }
 
@@ -300,9 +351,15 @@ impl Budget {
             return;
         }
         state.lanes[lane as usize].used_bytes -= bytes;
-        call.client.lane(lane).counted_bytes.fetch_sub(bytes.min(self.sizes.share(lane)), Relaxed);
+        call.client
+            .lane(lane)
+            .counted_bytes
+            .fetch_sub(bytes.min(self.sizes.share(lane)), Relaxed);
         let address = std::ptr::from_ref(call).addr();
-        let holder = state.holders.get_mut(&address).expect("the claim was added");
+        let holder = state
+            .holders
+            .get_mut(&address)
+            .expect("the claim was added");
         holder.bytes[lane as usize] -= bytes;
         if holder.bytes == [0; 3] {
             state.holders.remove(&address);
@@ -314,7 +371,10 @@ impl Budget {
         let mut state = self.state.lock();
         let short_until = state.round + 1;
         if client.is_overdrawn() {
-            client.lane(Lane::Small).short_until.store(short_until, Relaxed);
+            client
+                .lane(Lane::Small)
+                .short_until
+                .store(short_until, Relaxed);
         } else {
             state.lanes[Lane::Small as usize].short_until = short_until;
         }
@@ -324,9 +384,16 @@ impl Budget {
     pub(crate) fn cut_stalled(&self) {
         let mut calls = Vec::new();
         let mut guard = self.state.lock();
-        let State { lanes, holders, round, .. } = &mut *guard;
+        let State {
+            lanes,
+            holders,
+            round,
+            ..
+        } = &mut *guard;
         for holder in holders.values_mut() {
-            let Some(call) = holder.call.upgrade() else { continue };
+            let Some(call) = holder.call.upgrade() else {
+                continue;
+            };
             let moves = call.moves.load(Relaxed);
             let is_idle = moves == holder.moves && call.waits_for_client();
             holder.moves = moves;
@@ -336,7 +403,8 @@ impl Budget {
                 let all = &lanes[lane as usize];
                 let own = call.client.lane(lane);
                 let is_lane_short = all.is_blocked || *round < all.short_until;
-                let is_share_short = own.waiters.load(Relaxed) > 0 || *round < own.short_until.load(Relaxed);
+                let is_share_short =
+                    own.waiters.load(Relaxed) > 0 || *round < own.short_until.load(Relaxed);
                 holder.bytes[lane as usize] > 0 && (is_lane_short || is_share_short)
             };
             let is_needed = Lane::ALL.into_iter().any(is_needed) || call.client.is_overdrawn();

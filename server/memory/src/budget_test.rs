@@ -9,7 +9,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use crate::budget::STALLED_ROUNDS;
-use crate::{Account, Budget, Client, FREE_BYTES, Lane, Link, Meter, Outflow, Reservation, Shortage};
+use crate::{
+    Account, Budget, Client, FREE_BYTES, Lane, Link, Meter, Outflow, Reservation, Shortage,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -38,7 +40,10 @@ fn used(budget: &Budget, lane: Lane) -> usize {
 
 #[track_caller]
 fn at_once(account: &Account, bytes: usize) -> Reservation {
-    account.wait_for(bytes).now_or_never().expect("it need not wait")
+    account
+        .wait_for(bytes)
+        .now_or_never()
+        .expect("it need not wait")
 }
 
 fn poll<F: Future>(future: &mut Pin<impl std::ops::DerefMut<Target = F>>) -> Option<F::Output> {
@@ -101,14 +106,22 @@ fn a_full_lane_serves_in_order_and_delays_no_other_lane() {
     let mut large = Box::pin(second.wait_for(100 * MIB));
     let mut smaller = pin!(third.wait_for(20 * MIB));
     assert!(poll(&mut large).is_none());
-    assert!(poll(&mut smaller).is_none(), "it fits, but would keep the larger one out");
+    assert!(
+        poll(&mut smaller).is_none(),
+        "it fits, but would keep the larger one out"
+    );
 
     assert!(!at_once(&third, MIB).is_empty());
     assert!(at_once(&third, FREE_BYTES).is_empty());
-    third.cover_request(&mut Reservation::default(), 10 * MIB).unwrap();
+    third
+        .cover_request(&mut Reservation::default(), 10 * MIB)
+        .unwrap();
 
     drop(large);
-    assert!(poll(&mut smaller).is_some(), "a waiter that gives up lets the next one in");
+    assert!(
+        poll(&mut smaller).is_some(),
+        "a waiter that gives up lets the next one in"
+    );
     assert_eq!(used(&budget, Lane::Large), 100 * MIB);
 }
 
@@ -117,8 +130,18 @@ fn one_answer_may_exceed_the_share_but_not_the_lane() {
     let budget = budget();
     let account = call_of(&budget.client());
     let _whole_lane = at_once(&account, 180 * MIB);
-    let refused = account.reserve(181 * MIB).now_or_never().expect("the refusal is quick").err();
-    assert_eq!(refused, Some(Shortage::TooLarge { lane: Lane::Large, capacity_bytes: 180 * MIB }));
+    let refused = account
+        .reserve(181 * MIB)
+        .now_or_never()
+        .expect("the refusal is quick")
+        .err();
+    assert_eq!(
+        refused,
+        Some(Shortage::TooLarge {
+            lane: Lane::Large,
+            capacity_bytes: 180 * MIB
+        })
+    );
     assert_eq!(budget.figures().refused, 1);
 }
 
@@ -126,7 +149,8 @@ fn one_answer_may_exceed_the_share_but_not_the_lane() {
 fn answers_that_grow_together_do_not_wait_for_each_other() {
     let budget = budget();
     let accounts = [(); 2].map(|()| call_of(&budget.client()));
-    let [mut first, mut second] = accounts.map(|account| Meter::new(account, Reservation::default()));
+    let [mut first, mut second] =
+        accounts.map(|account| Meter::new(account, Reservation::default()));
     for mib in 1..=100 {
         first.cover(mib * MIB);
         second.cover(mib * MIB);
@@ -167,9 +191,15 @@ fn only_a_stalled_call_whose_memory_is_needed_loses_its_connection() {
 fn unreserved_answers_of_many_clients_are_refused_past_the_spare_part() {
     let budget = Budget::new(32 * MIB, 16 * MIB);
     let frame = Bytes::from(vec![0; 64 << 10]);
-    let send = |frame: Bytes, may_refuse| Outflow::new(call_of(&budget.client())).begin(frame, may_refuse);
-    let unread: Vec<_> = (0..1000).map_while(|_| send(frame.clone(), true).ok()).collect();
+    let send =
+        |frame: Bytes, may_refuse| Outflow::new(call_of(&budget.client())).begin(frame, may_refuse);
+    let unread: Vec<_> = (0..1000)
+        .map_while(|_| send(frame.clone(), true).ok())
+        .collect();
     assert_eq!(unread.len(), 20 * MIB / frame.len() + 1);
-    assert!(send(frame.slice(..1000), true).is_ok(), "a small answer always goes");
+    assert!(
+        send(frame.slice(..1000), true).is_ok(),
+        "a small answer always goes"
+    );
     assert!(send(frame, false).is_ok(), "so does that of a write");
 }

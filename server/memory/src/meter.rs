@@ -19,7 +19,13 @@ impl Meter {
     /// A meter that begins with `reservation`, which may be empty.
     #[must_use]
     pub fn new(account: Account, reservation: Reservation) -> Meter {
-        Meter { account, reservation, covered_bytes: FREE_BYTES, peak_bytes: 0, is_short: false }
+        Meter {
+            account,
+            reservation,
+            covered_bytes: FREE_BYTES,
+            peak_bytes: 0,
+            is_short: false,
+        }
     }
 
     /// Notes that the whole answer now takes `bytes`. Returns whether the builder may keep them.

@@ -27,7 +27,10 @@ impl Outflow {
     /// An account has only one.
     #[must_use]
     pub fn new(account: Account) -> Outflow {
-        Outflow { account, rest: Bytes::new() }
+        Outflow {
+            account,
+            rest: Bytes::new(),
+        }
     }
 
     /// The bytes of the current frame that [`Self::next_slice`] has yet to return.
@@ -57,7 +60,9 @@ impl Outflow {
     /// # Errors
     /// Only with `may_refuse`: if the frame has no reservation, and unread answers have used up the spare memory.
     pub fn begin(&mut self, frame: Bytes, may_refuse: bool) -> Result<Bytes, Shortage> {
-        let Some(call) = &self.account.0 else { return Ok(frame) };
+        let Some(call) = &self.account.0 else {
+            return Ok(frame);
+        };
         call.is_held_up.store(true, Relaxed);
         let is_sliced = frame.len() > SLICE_BYTES;
         if is_sliced {
@@ -82,7 +87,11 @@ impl Outflow {
         };
         reservation.resize(frame.len());
         call.unsent_frames.fetch_add(1, Relaxed);
-        let mut counted = Bytes::from_owner(Unsent { frame, _reservation: reservation, call: call.clone() });
+        let mut counted = Bytes::from_owner(Unsent {
+            frame,
+            _reservation: reservation,
+            call: call.clone(),
+        });
         if is_sliced {
             self.rest = counted.split_off(SLICE_BYTES);
         }

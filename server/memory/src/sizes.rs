@@ -73,6 +73,10 @@ impl Sizes {
 
     pub fn lane_of_answer(&self, bytes: usize) -> Lane {
         let largest_small = LARGEST_SMALL_BYTES.min(self.share(Lane::Small) / 2);
-        if bytes <= largest_small { Lane::Small } else { Lane::Large }
+        if bytes <= largest_small {
+            Lane::Small
+        } else {
+            Lane::Large
+        }
     }
 }

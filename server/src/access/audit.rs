@@ -84,19 +84,31 @@ impl Audit {
             None if has_tls || config.audit_writes => Sink::Log,
             Some(word) if word == Path::new("log") => Sink::Log,
             Some(path) if path != Path::new("off") => {
-                let file = Rotating::open(path, u64::from(config.audit_mib) << 20).map_err(|error| {
-                    let next = "create its directory, or pass another file or `log` to --audit";
-                    Failure::new(format!("cannot open the audit file {}", path.display()), error, next)
-                })?;
+                let file =
+                    Rotating::open(path, u64::from(config.audit_mib) << 20).map_err(|error| {
+                        let next = "create its directory, or pass another file or `log` to --audit";
+                        Failure::new(
+                            format!("cannot open the audit file {}", path.display()),
+                            error,
+                            next,
+                        )
+                    })?;
                 let ((sender, jobs), lost) = (mpsc::sync_channel(QUEUED_LINES), lost.clone());
-                let thread = std::thread::Builder::new().name("audit".into()).spawn(move || file.run(&jobs, &lost));
+                let thread = std::thread::Builder::new()
+                    .name("audit".into())
+                    .spawn(move || file.run(&jobs, &lost));
                 thread.map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
                 Sink::File(sender)
             }
             _ => Sink::Off,
         };
         let has_writes = config.audit_writes && !matches!(sink, Sink::Off);
-        Ok(Audit { sink, has_writes, lost, limited: Mutex::default() })
+        Ok(Audit {
+            sink,
+            has_writes,
+            lost,
+            limited: Mutex::default(),
+        })
     }
 
     pub fn is_on(&self) -> bool {
@@ -107,16 +119,24 @@ impl Audit {
         if !self.is_on() {
             return;
         }
-        let needs_no_right = event.outcome == "refused" || ["connect", "Auth.SignIn"].contains(&event.call);
+        let needs_no_right =
+            event.outcome == "refused" || ["connect", "Auth.SignIn"].contains(&event.call);
         if needs_no_right && !self.is_within_rate(event.outcome == "ok") {
             self.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
         let start = |text: &str, bytes| text.floor_char_boundary(bytes);
-        (event.who, event.what) = (&event.who[..start(event.who, 256)], &event.what[..start(event.what, WHAT_BYTES)]);
+        (event.who, event.what) = (
+            &event.who[..start(event.who, 256)],
+            &event.what[..start(event.what, WHAT_BYTES)],
+        );
         let lost = self.lost.swap(0, Ordering::Relaxed);
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-        let line = Line { time, event, lost_before: Some(lost).filter(|lost| *lost > 0) };
+        let line = Line {
+            time,
+            event,
+            lost_before: Some(lost).filter(|lost| *lost > 0),
+        };
         let line = serde_json::to_string(&line).expect("strings and numbers are always JSON");
         match &self.sink {
             Sink::File(jobs) => {
@@ -155,8 +175,16 @@ struct Rotating {
 
 impl Rotating {
     fn open(path: &Path, max_bytes: u64) -> io::Result<Rotating> {
-        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-        Ok(Rotating { path: path.to_owned(), file, max_bytes })
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(path)?;
+        Ok(Rotating {
+            path: path.to_owned(),
+            file,
+            max_bytes,
+        })
     }
 
     fn run(mut self, jobs: &Receiver<Job>, lost: &AtomicU64) {
@@ -166,7 +194,10 @@ impl Rotating {
                 Job::Flush(done) => drop((self.file.sync_data(), done.send(()))),
                 Job::Line(line, reported) => {
                     let failure = self.append(line.as_bytes()).err();
-                    lost.fetch_add(if failure.is_some() { reported + 1 } else { 0 }, Ordering::Relaxed);
+                    lost.fetch_add(
+                        if failure.is_some() { reported + 1 } else { 0 },
+                        Ordering::Relaxed,
+                    );
                     if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
                         tracing::error!(file = %self.path.display(), %error, "audit lines are being lost");
                     }
@@ -179,7 +210,9 @@ impl Rotating {
     fn append(&mut self, line: &[u8]) -> io::Result<()> {
         // Another program may have moved or removed the file.
         let length = fs::metadata(&self.path).map(|found| found.len());
-        let is_full = length.as_ref().is_ok_and(|length| length + line.len() as u64 > self.max_bytes);
+        let is_full = length
+            .as_ref()
+            .is_ok_and(|length| length + line.len() as u64 > self.max_bytes);
         if is_full {
             let old = |number: u32| self.path.with_added_extension(number.to_string());
             for number in (1..OLD_FILES).rev().filter(|number| old(*number).exists()) {
@@ -203,7 +236,9 @@ mod tests {
         let ((sender, jobs), lost) = (mpsc::sync_channel(1), AtomicU64::new(0));
         sender.send(Job::Line("{}\n".to_owned(), 4)).unwrap();
         drop(sender);
-        Rotating::open(Path::new("/dev/full"), u64::MAX).unwrap().run(&jobs, &lost);
+        Rotating::open(Path::new("/dev/full"), u64::MAX)
+            .unwrap()
+            .run(&jobs, &lost);
         assert_eq!(lost.into_inner(), 5);
     }
 
@@ -213,9 +248,19 @@ mod tests {
         let path = temp.path().join("audit.jsonl");
         let mut file = Rotating::open(&path, 6).unwrap();
         (10..50).for_each(|number| file.append(format!("{number}\n").as_bytes()).unwrap());
-        let old = (1..=OLD_FILES).rev().map(|number| path.with_added_extension(number.to_string()));
-        let kept: String = old.chain([path.clone()]).map(|path| fs::read_to_string(path).unwrap()).collect();
-        assert_eq!(kept, (30..50).map(|number| format!("{number}\n")).collect::<String>());
+        let old = (1..=OLD_FILES)
+            .rev()
+            .map(|number| path.with_added_extension(number.to_string()));
+        let kept: String = old
+            .chain([path.clone()])
+            .map(|path| fs::read_to_string(path).unwrap())
+            .collect();
+        assert_eq!(
+            kept,
+            (30..50)
+                .map(|number| format!("{number}\n"))
+                .collect::<String>()
+        );
         assert_eq!(fs::read_dir(&temp).unwrap().count(), 10);
     }
 
@@ -223,20 +268,50 @@ mod tests {
     fn every_refusal_of_a_flood_is_written_or_counted_and_text_stays_text() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("audit.jsonl");
-        let audit = Audit::open(&SecurityConfig { audit: Some(path.clone()), ..Default::default() }, true).unwrap();
+        let audit = Audit::open(
+            &SecurityConfig {
+                audit: Some(path.clone()),
+                ..Default::default()
+            },
+            true,
+        )
+        .unwrap();
         let (from, who) = (([127, 0, 0, 1], 1).into(), "a\"}\n{");
-        let event = |outcome| Event { who, by: "password", from, call: "", what: "", outcome, reason: "" };
+        let event = |outcome| Event {
+            who,
+            by: "password",
+            from,
+            call: "",
+            what: "",
+            outcome,
+            reason: "",
+        };
         (0..5000).for_each(|_| audit.record(event("refused")));
-        (0..5000).for_each(|_| audit.record(Event { call: "Auth.SignIn", ..event("failed") }));
+        (0..5000).for_each(|_| {
+            audit.record(Event {
+                call: "Auth.SignIn",
+                ..event("failed")
+            })
+        });
         audit.record(event("ok"));
         let count = || {
             audit.flush();
             let text = fs::read_to_string(&path).unwrap();
-            text.ends_with("}\n").then(|| text.lines().map(|line| serde_json::from_str(line).unwrap()).collect())
+            text.ends_with("}\n").then(|| {
+                text.lines()
+                    .map(|line| serde_json::from_str(line).unwrap())
+                    .collect()
+            })
         };
         let is_complete = |lines: &Vec<serde_json::Value>| lines.last().unwrap()["outcome"] == "ok";
-        let lines = std::iter::repeat_with(count).flatten().find(is_complete).unwrap();
-        let lost: u64 = lines.iter().filter_map(|line| line["lost_before"].as_u64()).sum();
+        let lines = std::iter::repeat_with(count)
+            .flatten()
+            .find(is_complete)
+            .unwrap();
+        let lost: u64 = lines
+            .iter()
+            .filter_map(|line| line["lost_before"].as_u64())
+            .sum();
         assert!(lost > 5000 && lines.iter().all(|line| line["who"] == who));
         assert_eq!(lost + lines.len() as u64, 10_001);
     }

@@ -77,7 +77,8 @@ const REFUSALS: [&str; 10] = [
 ];
 
 /// Every caller of an own port that hides etcd's keys.
-static UNKNOWN: LazyLock<(StoredUser, Rights)> = LazyLock::new(|| (StoredUser::default(), Rights::all_but_etcd()));
+static UNKNOWN: LazyLock<(StoredUser, Rights)> =
+    LazyLock::new(|| (StoredUser::default(), Rights::all_but_etcd()));
 
 type Check = Box<dyn Fn(&Rights) -> Verdict + Send + Sync>;
 
@@ -141,8 +142,14 @@ impl Caller {
             what,
             is_recorded,
         })));
-        let can_wait = matches!(call.need, Need::Data | Need::Right(_)) && !call.is_for_new_nodes && !caller.is_node();
-        let caught_up = if can_wait { access.check_caught_up() } else { Ok(()) };
+        let can_wait = matches!(call.need, Need::Data | Need::Right(_))
+            && !call.is_for_new_nodes
+            && !caller.is_node();
+        let caught_up = if can_wait {
+            access.check_caught_up()
+        } else {
+            Ok(())
+        };
         who.and(caught_up).map_err(|error| caller.refuse(error))?;
         if call.need != Need::Etcd {
             caller.check_token_time()?;
@@ -169,7 +176,9 @@ impl Caller {
 
     /// Whether its port lets it do everything while users are switched off, even without a name.
     pub fn is_trusted_by_port(&self) -> bool {
-        self.0.as_ref().is_none_or(|state| state.is_client || state.access.allow_plain)
+        self.0
+            .as_ref()
+            .is_none_or(|state| state.is_client || state.access.allow_plain)
     }
 
     pub fn address(&self) -> Option<IpAddr> {
@@ -179,23 +188,37 @@ impl Caller {
     /// Fails once the caller's token has expired.
     pub fn check_token_time(&self) -> Result<(), TxnError> {
         match self.who() {
-            Who::Token(token) if token.claims.expires_micros <= clock::now_micros() => Err(self.refuse(bad_token())),
+            Who::Token(token) if token.claims.expires_micros <= clock::now_micros() => {
+                Err(self.refuse(bad_token()))
+            }
             _ => Ok(()),
         }
     }
 
     /// Calls `with` with the caller's user and rights by this node's policy, or with `None` if it may do anything.
-    pub fn with_user<T>(&self, with: impl FnOnce(Option<(&StoredUser, &Rights)>) -> T) -> Result<T, TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(with(None)) };
+    pub fn with_user<T>(
+        &self,
+        with: impl FnOnce(Option<(&StoredUser, &Rights)>) -> T,
+    ) -> Result<T, TxnError> {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+            return Ok(with(None));
+        };
         let policy = state.access.policy()?;
-        state.user(&policy).map(with).map_err(|error| self.refuse(error))
+        state
+            .user(&policy)
+            .map(with)
+            .map_err(|error| self.refuse(error))
     }
 
     /// Checks the need of the call, and `check`, by this node's policy.
     pub fn require(&self, check: impl FnOnce(&Rights) -> Verdict) -> Result<(), TxnError> {
         let Some(state) = &self.0 else { return Ok(()) };
         let verdict = |(user, rights): (&StoredUser, &Rights)| {
-            let needed = if let Need::Right(privilege) = state.need { rights.has(privilege) } else { Ok(()) };
+            let needed = if let Need::Right(privilege) = state.need {
+                rights.has(privilege)
+            } else {
+                Ok(())
+            };
             needed.and_then(|()| check(rights)).map_err(|what| {
                 if state.access.ports.hides_etcd {
                     return etcd_is_hidden();
@@ -207,12 +230,17 @@ impl Caller {
                 TxnError::invalid(reason::PERMISSION_DENIED, text)
             })
         };
-        self.with_user(|user| user.map_or(Ok(()), verdict))?.map_err(|error| self.refuse(error))
+        self.with_user(|user| user.map_or(Ok(()), verdict))?
+            .map_err(|error| self.refuse(error))
     }
 
     /// Repeats the checks of the admission, if the call needs a privilege.
     pub fn check_privilege(&self) -> Result<(), TxnError> {
-        if self.0.as_ref().is_some_and(|state| matches!(state.need, Need::Right(_))) {
+        if self
+            .0
+            .as_ref()
+            .is_some_and(|state| matches!(state.need, Need::Right(_)))
+        {
             self.check_token_time()?;
             self.require(|_| Ok(()))?;
         }
@@ -220,8 +248,15 @@ impl Caller {
     }
 
     /// As [`Self::require`], by a policy with every change that was acknowledged before this call.
-    pub async fn require_current(&self, check: impl FnOnce(&Rights) -> Verdict) -> Result<(), TxnError> {
-        if let Some(state) = self.0.as_ref().filter(|state| state.needs_policy() && !state.access.node.leads()) {
+    pub async fn require_current(
+        &self,
+        check: impl FnOnce(&Rights) -> Verdict,
+    ) -> Result<(), TxnError> {
+        if let Some(state) = self
+            .0
+            .as_ref()
+            .filter(|state| state.needs_policy() && !state.access.node.leads())
+        {
             Box::pin(state.access.node.read(Consistency::Linearizable)).await?;
         }
         self.require(check)
@@ -232,14 +267,18 @@ impl Caller {
     where
         C: Fn(&Rights) -> Verdict + Send + Sync + 'static,
     {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+            return Ok(());
+        };
         state.standing.get_or_init(|| Box::new(check()));
         self.check_again()
     }
 
     /// Checks a read again, if the policy has changed since it was last allowed.
     pub fn check_again(&self) -> Result<(), TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+            return Ok(());
+        };
         let version = state.access.policy()?.version();
         if state.allowed_at.load(Ordering::Relaxed) != version {
             self.require(|rights| state.standing.get().map_or(Ok(()), |check| check(rights)))?;
@@ -254,8 +293,13 @@ impl Caller {
         changed: &mut Option<Pin<Box<OwnedNotified>>>,
         cx: &mut Context<'_>,
     ) -> Result<(), TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else { return Ok(()) };
-        while changed.as_mut().is_none_or(|changed| changed.as_mut().poll(cx).is_ready()) {
+        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+            return Ok(());
+        };
+        while changed
+            .as_mut()
+            .is_none_or(|changed| changed.as_mut().poll(cx).is_ready())
+        {
             *changed = Some(Box::pin(state.access.changed.clone().notified_owned()));
             self.check_again()?;
         }
@@ -277,7 +321,9 @@ impl Caller {
     }
 
     pub fn audits_writes(&self) -> bool {
-        self.0.as_ref().is_some_and(|state| state.access.audit.has_writes)
+        self.0
+            .as_ref()
+            .is_some_and(|state| state.access.audit.has_writes)
     }
 
     /// Records the error if it is a refusal, and returns it.
@@ -299,13 +345,20 @@ impl Caller {
     /// Records that an administrative stream has begun. It may run for days.
     pub fn record_start(&self) {
         if let Some(state) = &self.0 {
-            state.record(format!("start {}", state.what.get().map_or("", String::as_str)).trim_end(), Ok(()));
+            state.record(
+                format!("start {}", state.what.get().map_or("", String::as_str)).trim_end(),
+                Ok(()),
+            );
         }
     }
 
     /// Records the end of an administrative call, unless it has its line already.
     pub fn finish(&self, outcome: Result<(), &TxnError>) {
-        if let Some(state) = self.0.as_ref().filter(|state| !state.is_recorded.swap(true, Ordering::Relaxed)) {
+        if let Some(state) = self
+            .0
+            .as_ref()
+            .filter(|state| !state.is_recorded.swap(true, Ordering::Relaxed))
+        {
             state.record(state.what.get().map_or("", String::as_str), outcome);
         }
     }
@@ -313,13 +366,20 @@ impl Caller {
 
 impl State {
     fn needs_policy(&self) -> bool {
-        let is_open = matches!(self.need, Need::Nothing | Need::Tls | Need::Node | Need::Etcd);
-        let has_limits = self.access.tls.is_some() || self.access.ports.hides_etcd && self.need == Need::Data;
+        let is_open = matches!(
+            self.need,
+            Need::Nothing | Need::Tls | Need::Node | Need::Etcd
+        );
+        let has_limits =
+            self.access.tls.is_some() || self.access.ports.hides_etcd && self.need == Need::Data;
         has_limits && !is_open && !matches!(self.who, Who::Node(_))
     }
 
     /// The caller's user, or `None` while access control is off.
-    fn user<'a>(&self, policy: &'a Policy) -> Result<Option<(&'a StoredUser, &'a Rights)>, TxnError> {
+    fn user<'a>(
+        &self,
+        policy: &'a Policy,
+    ) -> Result<Option<(&'a StoredUser, &'a Rights)>, TxnError> {
         let user = match &self.who {
             Who::Node(_) => return Ok(None),
             _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
@@ -340,14 +400,25 @@ impl State {
     }
 
     fn record(&self, what: &str, outcome: Result<(), &TxnError>) {
-        let (who, by) = self.claimed.get().map_or(self.who.describe(), |name| (name, "password"));
+        let (who, by) = self
+            .claimed
+            .get()
+            .map_or(self.who.describe(), |name| (name, "password"));
         let (outcome, reason) = match outcome {
             Ok(()) => ("ok", ""),
             Err(error) if REFUSALS.contains(&error.reason) => ("refused", error.reason),
             Err(error) if error.outcome == Outcome::Unknown => ("unknown", error.reason),
             Err(error) => ("failed", error.reason),
         };
-        self.access.audit.record(Event { who, by, from: self.from, call: &self.call.name(), what, outcome, reason });
+        self.access.audit.record(Event {
+            who,
+            by,
+            from: self.from,
+            call: &self.call.name(),
+            what,
+            outcome,
+            reason,
+        });
     }
 }
 
@@ -370,7 +441,12 @@ fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
     Err(TxnError::invalid(reason::TLS_REQUIRED, text))
 }
 
-fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) -> Result<Who, TxnError> {
+fn identify(
+    access: &Access,
+    proof: &Proof,
+    call: &Call,
+    headers: &HeaderMap,
+) -> Result<Who, TxnError> {
     let by_certificate = match proof {
         Proof::Barred(error) => return Err(error.clone()),
         _ if call.need == Need::Nothing => return Ok(Who::Anonymous),
@@ -385,7 +461,8 @@ fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) ->
             Who::Anonymous
         }
         Proof::BadCertificate(why) => {
-            let text = format!("{why}; get a current one from this cluster's authority: `calamus pki`");
+            let text =
+                format!("{why}; get a current one from this cluster's authority: `calamus pki`");
             return Err(TxnError::invalid(reason::BAD_CERTIFICATE, text));
         }
         Proof::NoCertificate => Who::Anonymous,
@@ -393,11 +470,13 @@ fn identify(access: &Access, proof: &Proof, call: &Call, headers: &HeaderMap) ->
         Proof::Client { user, .. } => user.clone().map_or(Who::Anonymous, Who::Certificate),
     };
     match (call.need, headers.get(TOKEN_METADATA)) {
-        (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => {
-            Err(TxnError::invalid(reason::NOT_A_NODE, "only a node's certificate may make this call"))
-        }
+        (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => Err(TxnError::invalid(
+            reason::NOT_A_NODE,
+            "only a node's certificate may make this call",
+        )),
         (Need::Etcd, _) => {
-            let token = etcd::token_of(headers).and_then(|token| access.token(&[b"Bearer ", token].concat()).ok());
+            let token = etcd::token_of(headers)
+                .and_then(|token| access.token(&[b"Bearer ", token].concat()).ok());
             Ok(token.map_or(by_certificate, Who::Token))
         }
         (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate),

@@ -41,28 +41,51 @@ pub struct Call {
 }
 
 const fn call(path: &'static str, need: Need) -> Call {
-    Call { path, need, is_stream: false, is_read: false, is_audited: false, is_for_new_nodes: false, stays_open: false }
+    Call {
+        path,
+        need,
+        is_stream: false,
+        is_read: false,
+        is_audited: false,
+        is_for_new_nodes: false,
+        stays_open: false,
+    }
 }
 
 impl Call {
     const fn stream(self) -> Call {
-        Call { is_stream: true, ..self }
+        Call {
+            is_stream: true,
+            ..self
+        }
     }
 
     const fn open_stream(self) -> Call {
-        Call { stays_open: true, ..self.stream() }
+        Call {
+            stays_open: true,
+            ..self.stream()
+        }
     }
 
     const fn reads(self) -> Call {
-        Call { is_read: true, ..self }
+        Call {
+            is_read: true,
+            ..self
+        }
     }
 
     const fn audited(self) -> Call {
-        Call { is_audited: true, ..self }
+        Call {
+            is_audited: true,
+            ..self
+        }
     }
 
     const fn for_new_nodes(self) -> Call {
-        Call { is_for_new_nodes: true, ..self }
+        Call {
+            is_for_new_nodes: true,
+            ..self
+        }
     }
 
     /// The line for a request's path.
@@ -85,7 +108,9 @@ impl Call {
 
     /// Its place in [`CALLS`].
     pub fn number(&self) -> usize {
-        CALLS.element_offset(self).expect("the call is in the table")
+        CALLS
+            .element_offset(self)
+            .expect("the call is in the table")
     }
 
     /// Whether any user may make it to look for the leader, and then gets a smaller answer.
@@ -100,19 +125,35 @@ impl Call {
 
     /// Whether it needs TLS on a node that has certificates, even if that takes plain connections.
     pub fn changes_users_of_etcd(&self) -> bool {
-        let only_signs_in = self.path.ends_with("/Authenticate") || self.path.ends_with("/AuthStatus");
-        self.path.starts_with(crate::etcd::AUTH_PREFIX) && !only_signs_in || self.path.starts_with("/importpb.")
+        let only_signs_in =
+            self.path.ends_with("/Authenticate") || self.path.ends_with("/AuthStatus");
+        self.path.starts_with(crate::etcd::AUTH_PREFIX) && !only_signs_in
+            || self.path.starts_with("/importpb.")
     }
 
     /// The name for people, such as `Kv.Get`.
     pub fn name(&self) -> String {
-        let name = self.path.rsplit('.').next().unwrap_or(self.path).replace('/', ".");
-        if self.need == Etcd { format!("etcd.{name}") } else { name }
+        let name = self
+            .path
+            .rsplit('.')
+            .next()
+            .unwrap_or(self.path)
+            .replace('/', ".");
+        if self.need == Etcd {
+            format!("etcd.{name}")
+        } else {
+            name
+        }
     }
 
     /// The name in metrics, which tells the two versions of reflection apart.
     pub fn label(&self) -> String {
-        self.name() + if self.path.contains(".v1alpha.") { "Alpha" } else { "" }
+        self.name()
+            + if self.path.contains(".v1alpha.") {
+                "Alpha"
+            } else {
+                ""
+            }
     }
 }
 
@@ -138,7 +179,9 @@ pub static CALLS: &[Call] = &[
     call("/calamus.v1.Leases/Describe", Data).reads(),
     call("/calamus.v1.Leases/Revoke", Data),
     call("/calamus.v1.Watch/Watch", Data).open_stream().reads(),
-    call("/calamus.v1.Watch/WatchBatches", Data).open_stream().reads(),
+    call("/calamus.v1.Watch/WatchBatches", Data)
+        .open_stream()
+        .reads(),
     call("/calamus.v1.Cluster/Status", Right(Status)).for_new_nodes(),
     call("/calamus.v1.Cluster/Add", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Promote", Right(Membership)).audited(),
@@ -147,14 +190,24 @@ pub static CALLS: &[Call] = &[
     call("/calamus.v1.Cluster/Remove", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Transfer", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Freeze", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/SeedFrom", Right(Membership)).audited().for_new_nodes(),
-    call("/calamus.v1.Backup/Run", Right(Backup)).stream().reads().audited(),
-    call("/calamus.v1.Backup/Stream", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Cluster/SeedFrom", Right(Membership))
+        .audited()
+        .for_new_nodes(),
+    call("/calamus.v1.Backup/Run", Right(Backup))
+        .stream()
+        .reads()
+        .audited(),
+    call("/calamus.v1.Backup/Stream", Right(Backup))
+        .stream()
+        .reads()
+        .audited(),
     call("/calamus.v1.Backup/List", Right(Backup)).audited(),
     call("/calamus.v1.Backup/Status", Right(Backup)).audited(),
     call("/calamus.v1.Auth/SignIn", Tls).audited(),
     call("/calamus.v1.Auth/WhoAmI", Identity),
-    call("/calamus.v1.Auth/List", Right(Users)).reads().audited(),
+    call("/calamus.v1.Auth/List", Right(Users))
+        .reads()
+        .audited(),
     call("/calamus.v1.Auth/Change", Right(Users)).audited(),
     call("/calamus.v1.Monitor/Activity", Right(Status)),
     call("/calamus.v1.Monitor/Settings", Right(Membership)).audited(),
@@ -176,8 +229,16 @@ pub static CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/Seed", Node).stream(),
     call("/grpc.health.v1.Health/Check", Nothing),
     call("/grpc.health.v1.Health/Watch", Nothing).open_stream(),
-    call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Identity).stream(),
-    call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Identity).stream(),
+    call(
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        Identity,
+    )
+    .stream(),
+    call(
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        Identity,
+    )
+    .stream(),
     // These stay last, so that a node without etcd's API leaves them out of its metrics.
     call("/etcdserverpb.KV/Range", Etcd).reads(),
     call("/etcdserverpb.KV/Put", Etcd),
@@ -185,7 +246,9 @@ pub static CALLS: &[Call] = &[
     call("/etcdserverpb.KV/DeleteRange", Etcd),
     call("/etcdserverpb.KV/Compact", Etcd),
     call("/etcdserverpb.KV/RangeStream", Etcd).stream().reads(),
-    call("/etcdserverpb.Watch/Watch", Etcd).open_stream().reads(),
+    call("/etcdserverpb.Watch/Watch", Etcd)
+        .open_stream()
+        .reads(),
     call("/etcdserverpb.Lease/LeaseKeepAlive", Etcd).open_stream(),
     call("/etcdserverpb.Lease/LeaseGrant", Etcd),
     call("/etcdserverpb.Lease/LeaseRevoke", Etcd),
@@ -210,7 +273,10 @@ pub static CALLS: &[Call] = &[
     call("/etcdserverpb.Maintenance/HashKV", Etcd).audited(),
     call("/etcdserverpb.Maintenance/MoveLeader", Etcd).audited(),
     call("/etcdserverpb.Maintenance/Downgrade", Etcd).audited(),
-    call("/etcdserverpb.Maintenance/Snapshot", Etcd).stream().reads().audited(),
+    call("/etcdserverpb.Maintenance/Snapshot", Etcd)
+        .stream()
+        .reads()
+        .audited(),
     call("/etcdserverpb.Auth/AuthStatus", Etcd),
     call("/etcdserverpb.Auth/AuthEnable", Etcd).audited(),
     call("/etcdserverpb.Auth/AuthDisable", Etcd).audited(),
@@ -248,10 +314,18 @@ mod tests {
             calamus_proto::etcd::FILE_DESCRIPTOR_SET,
         ];
         let mut count = 0;
-        for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
-            for (service, method) in file.service.iter().flat_map(|one| one.method.iter().map(move |m| (one, m))) {
+        for file in sets
+            .into_iter()
+            .flat_map(|set| FileDescriptorSet::decode(set).unwrap().file)
+        {
+            for (service, method) in file
+                .service
+                .iter()
+                .flat_map(|one| one.method.iter().map(move |m| (one, m)))
+            {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let call = Call::find(&path).unwrap_or_else(|| panic!("{path} needs a line in the table"));
+                let call =
+                    Call::find(&path).unwrap_or_else(|| panic!("{path} needs a line in the table"));
                 // A call that waits for a lock lasts like a stream.
                 let waits = ["Lock", "Campaign"].contains(&method.name());
                 assert_eq!(call.is_stream, method.server_streaming() || waits, "{path}");
@@ -259,6 +333,9 @@ mod tests {
             }
         }
         assert_eq!(count, CALLS.len());
-        assert_eq!([Call::txn().name(), Call::get().name()], ["Kv.Txn", "Kv.Get"]);
+        assert_eq!(
+            [Call::txn().name(), Call::get().name()],
+            ["Kv.Txn", "Kv.Get"]
+        );
     }
 }

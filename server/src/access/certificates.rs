@@ -21,11 +21,21 @@ pub fn load(config: &ServeConfig) -> Result<Ports, Failure> {
     let ports = Ports::load(config)?;
     if ports.has_tls() {
         // A core file would hold the key, tokens and passwords.
-        let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+        let _ = setrlimit(
+            Resource::Core,
+            Rlimit {
+                current: Some(0),
+                maximum: Some(0),
+            },
+        );
     }
     if let Door::Marked(tls) = &*ports.own {
         // A wildcard has a better error of its own.
-        let address = config.advertise.as_ref().or(config.listen.as_ref()).map(Endpoint::host);
+        let address = config
+            .advertise
+            .as_ref()
+            .or(config.listen.as_ref())
+            .map(Endpoint::host);
         let host = address.filter(|host| !["0.0.0.0", "[::]"].contains(host));
         tls.current().check_fits(config.name.as_deref(), host)?;
     }
@@ -34,7 +44,10 @@ pub fn load(config: &ServeConfig) -> Result<Ports, Failure> {
 
 fn check_fits(material: &Material, engine: &Engine) -> Result<(), FileError> {
     let identity = engine.identity();
-    material.check_fits(Some(&identity.name), identity.advertise.rsplit_once(':').map(|(host, _)| host))
+    material.check_fits(
+        Some(&identity.name),
+        identity.advertise.rsplit_once(':').map(|(host, _)| host),
+    )
 }
 
 /// Checks the flags against the open database. Its peers' service would let any plain connection past access control.
@@ -72,7 +85,9 @@ pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) ->
 
 /// Follows one set of files. With `must_fit`, it takes up only a certificate that names that node and its host.
 async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn()) -> Infallible {
-    let Some(tls) = tls else { return std::future::pending().await };
+    let Some(tls) = tls else {
+        return std::future::pending().await;
+    };
     let (mut warned_at, mut last_error, mut repeats) = (None::<Instant>, None, 0);
     loop {
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -86,14 +101,21 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
         let reloaded = reload.await.unwrap_or(Ok(false));
         if reloaded == Ok(true) {
             let material = tls.current();
-            let expiry = material.certificate().map(calamus_tls::Certificate::expiry).unwrap_or_default();
+            let expiry = material
+                .certificate()
+                .map(calamus_tls::Certificate::expiry)
+                .unwrap_or_default();
             info!("took up the changed TLS files; the certificate {expiry}");
             changed();
             warned_at = None;
         }
         // Files are copied one by one, so only an error that stays is worth a line.
         let error = reloaded.err();
-        repeats = if error == last_error { repeats + 1_u64 } else { 0 };
+        repeats = if error == last_error {
+            repeats + 1_u64
+        } else {
+            0
+        };
         if let Some(error) = error.as_ref().filter(|_| repeats == 2) {
             warn!("keeping the earlier TLS files: {error}");
         }
@@ -102,10 +124,21 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
 }
 
 fn warn_about(material: &Material) {
-    for warning in material.files().keys().filter_map(calamus_tls::files::exposure) {
+    for warning in material
+        .files()
+        .keys()
+        .filter_map(calamus_tls::files::exposure)
+    {
         warn!("{warning}");
     }
-    if let Some(first) = material.first_to_expire().filter(|first| first.expires_soon()) {
-        warn!("the certificate of {} {}; see `calamus pki renew`", first.holder, first.expiry());
+    if let Some(first) = material
+        .first_to_expire()
+        .filter(|first| first.expires_soon())
+    {
+        warn!(
+            "the certificate of {} {}; see `calamus pki renew`",
+            first.holder,
+            first.expiry()
+        );
     }
 }

@@ -25,15 +25,33 @@ pub fn user_change(change: &mut Change) -> Option<&mut UserChange> {
 }
 
 /// Applies a change. `verifier` stands for the new password in it.
-pub fn apply(mut stored: Stored, change: &Change, verifier: Option<Verifier>) -> Result<Stored, NodeError> {
+pub fn apply(
+    mut stored: Stored,
+    change: &Change,
+    verifier: Option<Verifier>,
+) -> Result<Stored, NodeError> {
     match change {
-        Change::Enable(_) if stored.enabled => return Err(Refused("access control is on already".to_owned())),
+        Change::Enable(_) if stored.enabled => {
+            return Err(Refused("access control is on already".to_owned()));
+        }
         Change::Enable(user) => {
             if find_user(&mut stored, &user.name).is_err() {
                 add_user(&mut stored, &user.name)?;
             }
-            let add_roles = user.add_roles.iter().cloned().chain([ADMIN.to_owned()]).collect();
-            change_user(&mut stored, &UserChange { add_roles, ..user.clone() }, verifier)?;
+            let add_roles = user
+                .add_roles
+                .iter()
+                .cloned()
+                .chain([ADMIN.to_owned()])
+                .collect();
+            change_user(
+                &mut stored,
+                &UserChange {
+                    add_roles,
+                    ..user.clone()
+                },
+                verifier,
+            )?;
             stored.enabled = true;
         }
         Change::Disable(_) => (stored.enabled, stored.etcd_enabled) = (false, false),
@@ -51,7 +69,10 @@ pub fn apply(mut stored: Stored, change: &Change, verifier: Option<Verifier>) ->
         Change::RemoveRole(name) => {
             find_role(&mut stored, name)?;
             stored.roles.retain(|role| role.name != *name);
-            stored.users.iter_mut().for_each(|user| user.roles.retain(|role| role != name));
+            stored
+                .users
+                .iter_mut()
+                .for_each(|user| user.roles.retain(|role| role != name));
         }
     }
     checked(stored)
@@ -60,10 +81,13 @@ pub fn apply(mut stored: Stored, change: &Change, verifier: Option<Verifier>) ->
 /// Passes a policy that may be stored.
 pub fn checked(stored: Stored) -> Result<Stored, NodeError> {
     if stored.encoded_len() > MAX_POLICY_BYTES {
-        return Err(Refused(format!("users and roles would take more than {MAX_POLICY_BYTES} bytes; remove some")));
+        return Err(Refused(format!(
+            "users and roles would take more than {MAX_POLICY_BYTES} bytes; remove some"
+        )));
     }
     if (stored.enabled || stored.etcd_enabled) && !Policy::new(0, stored.clone()).has_manager() {
-        let text = "no user would be left who may manage users; give the role admin to another user first";
+        let text =
+            "no user would be left who may manage users; give the role admin to another user first";
         return Err(Refused(text.to_owned()));
     }
     Ok(stored)
@@ -82,33 +106,67 @@ pub fn check_name(name: &str) -> Result<(), NodeError> {
 }
 
 fn find_user<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut StoredUser, NodeError> {
-    let missing = || Refused(format!("there is no user {}; `calamus user list` shows all", quote(name.as_bytes())));
-    stored.users.iter_mut().find(|user| user.name == name).ok_or_else(missing)
+    let missing = || {
+        Refused(format!(
+            "there is no user {}; `calamus user list` shows all",
+            quote(name.as_bytes())
+        ))
+    };
+    stored
+        .users
+        .iter_mut()
+        .find(|user| user.name == name)
+        .ok_or_else(missing)
 }
 
 fn find_role<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut AccessRole, NodeError> {
     if name == ADMIN {
-        return Err(Refused(format!("the role {ADMIN} cannot be changed; create another role")));
+        return Err(Refused(format!(
+            "the role {ADMIN} cannot be changed; create another role"
+        )));
     }
-    let missing = || Refused(format!("there is no role {}; `calamus role grant` creates one", quote(name.as_bytes())));
-    stored.roles.iter_mut().find(|role| role.name == name).ok_or_else(missing)
+    let missing = || {
+        Refused(format!(
+            "there is no role {}; `calamus role grant` creates one",
+            quote(name.as_bytes())
+        ))
+    };
+    stored
+        .roles
+        .iter_mut()
+        .find(|role| role.name == name)
+        .ok_or_else(missing)
 }
 
 fn add_user(stored: &mut Stored, name: &str) -> Result<(), NodeError> {
     check_name(name)?;
-    match stored.users.binary_search_by(|user| user.name.as_str().cmp(name)) {
-        Ok(_) => Err(Refused(format!("the user {name:?} exists already; `calamus user change` changes it"))),
+    match stored
+        .users
+        .binary_search_by(|user| user.name.as_str().cmp(name))
+    {
+        Ok(_) => Err(Refused(format!(
+            "the user {name:?} exists already; `calamus user change` changes it"
+        ))),
         Err(at) => {
-            let user = StoredUser { name: name.to_owned(), ..StoredUser::default() };
+            let user = StoredUser {
+                name: name.to_owned(),
+                ..StoredUser::default()
+            };
             stored.users.insert(at, user);
             Ok(())
         }
     }
 }
 
-fn change_user(stored: &mut Stored, change: &UserChange, verifier: Option<Verifier>) -> Result<(), NodeError> {
+fn change_user(
+    stored: &mut Stored,
+    change: &UserChange,
+    verifier: Option<Verifier>,
+) -> Result<(), NodeError> {
     if verifier.is_some() && change.remove_password {
-        return Err(Invalid("a password cannot be set and removed at once".to_owned()));
+        return Err(Invalid(
+            "a password cannot be set and removed at once".to_owned(),
+        ));
     }
     for name in change.add_roles.iter().filter(|name| *name != ADMIN) {
         find_role(stored, name)?;
@@ -119,8 +177,19 @@ fn change_user(stored: &mut Stored, change: &UserChange, verifier: Option<Verifi
     user.roles.dedup();
     for name in &change.remove_roles {
         // A typo must not look like a revocation.
-        let missing = || Refused(format!("the user {:?} has no role {}", change.name, quote(name.as_bytes())));
-        user.roles.remove(user.roles.iter().position(|role| role == name).ok_or_else(missing)?);
+        let missing = || {
+            Refused(format!(
+                "the user {:?} has no role {}",
+                change.name,
+                quote(name.as_bytes())
+            ))
+        };
+        user.roles.remove(
+            user.roles
+                .iter()
+                .position(|role| role == name)
+                .ok_or_else(missing)?,
+        );
     }
     if verifier.is_some() || change.remove_password {
         (user.verifier, user.bcrypt) = (verifier, Vec::new());
@@ -135,17 +204,22 @@ fn check_rights(rights: &AccessRole) -> Result<(), NodeError> {
         .iter()
         .any(|number| !Privilege::try_from(*number).is_ok_and(|one| one != Privilege::Unspecified))
     {
-        return Err(Invalid("a privilege is unspecified, or unknown to this version".to_owned()));
+        return Err(Invalid(
+            "a privilege is unspecified, or unknown to this version".to_owned(),
+        ));
     }
     if rights.grants.len() > MAX_GRANTS {
-        return Err(Invalid(format!("a role has at most {MAX_GRANTS} grants; use prefixes")));
+        return Err(Invalid(format!(
+            "a role has at most {MAX_GRANTS} grants; use prefixes"
+        )));
     }
     for grant in &rights.grants {
         Area::of(grant).map_err(Invalid)?;
         if !(grant.read || grant.write) {
             return Err(Invalid("a grant needs read, write or both".to_owned()));
         }
-        if !(grant.tree_is_prefix && grant.tree.is_empty() || grant.tree == calamus_etcd::KEYS && !grant.tree_is_prefix)
+        if !(grant.tree_is_prefix && grant.tree.is_empty()
+            || grant.tree == calamus_etcd::KEYS && !grant.tree_is_prefix)
         {
             validate::check_tree(&grant.tree).map_err(|(_, why)| Invalid(why))?;
         }
@@ -155,20 +229,34 @@ fn check_rights(rights: &AccessRole) -> Result<(), NodeError> {
 
 fn find_grant<'a>(role: &'a mut AccessRole, wanted: &Grant) -> Option<&'a mut Grant> {
     let wanted_area = Area::of(wanted).ok()?;
-    let mut same_tree = role.grants.iter_mut().filter(|grant| grant.tree == wanted.tree);
+    let mut same_tree = role
+        .grants
+        .iter_mut()
+        .filter(|grant| grant.tree == wanted.tree);
     same_tree.find(|grant| Area::of(grant).is_ok_and(|area| area.is_same(&wanted_area)))
 }
 
 fn grant(stored: &mut Stored, rights: &AccessRole) -> Result<(), NodeError> {
     check_rights(rights)?;
     check_name(&rights.name)?;
-    if let Err(at) = stored.roles.binary_search_by(|role| role.name.cmp(&rights.name)) {
-        stored.roles.insert(at, AccessRole { name: rights.name.clone(), ..AccessRole::default() });
+    if let Err(at) = stored
+        .roles
+        .binary_search_by(|role| role.name.cmp(&rights.name))
+    {
+        stored.roles.insert(
+            at,
+            AccessRole {
+                name: rights.name.clone(),
+                ..AccessRole::default()
+            },
+        );
     }
     let role = find_role(stored, &rights.name)?;
     for wanted in &rights.grants {
         match find_grant(role, wanted) {
-            Some(grant) => (grant.read, grant.write) = (grant.read || wanted.read, grant.write || wanted.write),
+            Some(grant) => {
+                (grant.read, grant.write) = (grant.read || wanted.read, grant.write || wanted.write)
+            }
             None => role.grants.push(wanted.clone()),
         }
     }
@@ -176,7 +264,9 @@ fn grant(stored: &mut Stored, rights: &AccessRole) -> Result<(), NodeError> {
     role.privileges.sort_unstable();
     role.privileges.dedup();
     if role.grants.len() > MAX_GRANTS {
-        return Err(Refused(format!("a role has at most {MAX_GRANTS} grants; use prefixes")));
+        return Err(Refused(format!(
+            "a role has at most {MAX_GRANTS} grants; use prefixes"
+        )));
     }
     Ok(())
 }
@@ -184,17 +274,25 @@ fn grant(stored: &mut Stored, rights: &AccessRole) -> Result<(), NodeError> {
 fn revoke(role: &mut AccessRole, rights: &AccessRole) -> Result<(), NodeError> {
     check_rights(rights)?;
     let missing = |what: String| {
-        Refused(format!("the role {:?} does not have {what}; name it as `calamus role list` shows it", rights.name))
+        Refused(format!(
+            "the role {:?} does not have {what}; name it as `calamus role list` shows it",
+            rights.name
+        ))
     };
     for wanted in &rights.grants {
-        let held = find_grant(role, wanted).filter(|grant| grant.read && wanted.read || grant.write && wanted.write);
+        let held = find_grant(role, wanted)
+            .filter(|grant| grant.read && wanted.read || grant.write && wanted.write);
         let grant = held.ok_or_else(|| missing(describe_grant(wanted)))?;
         (grant.read, grant.write) = (grant.read && !wanted.read, grant.write && !wanted.write);
     }
     role.grants.retain(|grant| grant.read || grant.write);
     for privilege in rights.privileges() {
-        let at = role.privileges.iter().position(|held| *held == i32::from(privilege));
-        role.privileges.remove(at.ok_or_else(|| missing(privilege_word(privilege).to_owned()))?);
+        let at = role
+            .privileges
+            .iter()
+            .position(|held| *held == i32::from(privilege));
+        role.privileges
+            .remove(at.ok_or_else(|| missing(privilege_word(privilege).to_owned()))?);
     }
     Ok(())
 }
@@ -223,15 +321,29 @@ fn describe_grant(grant: &Grant) -> String {
         (false, tree) => format!("the tree {tree}"),
     };
     let range = grant.range.clone().unwrap_or_default();
-    let bounds = [("that begin with", &range.prefix), ("from", &range.start), ("before", &range.end)];
-    let bounds = bounds.iter().filter(|(_, key)| !key.is_empty()).map(|(word, key)| format!(" {word} {}", quote(key)));
+    let bounds = [
+        ("that begin with", &range.prefix),
+        ("from", &range.start),
+        ("before", &range.end),
+    ];
+    let bounds = bounds
+        .iter()
+        .filter(|(_, key)| !key.is_empty())
+        .map(|(word, key)| format!(" {word} {}", quote(key)));
     let keys: String = bounds.collect();
-    format!("{actions} {trees}{}{keys}", if keys.is_empty() { "" } else { ", keys" })
+    format!(
+        "{actions} {trees}{}{keys}",
+        if keys.is_empty() { "" } else { ", keys" }
+    )
 }
 
 /// The rights of a role in words, one each.
 pub fn describe_rights(role: &AccessRole) -> Vec<String> {
-    role.grants.iter().map(describe_grant).chain(role.privileges().map(|one| privilege_word(one).to_owned())).collect()
+    role.grants
+        .iter()
+        .map(describe_grant)
+        .chain(role.privileges().map(|one| privilege_word(one).to_owned()))
+        .collect()
 }
 
 /// A change in words, without its password.
@@ -239,10 +351,25 @@ pub fn describe(change: &Change) -> String {
     let name = |name: &String| quote(name.as_bytes());
     let user = |user: &UserChange| {
         let mut parts = vec![name(&user.name)];
-        parts.extend(user.password.as_ref().map(|_| "set the password".to_owned()));
-        parts.extend(user.remove_password.then(|| "remove the password".to_owned()));
-        parts.extend(user.add_roles.iter().map(|role| format!("add the role {}", name(role))));
-        parts.extend(user.remove_roles.iter().map(|role| format!("remove the role {}", name(role))));
+        parts.extend(
+            user.password
+                .as_ref()
+                .map(|_| "set the password".to_owned()),
+        );
+        parts.extend(
+            user.remove_password
+                .then(|| "remove the password".to_owned()),
+        );
+        parts.extend(
+            user.add_roles
+                .iter()
+                .map(|role| format!("add the role {}", name(role))),
+        );
+        parts.extend(
+            user.remove_roles
+                .iter()
+                .map(|role| format!("remove the role {}", name(role))),
+        );
         parts.join(", ")
     };
     match change {
@@ -251,9 +378,17 @@ pub fn describe(change: &Change) -> String {
         Change::AddUser(new) => format!("add the user {}", user(new)),
         Change::ChangeUser(changed) => format!("change the user {}", user(changed)),
         Change::RemoveUser(removed) => format!("remove the user {}", name(removed)),
-        Change::Grant(role) => format!("grant to the role {}: {}", name(&role.name), describe_rights(role).join("; ")),
+        Change::Grant(role) => format!(
+            "grant to the role {}: {}",
+            name(&role.name),
+            describe_rights(role).join("; ")
+        ),
         Change::Revoke(role) => {
-            format!("revoke from the role {}: {}", name(&role.name), describe_rights(role).join("; "))
+            format!(
+                "revoke from the role {}: {}",
+                name(&role.name),
+                describe_rights(role).join("; ")
+            )
         }
         Change::RemoveRole(removed) => format!("remove the role {}", name(removed)),
     }
@@ -265,19 +400,30 @@ mod tests {
 
     fn user(name: &str, add: &[&str], remove: &[&str]) -> UserChange {
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        UserChange { name: name.to_owned(), add_roles: owned(add), remove_roles: owned(remove), ..Default::default() }
+        UserChange {
+            name: name.to_owned(),
+            add_roles: owned(add),
+            remove_roles: owned(remove),
+            ..Default::default()
+        }
     }
 
     fn run(changes: &[Change]) -> Result<Stored, String> {
         changes
             .iter()
-            .try_fold(Stored::default(), |stored, change| apply(stored, change, None))
+            .try_fold(Stored::default(), |stored, change| {
+                apply(stored, change, None)
+            })
             .map_err(|e| e.to_string())
     }
 
     #[test]
     fn no_change_removes_the_last_manager() {
-        let keys = AccessRole { name: "keys".into(), privileges: vec![Privilege::Users.into()], ..Default::default() };
+        let keys = AccessRole {
+            name: "keys".into(),
+            privileges: vec![Privilege::Users.into()],
+            ..Default::default()
+        };
         let handed_over = [
             Change::Enable(user("ann", &[], &[])),
             Change::Grant(keys.clone()),
@@ -300,17 +446,35 @@ mod tests {
     #[test]
     fn a_revocation_that_takes_nothing_away_is_an_error() {
         let role = |name: &str, tree: &str, read, write| {
-            let grants = vec![Grant { read, write, tree: tree.to_owned(), ..Grant::default() }];
-            AccessRole { name: name.to_owned(), grants, privileges: Vec::new() }
+            let grants = vec![Grant {
+                read,
+                write,
+                tree: tree.to_owned(),
+                ..Grant::default()
+            }];
+            AccessRole {
+                name: name.to_owned(),
+                grants,
+                privileges: Vec::new(),
+            }
         };
-        let granted = [Change::Grant(role("app", "t", true, false)), Change::Grant(role("app", "t", false, true))];
+        let granted = [
+            Change::Grant(role("app", "t", true, false)),
+            Change::Grant(role("app", "t", false, true)),
+        ];
         let after = |change| run(&[&granted[..], &[change]].concat());
         let left = after(Change::Revoke(role("app", "t", false, true))).unwrap();
         assert_eq!(describe_rights(&left.roles[0]), ["read the tree \"t\""]);
         for (wrong, words) in [
-            (Change::Revoke(role("app", "u", true, true)), "does not have read and write the tree"),
+            (
+                Change::Revoke(role("app", "u", true, true)),
+                "does not have read and write the tree",
+            ),
             (Change::Revoke(role("other", "t", true, true)), "no role"),
-            (Change::Grant(role(ADMIN, "t", true, true)), "cannot be changed"),
+            (
+                Change::Grant(role(ADMIN, "t", true, true)),
+                "cannot be changed",
+            ),
             (Change::Grant(role("app", "$auth", true, true)), "system"),
             (Change::AddUser(user("ann", &["ap"], &[])), "no role"),
             (Change::AddUser(user("ann", &[], &["app"])), "has no role"),

@@ -24,7 +24,10 @@ use crate::peer::clock;
 
 /// The token of a request: in `token`, or in `authorization` with or without `Bearer`.
 pub fn token_of(headers: &HeaderMap) -> Option<&[u8]> {
-    let value = headers.get("token").or_else(|| headers.get(TOKEN_METADATA))?.as_bytes();
+    let value = headers
+        .get("token")
+        .or_else(|| headers.get(TOKEN_METADATA))?
+        .as_bytes();
     Some(value.strip_prefix(b"Bearer ").unwrap_or(value)).filter(|token| !token.is_empty())
 }
 
@@ -37,16 +40,29 @@ pub struct Visit {
 }
 
 impl Visit {
-    pub fn new(access: &Arc<Access>, caller: &Caller, from: IpAddr, headers: &HeaderMap) -> Arc<Visit> {
+    pub fn new(
+        access: &Arc<Access>,
+        caller: &Caller,
+        from: IpAddr,
+        headers: &HeaderMap,
+    ) -> Arc<Visit> {
         let has_bad_token = match caller.who() {
             Who::Token(token) => token.claims.expires_micros <= clock::now_micros(),
             _ => token_of(headers).is_some(),
         };
-        Arc::new(Visit { access: access.clone(), caller: caller.clone(), from, has_bad_token })
+        Arc::new(Visit {
+            access: access.clone(),
+            caller: caller.clone(),
+            from,
+            has_bad_token,
+        })
     }
 
     /// The caller's user, or `None` if it may do anything.
-    pub fn user<'a>(&self, policy: &'a Policy) -> Result<Option<(&'a StoredUser, &'a Rights)>, Status> {
+    pub fn user<'a>(
+        &self,
+        policy: &'a Policy,
+    ) -> Result<Option<(&'a StoredUser, &'a Rights)>, Status> {
         let is_on = policy.guards_etcd();
         let user = match self.caller.who() {
             Who::Node(_) => return Ok(None),
@@ -54,16 +70,22 @@ impl Visit {
             Who::Certificate(_) if !is_on => return Ok(None),
             _ if self.has_bad_token => Err((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),
             Who::Anonymous => Err((reason::NOT_SIGNED_IN, Refusal::USER_EMPTY)),
-            Who::Certificate(name) => policy.user(name).ok_or((reason::UNKNOWN_USER, Refusal::DENIED)),
-            Who::Token(token) => policy.holder_of(token).ok_or((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),
+            Who::Certificate(name) => policy
+                .user(name)
+                .ok_or((reason::UNKNOWN_USER, Refusal::DENIED)),
+            Who::Token(token) => policy
+                .holder_of(token)
+                .ok_or((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),
         };
-        user.map(|user| Some(user).filter(|_| is_on)).map_err(|(reason, refusal)| self.refuse(reason, refusal))
+        user.map(|user| Some(user).filter(|_| is_on))
+            .map_err(|(reason, refusal)| self.refuse(reason, refusal))
     }
 
     /// Records a refusal in the audit log.
     pub fn refuse(&self, reason: &'static str, refusal: Refusal) -> Status {
         let status = Status::from(refusal);
-        self.caller.refuse(TxnError::invalid(reason, status.message()));
+        self.caller
+            .refuse(TxnError::invalid(reason, status.message()));
         status
     }
 }
@@ -75,7 +97,9 @@ impl Visitor for Visit {
         }
         let policy = self.access.policy().map_err(status_of)?;
         match self.user(&policy)? {
-            Some((_, rights)) if !allows(rights) => Err(self.refuse(reason::PERMISSION_DENIED, Refusal::DENIED)),
+            Some((_, rights)) if !allows(rights) => {
+                Err(self.refuse(reason::PERMISSION_DENIED, Refusal::DENIED))
+            }
             _ => Ok(policy.version()),
         }
     }
@@ -95,17 +119,33 @@ impl Visitor for Visit {
 
 /// The keys of a span that is not empty.
 pub fn range_of(span: &Span) -> Range {
-    Range { start: span.start.clone(), end: span.end.clone().unwrap_or_default(), ..Range::default() }
+    Range {
+        start: span.start.clone(),
+        end: span.end.clone().unwrap_or_default(),
+        ..Range::default()
+    }
 }
 
 impl Rights {
     fn covers(&self, action: Action, span: &Span) -> bool {
         // No key is below the zero byte, which is how etcd's clients say "all keys".
-        let start = if span.start.is_empty() { bytes::Bytes::from_static(&[0]) } else { span.start.clone() };
+        let start = if span.start.is_empty() {
+            bytes::Bytes::from_static(&[0])
+        } else {
+            span.start.clone()
+        };
         if span.is_empty() || span.range_end().is_empty() {
             return self.key(action, KEYS, &start).is_ok();
         }
-        self.range(action, KEYS, Some(&Range { start, ..range_of(span) })).is_ok()
+        self.range(
+            action,
+            KEYS,
+            Some(&Range {
+                start,
+                ..range_of(span)
+            }),
+        )
+        .is_ok()
     }
 }
 

@@ -57,7 +57,10 @@ impl Hashers {
         from: IpAddr,
         work: impl FnOnce(&Turn) -> T + Send + 'static,
     ) -> Result<T, TxnError> {
-        let turn = Turn { queue: self.queue(), arrived_at: Instant::now() };
+        let turn = Turn {
+            queue: self.queue(),
+            arrived_at: Instant::now(),
+        };
         let place = turn.queue.places_of(from).acquire_owned().await;
         let hasher = turn.queue.hashers.clone().acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
@@ -65,7 +68,9 @@ impl Hashers {
             drop((hasher, place));
             result
         });
-        done.await.map_err(|_| TxnError::not_committed(reason::STOPPING, "this node is stopping; use another node"))
+        done.await.map_err(|_| {
+            TxnError::not_committed(reason::STOPPING, "this node is stopping; use another node")
+        })
     }
 
     fn queue(&self) -> Arc<Queue> {
@@ -90,7 +95,10 @@ impl Queue {
         if places.len() == places.capacity() {
             places.retain(|_, place| Arc::strong_count(place) > 1);
         }
-        places.entry(from).or_insert_with(|| Arc::new(Semaphore::new(HASHERS))).clone()
+        places
+            .entry(from)
+            .or_insert_with(|| Arc::new(Semaphore::new(HASHERS)))
+            .clone()
     }
 }
 
@@ -98,14 +106,20 @@ impl Turn {
     /// The token of a sign-in that has succeeded with this `secret` since this one arrived.
     pub fn shared(&self, user: &str, secret: &[u8]) -> Option<Issued> {
         let proofs = self.queue.proofs.lock();
-        let proof = proofs.get(user).filter(|proof| proof.found_at >= self.arrived_at)?;
+        let proof = proofs
+            .get(user)
+            .filter(|proof| proof.found_at >= self.arrived_at)?;
         hmac::verify(&self.queue.key, secret, proof.fingerprint.as_ref()).ok()?;
         Some(proof.issued.clone())
     }
 
     /// Offers a token to the sign-ins that wait now.
     pub fn share(&self, user: &str, secret: &[u8], issued: Issued) {
-        let proof = Proof { fingerprint: hmac::sign(&self.queue.key, secret), found_at: Instant::now(), issued };
+        let proof = Proof {
+            fingerprint: hmac::sign(&self.queue.key, secret),
+            found_at: Instant::now(),
+            issued,
+        };
         self.queue.proofs.lock().insert(user.to_owned(), proof);
     }
 }
@@ -117,13 +131,22 @@ mod tests {
     #[test]
     fn only_the_same_secret_of_a_waiting_sign_in_shares_a_token() {
         let hashers = Hashers::default();
-        let waiting = Turn { queue: hashers.queue(), arrived_at: Instant::now() };
-        let issued = Issued { token: "t".to_owned(), expires_micros: 1 };
+        let waiting = Turn {
+            queue: hashers.queue(),
+            arrived_at: Instant::now(),
+        };
+        let issued = Issued {
+            token: "t".to_owned(),
+            expires_micros: 1,
+        };
         waiting.share("ann", b"right", issued.clone());
         assert_eq!(waiting.shared("ann", b"right"), Some(issued));
         assert_eq!(waiting.shared("ann", b"wrong"), None);
         assert_eq!(waiting.shared("bob", b"right"), None);
-        let later = Turn { queue: hashers.queue(), arrived_at: Instant::now() + std::time::Duration::from_millis(1) };
+        let later = Turn {
+            queue: hashers.queue(),
+            arrived_at: Instant::now() + std::time::Duration::from_millis(1),
+        };
         assert_eq!(later.shared("ann", b"right"), None);
         drop((waiting, later));
         assert!(hashers.queue().proofs.lock().is_empty());
@@ -137,7 +160,9 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let hash = |host: u8| {
             let order = order.clone();
-            Box::pin(hashers.run(IpAddr::from([10, 0, 0, host]), move |_| order.lock().push(host)))
+            Box::pin(hashers.run(IpAddr::from([10, 0, 0, host]), move |_| {
+                order.lock().push(host)
+            }))
         };
         let mut waiting: Vec<_> = [1; 20].into_iter().chain([2]).map(hash).collect();
         for one in &mut waiting {
@@ -147,6 +172,9 @@ mod tests {
         let mut all_busy = all_busy;
         drop(all_busy.split(1));
         futures::future::try_join_all(waiting).await.unwrap();
-        assert_eq!(order.lock().iter().position(|host| *host == 2), Some(HASHERS));
+        assert_eq!(
+            order.lock().iter().position(|host| *host == 2),
+            Some(HASHERS)
+        );
     }
 }

@@ -91,7 +91,13 @@ pub struct Access {
 }
 
 impl Access {
-    pub fn new(node: &Node, ports: Ports, audit: Audit, config: &SecurityConfig, beyond_loopback: bool) -> Arc<Self> {
+    pub fn new(
+        node: &Node,
+        ports: Ports,
+        audit: Audit,
+        config: &SecurityConfig,
+        beyond_loopback: bool,
+    ) -> Arc<Self> {
         let tls = ports.identifying_tls().cloned();
         Arc::new(Access {
             node: node.clone(),
@@ -102,14 +108,23 @@ impl Access {
             has_been_ready: AtomicBool::new(false),
             cached: Mutex::default(),
             changed: Arc::default(),
-            sign_ins: SignIns::new(node.engine().identity().cluster_id, Duration::from_secs(config.token_s.into())),
+            sign_ins: SignIns::new(
+                node.engine().identity().cluster_id,
+                Duration::from_secs(config.token_s.into()),
+            ),
             audit,
         })
     }
 
     /// A node without TLS and without an audit log.
     pub fn plain(node: &Node) -> Arc<Self> {
-        Access::new(node, Ports::default(), Audit::default(), &SecurityConfig::default(), false)
+        Access::new(
+            node,
+            Ports::default(),
+            Audit::default(),
+            &SecurityConfig::default(),
+            false,
+        )
     }
 
     pub fn ports(&self) -> &Ports {
@@ -142,7 +157,10 @@ impl Access {
 
     /// Fails while this node may lack the policy only because it is new. Call it before [`Self::policy`].
     fn check_caught_up(&self) -> Result<(), TxnError> {
-        if self.allow_plain || self.has_been_ready.load(Ordering::Acquire) || self.policy()?.guards_etcd() {
+        if self.allow_plain
+            || self.has_been_ready.load(Ordering::Acquire)
+            || self.policy()?.guards_etcd()
+        {
             return Ok(());
         }
         let text = "this node has not caught up with its cluster, so it does not know the users yet; use another node";
@@ -179,7 +197,10 @@ impl Access {
     /// This node's part of the cluster status.
     pub fn status(&self) -> Security {
         let materials: Vec<_> = self.ports.all_tls().map(Tls::current).collect();
-        let first = materials.iter().filter_map(|material| material.first_to_expire()).min_by_key(|one| one.expires);
+        let first = materials
+            .iter()
+            .filter_map(|material| material.first_to_expire())
+            .min_by_key(|one| one.expires);
         let tls = match (self.ports.own.tls(), self.allow_plain) {
             (None, _) => security::Tls::Off,
             (Some(_), true) => security::Tls::Optional,
@@ -188,9 +209,18 @@ impl Access {
         Security {
             tls: tls.into(),
             exposed: self.listens_beyond_loopback && self.allow_plain,
-            access_control: self.tls.is_some() && self.policy().is_ok_and(|policy| self.is_on(&policy)),
-            expires_at: first.map(|first| first.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()),
-            expires_first: first.map(|first| first.holder.to_string()).unwrap_or_default(),
+            access_control: self.tls.is_some()
+                && self.policy().is_ok_and(|policy| self.is_on(&policy)),
+            expires_at: first.map(|first| {
+                first
+                    .expires
+                    .duration_since(UNIX_EPOCH)
+                    .unwrap_or_default()
+                    .as_secs()
+            }),
+            expires_first: first
+                .map(|first| first.holder.to_string())
+                .unwrap_or_default(),
         }
     }
 }

@@ -40,32 +40,52 @@ impl Verifier {
     pub fn of(password: &str) -> Verifier {
         let salted = Verifier::matching_nothing();
         let key = salted.derive(password).expect("the parameters are valid");
-        Verifier { public_key: key.public_key().as_ref().to_vec(), ..salted }
+        Verifier {
+            public_key: key.public_key().as_ref().to_vec(),
+            ..salted
+        }
     }
 
     /// Stands in for a user who has no password or does not exist, so that the answer takes as long.
     pub fn matching_nothing() -> Verifier {
-        let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>()).expect("a seed has 32 bytes");
-        let (salt, public_key) = (rand::random::<[u8; 16]>().to_vec(), key.public_key().as_ref().to_vec());
-        Verifier { memory_kib: MEMORY_KIB, passes: PASSES, salt, public_key }
+        let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>())
+            .expect("a seed has 32 bytes");
+        let (salt, public_key) = (
+            rand::random::<[u8; 16]>().to_vec(),
+            key.public_key().as_ref().to_vec(),
+        );
+        Verifier {
+            memory_kib: MEMORY_KIB,
+            passes: PASSES,
+            salt,
+            public_key,
+        }
     }
 
     fn derive(&self, password: &str) -> Option<Ed25519KeyPair> {
         let mut seed = [0; 32];
         let params = Params::new(self.memory_kib, self.passes, 1, Some(seed.len())).ok()?;
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        argon2.hash_password_into(password.as_bytes(), &self.salt, &mut seed).ok()?;
+        argon2
+            .hash_password_into(password.as_bytes(), &self.salt, &mut seed)
+            .ok()?;
         Ed25519KeyPair::from_seed_unchecked(&seed).ok()
     }
 
     /// Returns a token if the password is right. Takes tens of milliseconds.
     pub fn sign_in(&self, password: &str, claims: &Claims, cluster: ClusterId) -> Option<String> {
-        let key = self.derive(password).filter(|key| key.public_key().as_ref() == self.public_key)?;
-        Some(hex::encode([key.sign(&claims.signed(cluster)).as_ref(), &claims.encode()].concat()))
+        let key = self
+            .derive(password)
+            .filter(|key| key.public_key().as_ref() == self.public_key)?;
+        Some(hex::encode(
+            [key.sign(&claims.signed(cluster)).as_ref(), &claims.encode()].concat(),
+        ))
     }
 
     pub fn has_signed(&self, claims: &Claims, cluster: ClusterId, signature: &[u8]) -> bool {
-        UnparsedPublicKey::new(&ED25519, &self.public_key).verify(&claims.signed(cluster), signature).is_ok()
+        UnparsedPublicKey::new(&ED25519, &self.public_key)
+            .verify(&claims.signed(cluster), signature)
+            .is_ok()
     }
 }
 
@@ -73,7 +93,8 @@ impl Verifier {
 pub fn bcrypt_of(password: &str) -> Vec<u8> {
     const ETCD_COST: u32 = 10;
     let hash = bcrypt::non_truncating_hash_with_salt(password, ETCD_COST, rand::random());
-    hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA).into_bytes()).unwrap_or_default()
+    hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA).into_bytes())
+        .unwrap_or_default()
 }
 
 pub fn matches_bcrypt(password: &str, hash: &[u8]) -> bool {
@@ -94,7 +115,13 @@ impl Claims {
         let (signature, rest) = bytes.split_first_chunk()?;
         let (expiry, user) = rest.split_first_chunk()?;
         let user = String::from_utf8(user.to_vec()).ok()?;
-        Some((Claims { user, expires_micros: u64::from_be_bytes(*expiry) }, *signature))
+        Some((
+            Claims {
+                user,
+                expires_micros: u64::from_be_bytes(*expiry),
+            },
+            *signature,
+        ))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -102,7 +129,12 @@ impl Claims {
     }
 
     fn signed(&self, cluster: ClusterId) -> Vec<u8> {
-        [&b"calamus token 1\0"[..], &cluster.0.to_be_bytes(), &self.encode()].concat()
+        [
+            &b"calamus token 1\0"[..],
+            &cluster.0.to_be_bytes(),
+            &self.encode(),
+        ]
+        .concat()
     }
 }
 
@@ -113,20 +145,32 @@ mod tests {
     #[test]
     fn a_token_holds_only_unchanged_for_its_password_and_cluster() {
         let (verifier, cluster) = (Verifier::of("open sesame"), ClusterId(7));
-        let claims = Claims { user: "ann".to_owned(), expires_micros: 5 };
+        let claims = Claims {
+            user: "ann".to_owned(),
+            expires_micros: 5,
+        };
         assert_eq!(verifier.sign_in("open sesame ", &claims, cluster), None);
         let token = verifier.sign_in("open sesame", &claims, cluster).unwrap();
         let holds = |verifier: &Verifier, cluster, token: &[u8]| {
-            Claims::parse(token).is_some_and(|(claims, signature)| verifier.has_signed(&claims, cluster, &signature))
+            Claims::parse(token).is_some_and(|(claims, signature)| {
+                verifier.has_signed(&claims, cluster, &signature)
+            })
         };
         assert!(holds(&verifier, cluster, token.as_bytes()));
-        assert!(!holds(&verifier, ClusterId(8), token.as_bytes()), "a restored copy is another cluster");
-        assert!(!holds(&Verifier::of("open sesame"), cluster, token.as_bytes()), "the same password, set again");
+        assert!(
+            !holds(&verifier, ClusterId(8), token.as_bytes()),
+            "a restored copy is another cluster"
+        );
+        assert!(
+            !holds(&Verifier::of("open sesame"), cluster, token.as_bytes()),
+            "the same password, set again"
+        );
         for at in 0..token.len() {
             let mut changed = token.clone().into_bytes();
             changed[at] = if changed[at] == b'0' { b'1' } else { b'0' };
             assert!(
-                !holds(&verifier, cluster, &changed) && !holds(&verifier, cluster, &token.as_bytes()[..at]),
+                !holds(&verifier, cluster, &changed)
+                    && !holds(&verifier, cluster, &token.as_bytes()[..at]),
                 "{at}"
             );
         }
@@ -135,7 +179,10 @@ mod tests {
     /// Stored verifiers must keep working. The key is from PyPI's argon2-cffi and cryptography.
     #[test]
     fn the_derivation_is_argon2id_and_ed25519() {
-        let verifier = Verifier { salt: b"sixteen byte sal".to_vec(), ..Verifier::matching_nothing() };
+        let verifier = Verifier {
+            salt: b"sixteen byte sal".to_vec(),
+            ..Verifier::matching_nothing()
+        };
         assert_eq!(
             hex::encode(verifier.derive("open sesame").unwrap().public_key()),
             "d9e0e6b6f080cef363ea52cfad6e46e0258360fa9bab84977a2fcda52816d092"

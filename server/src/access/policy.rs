@@ -10,7 +10,9 @@ use calamus_engine::ReadTxn;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
-use calamus_proto::v1::{AccessRole, Grant, Guard, Operation, Privilege, Put, TxnRequest, VersionCompare};
+use calamus_proto::v1::{
+    AccessRole, Grant, Guard, Operation, Privilege, Put, TxnRequest, VersionCompare,
+};
 use calamus_replication::error::{TxnError, reason};
 use prost::Message;
 
@@ -54,24 +56,50 @@ pub struct StoredUser {
 impl Stored {
     /// All roles, starting with [`ADMIN`].
     pub fn all_roles(&self) -> Vec<AccessRole> {
-        let everything = Grant { read: true, write: true, tree_is_prefix: true, ..Grant::default() };
-        let privileges = [Privilege::Status, Privilege::Backup, Privilege::Membership, Privilege::Users];
+        let everything = Grant {
+            read: true,
+            write: true,
+            tree_is_prefix: true,
+            ..Grant::default()
+        };
+        let privileges = [
+            Privilege::Status,
+            Privilege::Backup,
+            Privilege::Membership,
+            Privilege::Users,
+        ];
         let admin = AccessRole {
             name: ADMIN.to_owned(),
             grants: vec![everything],
             privileges: privileges.map(i32::from).into(),
         };
-        [admin].into_iter().chain(self.roles.iter().cloned()).collect()
+        [admin]
+            .into_iter()
+            .chain(self.roles.iter().cloned())
+            .collect()
     }
 
     /// The transaction that stores this, if the stored policy still has `version`.
     pub fn replace(&self, version: u64) -> TxnRequest {
-        let unchanged = Condition::Version(VersionCompare { operator: Operator::Equal.into(), version });
-        let put =
-            Put { tree: TREE.to_owned(), key: KEY.into(), value: self.encode_to_vec().into(), tree_must_exist: false };
+        let unchanged = Condition::Version(VersionCompare {
+            operator: Operator::Equal.into(),
+            version,
+        });
+        let put = Put {
+            tree: TREE.to_owned(),
+            key: KEY.into(),
+            value: self.encode_to_vec().into(),
+            tree_must_exist: false,
+        };
         TxnRequest {
-            guards: vec![Guard { tree: TREE.to_owned(), key: KEY.into(), condition: Some(unchanged) }],
-            operations: vec![Operation { kind: Some(Kind::Put(put)) }],
+            guards: vec![Guard {
+                tree: TREE.to_owned(),
+                key: KEY.into(),
+                condition: Some(unchanged),
+            }],
+            operations: vec![Operation {
+                kind: Some(Kind::Put(put)),
+            }],
             ..TxnRequest::default()
         }
     }
@@ -90,32 +118,59 @@ pub struct Policy {
 impl Policy {
     pub fn new(version: u64, stored: Stored) -> Policy {
         let prepare = |role: AccessRole| {
-            let areas: Arc<[Area]> = role.grants.iter().filter_map(|grant| Area::of(grant).ok()).collect();
-            (role.name.clone(), (areas, role.privileges().collect::<Vec<_>>()))
+            let areas: Arc<[Area]> = role
+                .grants
+                .iter()
+                .filter_map(|grant| Area::of(grant).ok())
+                .collect();
+            (
+                role.name.clone(),
+                (areas, role.privileges().collect::<Vec<_>>()),
+            )
         };
         let roles: HashMap<_, _> = stored.all_roles().into_iter().map(prepare).collect();
         let rights = |user: &StoredUser| {
-            let (areas, privileges): (Vec<_>, Vec<_>) =
-                user.roles.iter().filter_map(|name| roles.get(name).cloned()).unzip();
+            let (areas, privileges): (Vec<_>, Vec<_>) = user
+                .roles
+                .iter()
+                .filter_map(|name| roles.get(name).cloned())
+                .unzip();
             Rights::new(areas, privileges.concat())
         };
-        let users = stored.users.iter().enumerate().map(|(at, user)| (user.name.clone(), (at, rights(user)))).collect();
-        Policy { version, stored, users }
+        let users = stored
+            .users
+            .iter()
+            .enumerate()
+            .map(|(at, user)| (user.name.clone(), (at, rights(user))))
+            .collect();
+        Policy {
+            version,
+            stored,
+            users,
+        }
     }
 
     /// Reads the policy of a snapshot, unless it has the version `known`.
     pub fn read_unless(snapshot: &ReadTxn, known: u64) -> Result<Option<Policy>, TxnError> {
         let unreadable = |error: &dyn std::fmt::Display| {
-            let text = format!("this node cannot read the users and roles: {error}; use another node");
+            let text =
+                format!("this node cannot read the users and roles: {error}; use another node");
             TxnError::not_committed(reason::STORAGE, text)
         };
-        let entry = snapshot.get(TREE, KEY).map_err(|error| unreadable(&error))?;
+        let entry = snapshot
+            .get(TREE, KEY)
+            .map_err(|error| unreadable(&error))?;
         let version = entry.as_ref().map_or(0, |entry| entry.version.0);
         if version == known {
             return Ok(None);
         }
-        let bytes = entry.map_or(Ok(Vec::new()), |entry| entry.value.to_vec()).map_err(|error| unreadable(&error))?;
-        Ok(Some(Policy::new(version, Stored::decode(&bytes[..]).map_err(|error| unreadable(&error))?)))
+        let bytes = entry
+            .map_or(Ok(Vec::new()), |entry| entry.value.to_vec())
+            .map_err(|error| unreadable(&error))?;
+        Ok(Some(Policy::new(
+            version,
+            Stored::decode(&bytes[..]).map_err(|error| unreadable(&error))?,
+        )))
     }
 
     pub fn version(&self) -> u64 {
@@ -133,8 +188,13 @@ impl Policy {
 
     /// The user of a token, unless the password has changed.
     pub fn holder_of(&self, token: &Token) -> Option<(&StoredUser, &Rights)> {
-        let has_key = |user: &StoredUser| user.verifier.as_ref().is_some_and(|v| v.public_key == token.public_key);
-        self.user(&token.claims.user).filter(|(user, _)| has_key(user))
+        let has_key = |user: &StoredUser| {
+            user.verifier
+                .as_ref()
+                .is_some_and(|v| v.public_key == token.public_key)
+        };
+        self.user(&token.claims.user)
+            .filter(|(user, _)| has_key(user))
     }
 
     pub fn stored(&self) -> &Stored {
@@ -142,11 +202,15 @@ impl Policy {
     }
 
     pub fn user(&self, name: &str) -> Option<(&StoredUser, &Rights)> {
-        self.users.get(name).map(|(at, rights)| (&self.stored.users[*at], rights))
+        self.users
+            .get(name)
+            .map(|(at, rights)| (&self.stored.users[*at], rights))
     }
 
     /// Whether any user may manage users.
     pub fn has_manager(&self) -> bool {
-        self.users.values().any(|(_, rights)| rights.has(Privilege::Users).is_ok())
+        self.users
+            .values()
+            .any(|(_, rights)| rights.has(Privilege::Users).is_ok())
     }
 }

@@ -82,7 +82,9 @@ impl Door {
     pub fn tls(&self) -> Option<&Tls> {
         match self {
             Door::Open => None,
-            Door::Encrypted { tls, .. } | Door::Marked(tls) | Door::Peers(PeerDoor { tls, .. }) => Some(tls),
+            Door::Encrypted { tls, .. } | Door::Marked(tls) | Door::Peers(PeerDoor { tls, .. }) => {
+                Some(tls)
+            }
             Door::Clients(door) => door.tls.as_ref(),
         }
     }
@@ -122,31 +124,57 @@ impl Ports {
         let mut rules = Rules::default();
         rules.protocols = protocols.clone();
         rules.allowed_hosts = items(&flags.client_cert_allowed_hostname);
-        let client_tls = flags.files()?.map(|files| Tls::load_for(files, Duty::Server, rules)).transpose()?;
-        let clients = ClientDoor { tls: client_tls.clone(), allows_plain: false, names_users: flags.client_cert_auth };
+        let client_tls = flags
+            .files()?
+            .map(|files| Tls::load_for(files, Duty::Server, rules))
+            .transpose()?;
+        let clients = ClientDoor {
+            tls: client_tls.clone(),
+            allows_plain: false,
+            names_users: flags.client_cert_auth,
+        };
 
         let own = Arc::new(own_door(config, &protocols, &clients)?);
         let allows_plain = config.security.allow_plain;
-        let mut ports = Ports { own, client_tls, protocols, allows_plain, ..Ports::default() };
+        let mut ports = Ports {
+            own,
+            client_tls,
+            protocols,
+            allows_plain,
+            ..Ports::default()
+        };
         ports.etcd = ports.etcd_ports(Urls::of(&config.etcd.etcd_listen), &clients)?;
         for url in Urls::of(&config.monitoring.metrics_listen) {
-            let tls = if url.scheme == Some(Scheme::Https) { Some(ports.tls_for(url)?.clone()) } else { None };
+            let tls = if url.scheme == Some(Scheme::Https) {
+                Some(ports.tls_for(url)?.clone())
+            } else {
+                None
+            };
             ports.metrics.push((url.address.clone(), tls));
         }
 
         let metrics_have_tls = ports.metrics.iter().any(|(_, tls)| tls.is_some());
-        if ports.client_tls.is_some() && ports.etcd.is_empty() && (config.etcd.is_on() || !metrics_have_tls) {
+        if ports.client_tls.is_some()
+            && ports.etcd.is_empty()
+            && (config.etcd.is_on() || !metrics_have_tls)
+        {
             let next = "add --etcd-listen; the node's own port takes --certs, or --peer-cert-file";
-            return Err(misfit("--cert-file protects only the addresses of --etcd-listen, which is not set", next));
+            return Err(misfit(
+                "--cert-file protects only the addresses of --etcd-listen, which is not set",
+                next,
+            ));
         }
         let clients_have_tls = ports.etcd.iter().any(|port| port.door.tls().is_some());
-        ports.hides_etcd = clients_have_tls && ports.identifying_tls().is_none() && !config.etcd.etcd;
+        ports.hides_etcd =
+            clients_have_tls && ports.identifying_tls().is_none() && !config.etcd.etcd;
         Ok(ports)
     }
 
     /// The files by which the own port tells its callers apart. Without them, it trusts all.
     pub fn identifying_tls(&self) -> Option<&Tls> {
-        self.own.tls().filter(|_| !matches!(*self.own, Door::Encrypted { .. }))
+        self.own
+            .tls()
+            .filter(|_| !matches!(*self.own, Door::Encrypted { .. }))
     }
 
     /// Every set of files.
@@ -160,20 +188,31 @@ impl Ports {
 
     /// The scheme with which peers call each other.
     pub fn own_scheme(&self) -> Scheme {
-        if self.own.tls().is_none() || self.allows_plain { Scheme::Http } else { Scheme::Https }
+        if self.own.tls().is_none() || self.allows_plain {
+            Scheme::Http
+        } else {
+            Scheme::Https
+        }
     }
 
     /// How this node connects to its peers.
     pub fn dialer(&self) -> Dialer {
         let dialer = self.own.tls().cloned().map(Dialer::new).unwrap_or_default();
-        if self.allows_plain { dialer.or_plain() } else { dialer }
+        if self.allows_plain {
+            dialer.or_plain()
+        } else {
+            dialer
+        }
     }
 
     /// The files for an address with `https://`.
     fn tls_for(&self, url: &Url) -> Result<&Tls, Failure> {
         match (&self.client_tls, &*self.own) {
             (Some(tls), _) | (None, Door::Marked(tls)) => Ok(tls),
-            _ => Err(misfit(format!("{url} has no certificate"), "add --cert-file and --key-file, or use http://")),
+            _ => Err(misfit(
+                format!("{url} has no certificate"),
+                "add --cert-file and --key-file, or use http://",
+            )),
         }
     }
 
@@ -182,14 +221,22 @@ impl Ports {
         let mut ports: Vec<EtcdPort> = Vec::new();
         for url in urls {
             let mut port = self.etcd_port(url, clients)?;
-            let is_same = |other: &&mut EtcdPort| other.address == url.address && url.address.port() != 0;
+            let is_same =
+                |other: &&mut EtcdPort| other.address == url.address && url.address.port() != 0;
             let Some(earlier) = ports.iter_mut().find(is_same) else {
                 ports.push(port);
                 continue;
             };
             if earlier.allows_plain != port.allows_plain && clients.tls.is_some() {
-                port.door = Arc::new(Door::Clients(ClientDoor { allows_plain: true, ..clients.clone() }));
-                *earlier = EtcdPort { scheme: Scheme::Https, allows_plain: true, ..port };
+                port.door = Arc::new(Door::Clients(ClientDoor {
+                    allows_plain: true,
+                    ..clients.clone()
+                }));
+                *earlier = EtcdPort {
+                    scheme: Scheme::Https,
+                    allows_plain: true,
+                    ..port
+                };
             }
         }
         Ok(ports)
@@ -201,7 +248,12 @@ impl Ports {
         }
         let port = |door, scheme| {
             let allows_plain = scheme == Scheme::Http;
-            Ok(EtcdPort { address: url.address.clone(), door, scheme, allows_plain })
+            Ok(EtcdPort {
+                address: url.address.clone(),
+                door,
+                scheme,
+                allows_plain,
+            })
         };
         let asks_for_plain = url.scheme == Some(Scheme::Http);
         if clients.tls.is_some() && !asks_for_plain {
@@ -209,19 +261,31 @@ impl Ports {
         }
         if matches!(*self.own, Door::Marked(_)) || !self.has_tls() {
             if asks_for_plain && self.own_scheme() == Scheme::Https {
-                warn!("{url} requires TLS like every port of a node with --certs; write it with https://");
+                warn!(
+                    "{url} requires TLS like every port of a node with --certs; write it with https://"
+                );
             }
             return port(self.own.clone(), self.own_scheme());
         }
         if clients.tls.is_some() {
-            warn!("{url} has no TLS, and asks for no certificate: --cert-file applies only to https://");
+            warn!(
+                "{url} has no TLS, and asks for no certificate: --cert-file applies only to https://"
+            );
         }
-        let plain = ClientDoor { tls: None, allows_plain: true, names_users: false };
+        let plain = ClientDoor {
+            tls: None,
+            allows_plain: true,
+            names_users: false,
+        };
         port(Arc::new(Door::Clients(plain)), Scheme::Http)
     }
 }
 
-fn own_door(config: &ServeConfig, protocols: &Protocols, clients: &ClientDoor) -> Result<Door, Failure> {
+fn own_door(
+    config: &ServeConfig,
+    protocols: &Protocols,
+    clients: &ClientDoor,
+) -> Result<Door, Failure> {
     let flags = &config.security.peers;
     let allows_plain = config.security.allow_plain;
     let mut rules = Rules::default();
@@ -231,7 +295,10 @@ fn own_door(config: &ServeConfig, protocols: &Protocols, clients: &ClientDoor) -
     match (config.security.certificates.files()?, flags.files()?) {
         (None, None) if allows_plain => {
             let next = "add --certs DIR, or omit it";
-            Err(Failure::new("--allow-plain needs certificates", "it permits both", next).with_exit(Exit::Usage))
+            Err(
+                Failure::new("--allow-plain needs certificates", "it permits both", next)
+                    .with_exit(Exit::Usage),
+            )
         }
         (None, None) => Ok(Door::Open),
         (Some(files), None) => Ok(Door::Marked(Tls::load_for(files, Duty::Node, rules)?)),
@@ -240,10 +307,16 @@ fn own_door(config: &ServeConfig, protocols: &Protocols, clients: &ClientDoor) -
             if flags.peer_trusted_ca_file.is_none() {
                 return Ok(Door::Encrypted { tls, allows_plain });
             }
-            let peers_look_like_clients = flags.peer_client_cert_file.is_some() || flags.has_allow_list();
+            let peers_look_like_clients =
+                flags.peer_client_cert_file.is_some() || flags.has_allow_list();
             let clients = (!peers_look_like_clients).then(|| clients.clone());
             let checks_address = !flags.peer_skip_client_san_verification;
-            Ok(Door::Peers(PeerDoor { tls, clients, checks_address, allows_plain }))
+            Ok(Door::Peers(PeerDoor {
+                tls,
+                clients,
+                checks_address,
+                allows_plain,
+            }))
         }
         (Some(_), Some(_)) => Err(misfit(
             "--certs or --tls-ca, and --peer-cert-file, both name the files of the node's own port",

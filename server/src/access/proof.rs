@@ -49,12 +49,19 @@ impl Checked {
     fn new(tls: &Tls, chain: Chain) -> Result<Checked, String> {
         let at = SystemTime::now();
         let certificate = tls.current().check_client(&chain, at)?;
-        Ok(Checked { certificate, chain, at, by: vec![tls.clone()] })
+        Ok(Checked {
+            certificate,
+            chain,
+            at,
+            by: vec![tls.clone()],
+        })
     }
 
     /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then does not count.
     pub fn check_again(&self) -> Result<(), String> {
-        self.by.iter().try_for_each(|tls| tls.current().check_client(&self.chain, self.at).map(drop))
+        self.by
+            .iter()
+            .try_for_each(|tls| tls.current().check_client(&self.chain, self.at).map(drop))
     }
 }
 
@@ -63,14 +70,28 @@ impl Proof {
     pub async fn at(door: &Door, chain: Option<Chain>, from: IpAddr) -> Proof {
         match (door, chain) {
             (Door::Clients(door), chain) => at_client_port(door, chain),
-            (Door::Encrypted { allows_plain: false, .. } | Door::Peers(PeerDoor { allows_plain: false, .. }), None) => {
-                barred(reason::TLS_REQUIRED, "this node requires TLS: pass --tls-ca, --tls-cert and --tls-key")
-            }
+            (
+                Door::Encrypted {
+                    allows_plain: false,
+                    ..
+                }
+                | Door::Peers(PeerDoor {
+                    allows_plain: false,
+                    ..
+                }),
+                None,
+            ) => barred(
+                reason::TLS_REQUIRED,
+                "this node requires TLS: pass --tls-ca, --tls-cert and --tls-key",
+            ),
             (_, None) | (Door::Open, _) => Proof::Plain,
             (Door::Encrypted { .. }, Some(_)) => Proof::Encrypted,
             (Door::Marked(_), Some(chain)) if chain.is_empty() => Proof::NoCertificate,
             (Door::Marked(tls), Some(chain)) => match Checked::new(tls, chain) {
-                Ok(checked) => Proof::Certificate { who: Who::from(&checked.certificate.holder), checked },
+                Ok(checked) => Proof::Certificate {
+                    who: Who::from(&checked.certificate.holder),
+                    checked,
+                },
                 Err(why) => Proof::BadCertificate(why),
             },
             (Door::Peers(door), Some(chain)) => at_peer_port(door, chain, from).await,
@@ -93,9 +114,13 @@ impl Proof {
     /// The user that its certificate names.
     pub fn user(&self) -> Option<&str> {
         match self {
-            Proof::Certificate { who: Who::Certificate(name), .. } | Proof::Client { user: Some(name), .. } => {
-                Some(name)
+            Proof::Certificate {
+                who: Who::Certificate(name),
+                ..
             }
+            | Proof::Client {
+                user: Some(name), ..
+            } => Some(name),
             _ => None,
         }
     }
@@ -116,10 +141,18 @@ fn barred(reason: &'static str, why: impl Into<String>) -> Proof {
 
 fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
     match door.tls.as_ref().zip(chain) {
-        None if door.allows_plain => Proof::Client { user: None, checked: None, has_tls: false },
+        None if door.allows_plain => Proof::Client {
+            user: None,
+            checked: None,
+            has_tls: false,
+        },
         None => barred(reason::TLS_REQUIRED, "this node requires TLS: use https://"),
         // If the port requires a certificate, the handshake has failed without one.
-        Some((_, chain)) if chain.is_empty() => Proof::Client { user: None, checked: None, has_tls: true },
+        Some((_, chain)) if chain.is_empty() => Proof::Client {
+            user: None,
+            checked: None,
+            has_tls: true,
+        },
         Some((tls, chain)) => match Checked::new(tls, chain) {
             Ok(checked) => as_client(door, checked),
             Err(why) => barred(reason::BAD_CERTIFICATE, why),
@@ -128,17 +161,27 @@ fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
 }
 
 fn as_client(door: &ClientDoor, checked: Checked) -> Proof {
-    let user = door.names_users.then(|| checked.certificate.holder.name().into());
-    Proof::Client { user, checked: Some(checked), has_tls: true }
+    let user = door
+        .names_users
+        .then(|| checked.certificate.holder.name().into());
+    Proof::Client {
+        user,
+        checked: Some(checked),
+        has_tls: true,
+    }
 }
 
 async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
-    const NEXT: &str = "this port takes certificates of --peer-trusted-ca-file, such as that of --peer-cert-file";
+    const NEXT: &str =
+        "this port takes certificates of --peer-trusted-ca-file, such as that of --peer-cert-file";
     if chain.is_empty() && door.allows_plain {
         return Proof::NoCertificate;
     }
     if chain.is_empty() {
-        return barred(reason::NOT_SIGNED_IN, format!("the caller has presented no certificate; {NEXT}"));
+        return barred(
+            reason::NOT_SIGNED_IN,
+            format!("the caller has presented no certificate; {NEXT}"),
+        );
     }
     let mut checked = match Checked::new(&door.tls, chain) {
         Ok(checked) => checked,
@@ -156,8 +199,13 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
     }
     if let Some(clients) = &door.clients
         && let Some(client_tls) = &clients.tls
-        && !door.tls.current().trusts_as_server(&checked.chain, checked.at)
-        && client_tls.current().knows_client(&checked.chain, checked.at)
+        && !door
+            .tls
+            .current()
+            .trusts_as_server(&checked.chain, checked.at)
+        && client_tls
+            .current()
+            .knows_client(&checked.chain, checked.at)
     {
         // The revocation list and the allowed hosts of the clients' port hold for it here too.
         checked.by.push(client_tls.clone());
@@ -166,7 +214,10 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
             Err(why) => barred(reason::BAD_CERTIFICATE, why),
         };
     }
-    Proof::Certificate { who: Who::Node(None), checked }
+    Proof::Certificate {
+        who: Who::Node(None),
+        checked,
+    }
 }
 
 /// Whether a certificate for these hosts names the address. One that names no host may come from anywhere.
@@ -176,7 +227,10 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
     if hosts.is_empty() || hosts.iter().any(|host| host.parse().is_ok_and(is_from)) {
         return true;
     }
-    let names: Vec<&String> = hosts.iter().filter(|host| host.parse::<IpAddr>().is_err()).collect();
+    let names: Vec<&String> = hosts
+        .iter()
+        .filter(|host| host.parse::<IpAddr>().is_err())
+        .collect();
     if names.is_empty() {
         return false;
     }
@@ -191,7 +245,8 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
     }
     let names: Vec<String> = names.into_iter().cloned().collect();
     lookups.spawn_blocking(move || {
-        dns_lookup::lookup_addr(&from).is_ok_and(|found| names.iter().any(|name| covers(name, &found)))
+        dns_lookup::lookup_addr(&from)
+            .is_ok_and(|found| names.iter().any(|name| covers(name, &found)))
     });
     while let Some(matches) = lookups.join_next().await {
         if matches.unwrap_or(false) {
@@ -217,7 +272,9 @@ mod tests {
     #[test]
     fn a_wildcard_covers_only_names_below_it() {
         assert!(covers("*.etcd.svc", "etcd-0.etcd.svc.") && covers("db1", "db1"));
-        assert!(!covers("*.etcd.svc", "not-etcd.svc") && !covers("*", "db1") && !covers("db1", "db10"));
+        assert!(
+            !covers("*.etcd.svc", "not-etcd.svc") && !covers("*", "db1") && !covers("db1", "db10")
+        );
     }
 
     #[tokio::test]

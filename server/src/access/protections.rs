@@ -82,7 +82,9 @@ const KINDS: &[Kind] = &[
         name: "client-tls-only",
         part_of: Some("client-tls"),
         what: "no address for etcd's clients without TLS (no http:// in --etcd-listen)",
-        is_given: |_, ports| has_client_tls(ports) && !ports.etcd.iter().any(|port| port.allows_plain),
+        is_given: |_, ports| {
+            has_client_tls(ports) && !ports.etcd.iter().any(|port| port.allows_plain)
+        },
     },
     Kind {
         name: "client-certificates",
@@ -100,7 +102,9 @@ const KINDS: &[Kind] = &[
         name: "client-allow-list",
         part_of: Some("client-certificates"),
         what: "a list of etcd's clients (--client-cert-allowed-hostname)",
-        is_given: |config, _| !items(&config.security.clients.client_cert_allowed_hostname).is_empty(),
+        is_given: |config, _| {
+            !items(&config.security.clients.client_cert_allowed_hostname).is_empty()
+        },
     },
     Kind {
         name: "tls-version",
@@ -121,14 +125,24 @@ const KINDS: &[Kind] = &[
         name: "audit",
         part_of: None,
         what: "an audit log (--audit)",
-        is_given: |config, _| config.security.audit.as_ref().is_some_and(|place| place.as_os_str() != "off"),
+        is_given: |config, _| {
+            config
+                .security
+                .audit
+                .as_ref()
+                .is_some_and(|place| place.as_os_str() != "off")
+        },
     },
     Kind {
         name: "audit-file",
         part_of: Some("audit"),
         what: "an audit file (--audit FILE)",
         is_given: |config, _| {
-            let place = config.security.audit.as_ref().map(|place| place.as_os_str());
+            let place = config
+                .security
+                .audit
+                .as_ref()
+                .map(|place| place.as_os_str());
             place.is_some_and(|place| place != "off" && place != "log")
         },
     },
@@ -137,7 +151,11 @@ const KINDS: &[Kind] = &[
         part_of: None,
         what: "writes in the audit log (--audit-writes)",
         is_given: |config, _| {
-            let is_off = config.security.audit.as_ref().is_some_and(|place| place.as_os_str() == "off");
+            let is_off = config
+                .security
+                .audit
+                .as_ref()
+                .is_some_and(|place| place.as_os_str() == "off");
             config.security.audit_writes && !is_off
         },
     },
@@ -154,7 +172,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
         return Ok(name.to_owned());
     }
     let names: Vec<&str> = KINDS.iter().map(|kind| kind.name).collect();
-    Err(format!("it takes {}, or {ENCRYPTION}TARGET", names.join(", ")))
+    Err(format!(
+        "it takes {}, or {ENCRYPTION}TARGET",
+        names.join(", ")
+    ))
 }
 
 /// The protections that a node had, and those that it is about to have.
@@ -165,21 +186,35 @@ pub struct Protections {
 
 impl Protections {
     /// Compares the flags of a start with the directory. Writes nothing.
-    pub fn check(disk: &dyn Disk, config: &ServeConfig, ports: &Ports, targets: &Targets) -> Result<Self, Failure> {
+    pub fn check(
+        disk: &dyn Disk,
+        config: &ServeConfig,
+        ports: &Ports,
+        targets: &Targets,
+    ) -> Result<Self, Failure> {
         let before = read(disk, config)?;
         let given = KINDS.iter().filter(|kind| (kind.is_given)(config, ports));
         let mut now: BTreeSet<String> = given.map(|kind| kind.name.to_owned()).collect();
         // With TLS the audit goes to the log by default, and a later release may know more kinds.
         let has_default_audit = ports.has_tls() && config.security.audit.is_none();
-        let is_kept = |name: &&String| kind_of(name).is_none() || (*name == "audit" && has_default_audit);
+        let is_kept =
+            |name: &&String| kind_of(name).is_none() || (*name == "audit" && has_default_audit);
         now.extend(before.iter().filter(is_kept).cloned());
         Protections { before, now }.with_targets(config, targets)
     }
 
     /// Compares the backup targets of a reload with the directory. Writes nothing.
-    pub fn check_reload(disk: &dyn Disk, config: &ServeConfig, targets: &Targets) -> Result<Self, Failure> {
+    pub fn check_reload(
+        disk: &dyn Disk,
+        config: &ServeConfig,
+        targets: &Targets,
+    ) -> Result<Self, Failure> {
         let before = read(disk, config)?;
-        Protections { now: before.clone(), before }.with_targets(config, targets)
+        Protections {
+            now: before.clone(),
+            before,
+        }
+        .with_targets(config, targets)
     }
 
     /// A target that is absent writes nothing in the clear. Its key stays remembered, in case it returns without one.
@@ -193,10 +228,20 @@ impl Protections {
             }
         }
         self.now.retain(|name| !name.starts_with(SCHEDULE));
-        self.now.extend(targets.scheduled().map(|(target, _)| format!("{SCHEDULE}{target}")));
+        self.now.extend(
+            targets
+                .scheduled()
+                .map(|(target, _)| format!("{SCHEDULE}{target}")),
+        );
 
         let mut unasked = self.dropped();
-        unasked.retain(|name| !config.security.drop_protection.iter().any(|asked| asked == name));
+        unasked.retain(|name| {
+            !config
+                .security
+                .drop_protection
+                .iter()
+                .any(|asked| asked == name)
+        });
         if unasked.is_empty() {
             return Ok(self);
         }
@@ -214,10 +259,20 @@ impl Protections {
 
     /// What is lost, without the parts of anything that is lost as a whole.
     fn dropped(&self) -> Vec<&str> {
-        let lost: Vec<&str> = self.before.difference(&self.now).map(String::as_str).collect();
-        let is_part =
-            |name: &str| kind_of(name).and_then(|kind| kind.part_of).is_some_and(|whole| lost.contains(&whole));
-        lost.iter().copied().filter(|name| !is_part(name) && !name.starts_with(SCHEDULE)).collect()
+        let lost: Vec<&str> = self
+            .before
+            .difference(&self.now)
+            .map(String::as_str)
+            .collect();
+        let is_part = |name: &str| {
+            kind_of(name)
+                .and_then(|kind| kind.part_of)
+                .is_some_and(|whole| lost.contains(&whole))
+        };
+        lost.iter()
+            .copied()
+            .filter(|name| !is_part(name) && !name.starts_with(SCHEDULE))
+            .collect()
     }
 
     /// Writes the file if it has changed, and logs what was dropped.
@@ -226,17 +281,35 @@ impl Protections {
         for name in &dropped {
             warn!("this node no longer has {}", describe(name));
         }
-        for target in self.before.difference(&self.now).filter_map(|name| name.strip_prefix(SCHEDULE)) {
-            warn!("this node no longer takes scheduled backups to the target {target}; check --config");
+        for target in self
+            .before
+            .difference(&self.now)
+            .filter_map(|name| name.strip_prefix(SCHEDULE))
+        {
+            warn!(
+                "this node no longer takes scheduled backups to the target {target}; check --config"
+            );
         }
-        for name in config.security.drop_protection.iter().filter(|name| !dropped.contains(&name.as_str())) {
-            warn!("--drop-protection {name} has no effect now; remove it, or it will hide a later mistake");
+        for name in config
+            .security
+            .drop_protection
+            .iter()
+            .filter(|name| !dropped.contains(&name.as_str()))
+        {
+            warn!(
+                "--drop-protection {name} has no effect now; remove it, or it will hide a later mistake"
+            );
         }
         if self.now == self.before {
             return Ok(());
         }
-        small_file::write_json(disk, &config.dir, FILE, &self.now)
-            .map_err(|error| Failure::new(format!("cannot write the file `{FILE}`"), error, "check the disk of --dir"))
+        small_file::write_json(disk, &config.dir, FILE, &self.now).map_err(|error| {
+            Failure::new(
+                format!("cannot write the file `{FILE}`"),
+                error,
+                "check the disk of --dir",
+            )
+        })
     }
 }
 
@@ -247,7 +320,10 @@ fn kind_of(name: &str) -> Option<&'static Kind> {
 fn describe(name: &str) -> String {
     match kind_of(name) {
         Some(kind) => kind.what.to_owned(),
-        None => format!("encrypted backups to the target {} (key_file, or key_command)", &name[ENCRYPTION.len()..]),
+        None => format!(
+            "encrypted backups to the target {} (key_file, or key_command)",
+            &name[ENCRYPTION.len()..]
+        ),
     }
 }
 

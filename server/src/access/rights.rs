@@ -25,9 +25,12 @@ pub struct Area {
 
 impl Area {
     pub fn of(grant: &Grant) -> Result<Area, String> {
-        let keys =
-            KeyRange::from_message(grant.range.as_ref()).map_err(|(_, why)| format!("the grant's range: {why}"))?;
-        Ok(Area { grant: grant.clone(), keys })
+        let keys = KeyRange::from_message(grant.range.as_ref())
+            .map_err(|(_, why)| format!("the grant's range: {why}"))?;
+        Ok(Area {
+            grant: grant.clone(),
+            keys,
+        })
     }
 
     /// Whether both name the same trees and keys.
@@ -37,7 +40,11 @@ impl Area {
     }
 
     fn has_tree(&self, tree: &str) -> bool {
-        if self.grant.tree_is_prefix { tree.starts_with(&self.grant.tree) } else { tree == self.grant.tree }
+        if self.grant.tree_is_prefix {
+            tree.starts_with(&self.grant.tree)
+        } else {
+            tree == self.grant.tree
+        }
     }
 }
 
@@ -49,7 +56,11 @@ pub enum Action {
 
 impl Action {
     fn word(self) -> &'static str {
-        if self == Action::Read { "read" } else { "write" }
+        if self == Action::Read {
+            "read"
+        } else {
+            "write"
+        }
     }
 }
 
@@ -65,25 +76,45 @@ pub struct Rights {
 
 impl Rights {
     pub fn new(areas: Vec<Arc<[Area]>>, privileges: Vec<Privilege>) -> Rights {
-        Rights { areas, privileges, excludes_etcd: false }
+        Rights {
+            areas,
+            privileges,
+            excludes_etcd: false,
+        }
     }
 
     /// Every right on data, except on the trees of etcd's API.
     pub fn all_but_etcd() -> Rights {
-        let all = Grant { read: true, write: true, tree_is_prefix: true, ..Grant::default() };
+        let all = Grant {
+            read: true,
+            write: true,
+            tree_is_prefix: true,
+            ..Grant::default()
+        };
         let all = Area::of(&all).expect("it has no range");
-        Rights { areas: vec![Arc::new([all])], privileges: Vec::new(), excludes_etcd: true }
+        Rights {
+            areas: vec![Arc::new([all])],
+            privileges: Vec::new(),
+            excludes_etcd: true,
+        }
     }
 
     /// The areas of a tree in which an action is allowed.
     fn areas_of(&self, action: Action, tree: &str) -> impl Iterator<Item = &Area> {
         let is_excluded = self.excludes_etcd && tree.starts_with(calamus_etcd::KEYS);
-        self.areas(action).filter(move |area| !is_excluded && area.has_tree(tree))
+        self.areas(action)
+            .filter(move |area| !is_excluded && area.has_tree(tree))
     }
 
     fn areas(&self, action: Action) -> impl Iterator<Item = &Area> {
         let all = self.areas.iter().flat_map(|areas| areas.iter());
-        all.filter(move |area| if action == Action::Read { area.grant.read } else { area.grant.write })
+        all.filter(move |area| {
+            if action == Action::Read {
+                area.grant.read
+            } else {
+                area.grant.write
+            }
+        })
     }
 
     pub fn has(&self, privilege: Privilege) -> Verdict {
@@ -99,12 +130,17 @@ impl Rights {
 
     /// Whether any grant concerns this tree.
     pub fn knows_tree(&self, tree: &str) -> bool {
-        self.areas_of(Action::Read, tree).chain(self.areas_of(Action::Write, tree)).next().is_some()
+        self.areas_of(Action::Read, tree)
+            .chain(self.areas_of(Action::Write, tree))
+            .next()
+            .is_some()
     }
 
     /// No tree has the empty name, so only a grant for all trees matches it.
     pub fn has_all_trees(&self) -> bool {
-        self.range(Action::Read, "", None).and(self.range(Action::Write, "", None)).is_ok()
+        self.range(Action::Read, "", None)
+            .and(self.range(Action::Write, "", None))
+            .is_ok()
     }
 
     /// Sessions are limited in number, so only a user who writes may open one.
@@ -116,30 +152,54 @@ impl Rights {
     }
 
     pub fn key(&self, action: Action, tree: &str, key: &[u8]) -> Verdict {
-        if self.areas_of(action, tree).any(|area| area.keys.contains(key)) {
+        if self
+            .areas_of(action, tree)
+            .any(|area| area.keys.contains(key))
+        {
             return Ok(());
         }
-        Err(format!("{} the key {} of the tree {}", action.word(), quote(key), quote(tree.as_bytes())))
+        Err(format!(
+            "{} the key {} of the tree {}",
+            action.word(),
+            quote(key),
+            quote(tree.as_bytes())
+        ))
     }
 
     /// Several grants may cover a range together. A malformed range counts as the whole tree.
     pub fn range(&self, action: Action, tree: &str, range: Option<&Range>) -> Verdict {
         let wanted = KeyRange::from_message(range).unwrap_or_else(|_| KeyRange::all());
         let mut next = wanted.start();
-        while let Some(area) = self.areas_of(action, tree).find(|area| area.keys.contains(next)) {
+        while let Some(area) = self
+            .areas_of(action, tree)
+            .find(|area| area.keys.contains(next))
+        {
             match area.keys.end() {
                 Some(end) if wanted.end().is_none_or(|wanted| end < wanted) => next = end,
                 _ => return Ok(()),
             }
         }
-        let keys = if wanted == KeyRange::all() { "all keys" } else { "all keys in that range" };
-        Err(format!("{} {keys} of the tree {}", action.word(), quote(tree.as_bytes())))
+        let keys = if wanted == KeyRange::all() {
+            "all keys"
+        } else {
+            "all keys in that range"
+        };
+        Err(format!(
+            "{} {keys} of the tree {}",
+            action.word(),
+            quote(tree.as_bytes())
+        ))
     }
 
     /// Both branches count, so that the outcome of the guards does not decide whether the transaction is allowed.
     pub fn txn(&self, txn: &TxnRequest) -> Verdict {
-        txn.guards.iter().try_for_each(|guard| self.key(Action::Read, &guard.tree, &guard.key))?;
-        txn.operations.iter().chain(&txn.otherwise).try_for_each(|operation| self.operation(operation))
+        txn.guards
+            .iter()
+            .try_for_each(|guard| self.key(Action::Read, &guard.tree, &guard.key))?;
+        txn.operations
+            .iter()
+            .chain(&txn.otherwise)
+            .try_for_each(|operation| self.operation(operation))
     }
 
     fn operation(&self, operation: &Operation) -> Verdict {
@@ -147,13 +207,22 @@ impl Rights {
         match &operation.kind {
             Some(Kind::Put(put)) => self.key(Write, &put.tree, &put.key),
             Some(Kind::Delete(delete)) => self.key(Write, &delete.tree, &delete.key),
-            Some(Kind::DeleteRange(delete)) => self.range(Write, &delete.tree, delete.range.as_ref()),
+            Some(Kind::DeleteRange(delete)) => {
+                self.range(Write, &delete.tree, delete.range.as_ref())
+            }
             Some(Kind::Get(get)) => self.key(Read, &get.tree, &get.key),
             Some(Kind::Scan(scan)) => self.range(Read, &scan.tree, scan.range.as_ref()),
-            Some(Kind::Add(add)) => self.key(Write, &add.tree, &add.key).and(self.key(Read, &add.tree, &add.key)),
-            Some(Kind::PutNext(put)) => {
-                self.range(Write, &put.tree, Some(&Range { prefix: put.prefix.clone(), ..Range::default() }))
-            }
+            Some(Kind::Add(add)) => self
+                .key(Write, &add.tree, &add.key)
+                .and(self.key(Read, &add.tree, &add.key)),
+            Some(Kind::PutNext(put)) => self.range(
+                Write,
+                &put.tree,
+                Some(&Range {
+                    prefix: put.prefix.clone(),
+                    ..Range::default()
+                }),
+            ),
             Some(Kind::AddValue(add)) => self.key(Write, &add.tree, &add.key),
             Some(Kind::RemoveValue(remove)) => self.key(Write, &remove.tree, &remove.key),
             Some(Kind::RemoveValues(remove)) => self.key(Write, &remove.tree, &remove.key),
@@ -166,9 +235,10 @@ impl Rights {
                 self.range(Write, &rename.tree, None)?;
                 self.range(Write, &rename.new_name, None)
             }
-            Some(Kind::PutLeased(leased)) => {
-                leased.put.as_ref().map_or(Ok(()), |put| self.key(Write, &put.tree, &put.key))
-            }
+            Some(Kind::PutLeased(leased)) => leased
+                .put
+                .as_ref()
+                .map_or(Ok(()), |put| self.key(Write, &put.tree, &put.key)),
             // Validation rejects these.
             Some(Kind::Session(_) | Kind::Layer(_)) | None => Ok(()),
         }
@@ -179,18 +249,32 @@ impl Rights {
         let reads = |tree: &str, key: &[u8]| self.key(Action::Read, tree, key).is_ok();
         match &operation.kind {
             Some(Kind::Put(put)) => reads(&put.tree, &put.key),
-            Some(Kind::PutLeased(leased)) => leased.put.as_ref().is_none_or(|put| reads(&put.tree, &put.key)),
+            Some(Kind::PutLeased(leased)) => leased
+                .put
+                .as_ref()
+                .is_none_or(|put| reads(&put.tree, &put.key)),
             Some(Kind::Delete(delete)) => reads(&delete.tree, &delete.key),
-            Some(Kind::DeleteRange(delete)) => self.range(Action::Read, &delete.tree, delete.range.as_ref()).is_ok(),
+            Some(Kind::DeleteRange(delete)) => self
+                .range(Action::Read, &delete.tree, delete.range.as_ref())
+                .is_ok(),
             Some(Kind::PutNext(put)) => {
-                let numbered = Range { prefix: put.prefix.clone(), ..Range::default() };
+                let numbered = Range {
+                    prefix: put.prefix.clone(),
+                    ..Range::default()
+                };
                 self.range(Action::Read, &put.tree, Some(&numbered)).is_ok()
             }
             Some(Kind::AddValue(add)) => reads(&add.tree, &add.key),
             Some(Kind::RemoveValue(remove)) => reads(&remove.tree, &remove.key),
             Some(Kind::RemoveValues(remove)) => reads(&remove.tree, &remove.key),
             // These need the right to read anyway.
-            Some(Kind::Get(_) | Kind::Scan(_) | Kind::Add(_) | Kind::GetValues(_) | Kind::RenameTree(_)) => true,
+            Some(
+                Kind::Get(_)
+                | Kind::Scan(_)
+                | Kind::Add(_)
+                | Kind::GetValues(_)
+                | Kind::RenameTree(_),
+            ) => true,
             Some(Kind::CreateTree(_) | Kind::DropTree(_) | Kind::KeepPrevious(_)) => true,
             Some(Kind::Session(_) | Kind::Layer(_)) | None => true,
         }
@@ -201,17 +285,28 @@ impl Rights {
     pub fn watch(&self, watch: &WatchRequest) -> Verdict {
         let is_system_tree = watch.tree.starts_with('$') && watch.tree != calamus_etcd::KEYS;
         if is_system_tree || watch.tree.is_empty() && watch.include_system {
-            self.has(Privilege::Backup).map_err(|_| "watch system trees, which takes the right to run backups")?;
+            self.has(Privilege::Backup)
+                .map_err(|_| "watch system trees, which takes the right to run backups")?;
         }
         let verdict = self.range(Action::Read, &watch.tree, watch.range.as_ref());
-        verdict.map_err(|why| if watch.tree.is_empty() { "read all trees".to_owned() } else { why })
+        verdict.map_err(|why| {
+            if watch.tree.is_empty() {
+                "read all trees".to_owned()
+            } else {
+                why
+            }
+        })
     }
 }
 
 /// Quotes the start of a key or name, as printable ASCII.
 pub fn quote(bytes: &[u8]) -> String {
     const SHOWN: usize = 64;
-    format!("\"{}\"{}", bytes[..bytes.len().min(SHOWN)].escape_ascii(), if bytes.len() > SHOWN { "..." } else { "" })
+    format!(
+        "\"{}\"{}",
+        bytes[..bytes.len().min(SHOWN)].escape_ascii(),
+        if bytes.len() > SHOWN { "..." } else { "" }
+    )
 }
 
 #[cfg(test)]
@@ -223,9 +318,21 @@ mod tests {
 
     fn rights(grants: &[(&str, &str, Range)]) -> Rights {
         let area = |(actions, tree, range): &(&str, &str, Range)| {
-            let (read, write, range) = (actions.contains('r'), actions.contains('w'), Some(range.clone()));
-            let (tree, tree_is_prefix) = (tree.trim_end_matches('*').to_owned(), tree.ends_with('*'));
-            Area::of(&Grant { read, write, tree, tree_is_prefix, range }).unwrap()
+            let (read, write, range) = (
+                actions.contains('r'),
+                actions.contains('w'),
+                Some(range.clone()),
+            );
+            let (tree, tree_is_prefix) =
+                (tree.trim_end_matches('*').to_owned(), tree.ends_with('*'));
+            Area::of(&Grant {
+                read,
+                write,
+                tree,
+                tree_is_prefix,
+                range,
+            })
+            .unwrap()
         };
         Rights::new(vec![grants.iter().map(area).collect()], Vec::new())
     }
@@ -238,14 +345,24 @@ mod tests {
         let mut draw = || {
             let start = rng.random_range(0..9_u8);
             let end = rng.random_range(start + 1..=9);
-            let bound = |at: u8| if at.is_multiple_of(9) { Vec::new() } else { vec![at] };
+            let bound = |at: u8| {
+                if at.is_multiple_of(9) {
+                    Vec::new()
+                } else {
+                    vec![at]
+                }
+            };
             (start..end, range::between(bound(start), bound(end)))
         };
         for _ in 0..2000 {
             let (granted, (mut keys, wanted)) = ([draw(), draw(), draw()], draw());
             let expected = keys.all(|key| granted.iter().any(|(keys, _)| keys.contains(&key)));
             let rights = rights(&granted.map(|(_, range)| ("r", "t", range)));
-            assert_eq!(rights.range(Action::Read, "t", Some(&wanted)).is_ok(), expected, "seed {seed}");
+            assert_eq!(
+                rights.range(Action::Read, "t", Some(&wanted)).is_ok(),
+                expected,
+                "seed {seed}"
+            );
             assert!(rights.range(Action::Write, "t", Some(&wanted)).is_err());
         }
     }
@@ -253,42 +370,104 @@ mod tests {
     #[test]
     fn each_operation_needs_its_right() {
         let all = range::all;
-        let rights =
-            rights(&[("r", "r", all()), ("w", "w", all()), ("rw", "app.*", all()), ("rw", "k", range::prefix("a/"))]);
+        let rights = rights(&[
+            ("r", "r", all()),
+            ("w", "w", all()),
+            ("rw", "app.*", all()),
+            ("rw", "k", range::prefix("a/")),
+        ]);
         let allowed = |txn: &dyn Fn(&str) -> Txn| {
             let trees = ["r", "w", "app.x", "app", "k", "rr"].into_iter();
-            trees.filter(|tree| rights.txn(txn(tree).request()).is_ok()).collect::<Vec<_>>().join(" ")
+            trees
+                .filter(|tree| rights.txn(txn(tree).request()).is_ok())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
-        assert_eq!(allowed(&|tree| Txn::new().put(tree, "a/1", "v")), "w app.x k");
+        assert_eq!(
+            allowed(&|tree| Txn::new().put(tree, "a/1", "v")),
+            "w app.x k"
+        );
         assert_eq!(allowed(&|tree| Txn::new().delete(tree, "a0")), "w app.x");
-        assert_eq!(allowed(&|tree| Txn::new().guard_exists(tree, "b")), "r app.x");
-        assert_eq!(allowed(&|tree| Txn::new().or_else(Op::get(tree, "a/"))), "r app.x k");
-        assert_eq!(allowed(&|tree| Txn::new().scan(tree, range::prefix("a"), 0, false)), "r app.x");
-        assert_eq!(allowed(&|tree| Txn::new().delete_range(tree, range::prefix("a/b"))), "w app.x k");
+        assert_eq!(
+            allowed(&|tree| Txn::new().guard_exists(tree, "b")),
+            "r app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().or_else(Op::get(tree, "a/"))),
+            "r app.x k"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().scan(tree, range::prefix("a"), 0, false)),
+            "r app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().delete_range(tree, range::prefix("a/b"))),
+            "w app.x k"
+        );
         assert_eq!(allowed(&|tree| Txn::new().add(tree, "a/n", 1)), "app.x k");
-        assert_eq!(allowed(&|tree| Txn::new().put_next(tree, "a", "v")), "w app.x");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::add_value(tree, "a/1", "v"))), "w app.x k");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::remove_value(tree, "b", "v"))), "w app.x");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::remove_values(tree, "a/1", ..))), "w app.x k");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::get_values(tree, "a/1", .., None, false))), "r app.x k");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::keep_previous(tree, true))), "w app.x");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::put_leased(tree, "a/1", "v", 1))), "w app.x k");
+        assert_eq!(
+            allowed(&|tree| Txn::new().put_next(tree, "a", "v")),
+            "w app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::add_value(tree, "a/1", "v"))),
+            "w app.x k"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::remove_value(tree, "b", "v"))),
+            "w app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::remove_values(tree, "a/1", ..))),
+            "w app.x k"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::get_values(tree, "a/1", .., None, false))),
+            "r app.x k"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::keep_previous(tree, true))),
+            "w app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::put_leased(tree, "a/1", "v", 1))),
+            "w app.x k"
+        );
         assert_eq!(allowed(&|tree| Txn::new().create_tree(tree)), "w app.x");
         assert_eq!(allowed(&|tree| Txn::new().drop_tree(tree)), "w app.x");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::rename_tree(tree, "app.y"))), "app.x");
-        assert_eq!(allowed(&|tree| Txn::new().then(Op::rename_tree("app.y", tree))), "w app.x");
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::rename_tree(tree, "app.y"))),
+            "app.x"
+        );
+        assert_eq!(
+            allowed(&|tree| Txn::new().then(Op::rename_tree("app.y", tree))),
+            "w app.x"
+        );
     }
 
     #[test]
     fn watching_everything_needs_everything() {
-        let watch =
-            |tree: &str, include_system| WatchRequest { tree: tree.into(), include_system, ..Default::default() };
-        let (some, all) = (rights(&[("r", "app*", range::all())]), rights(&[("r", "*", range::all())]));
-        assert!(some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err());
+        let watch = |tree: &str, include_system| WatchRequest {
+            tree: tree.into(),
+            include_system,
+            ..Default::default()
+        };
+        let (some, all) = (
+            rights(&[("r", "app*", range::all())]),
+            rights(&[("r", "*", range::all())]),
+        );
+        assert!(
+            some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err()
+        );
         assert!(all.watch(&watch("", false)).is_ok());
-        assert!(all.watch(&watch("", true)).is_err() && all.watch(&watch("$sessions", true)).is_err());
+        assert!(
+            all.watch(&watch("", true)).is_err() && all.watch(&watch("$sessions", true)).is_err()
+        );
         let etcd = rights(&[("r", "$etcd", range::all())]);
-        assert!(etcd.watch(&watch("$etcd", false)).is_ok() && some.watch(&watch("$etcd", false)).is_err());
+        assert!(
+            etcd.watch(&watch("$etcd", false)).is_ok()
+                && some.watch(&watch("$etcd", false)).is_err()
+        );
         assert!(all.watch(&watch("$etcd.log", true)).is_err());
     }
 }

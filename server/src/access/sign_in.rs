@@ -42,11 +42,21 @@ pub struct SignIns {
 impl SignIns {
     pub fn new(cluster: ClusterId, lifetime: Duration) -> SignIns {
         let (hashers, throttle, known) = Default::default();
-        SignIns { cluster, lifetime, hashers, throttle, known, stand_in: Verifier::matching_nothing() }
+        SignIns {
+            cluster,
+            lifetime,
+            hashers,
+            throttle,
+            known,
+            stand_in: Verifier::matching_nothing(),
+        }
     }
 
     fn verifier<'a>(&'a self, policy: &'a Policy, name: &str) -> &'a Verifier {
-        policy.user(name).and_then(|(user, _)| user.verifier.as_ref()).unwrap_or(&self.stand_in)
+        policy
+            .user(name)
+            .and_then(|(user, _)| user.verifier.as_ref())
+            .unwrap_or(&self.stand_in)
     }
 
     fn check_throttle(&self, name: &str, from: IpAddr) -> Result<(), TxnError> {
@@ -54,19 +64,42 @@ impl SignIns {
     }
 
     /// Returns a token if the password is right.
-    fn issue(&self, turn: &Turn, verifier: &Verifier, user: &str, password: &str) -> Option<SignInResponse> {
+    fn issue(
+        &self,
+        turn: &Turn,
+        verifier: &Verifier,
+        user: &str,
+        password: &str,
+    ) -> Option<SignInResponse> {
         let lifetime_ms = self.lifetime.as_millis() as u64;
         // With the key in it, a token is not shared across a change of the password.
         let secret = [&verifier.public_key, password.as_bytes()].concat();
-        if let Some(Issued { token, expires_micros }) = turn.shared(user, &secret) {
+        if let Some(Issued {
+            token,
+            expires_micros,
+        }) = turn.shared(user, &secret)
+        {
             let left_ms = expires_micros.saturating_sub(clock::now_micros()) / 1000;
             if left_ms > lifetime_ms / 2 {
-                return Some(SignInResponse { token, lifetime_ms: left_ms });
+                return Some(SignInResponse {
+                    token,
+                    lifetime_ms: left_ms,
+                });
             }
         }
-        let claims = Claims { user: user.to_owned(), expires_micros: clock::now_micros() + lifetime_ms * 1000 };
+        let claims = Claims {
+            user: user.to_owned(),
+            expires_micros: clock::now_micros() + lifetime_ms * 1000,
+        };
         let token = verifier.sign_in(password, &claims, self.cluster)?;
-        turn.share(user, &secret, Issued { token: token.clone(), expires_micros: claims.expires_micros });
+        turn.share(
+            user,
+            &secret,
+            Issued {
+                token: token.clone(),
+                expires_micros: claims.expires_micros,
+            },
+        );
         Some(SignInResponse { token, lifetime_ms })
     }
 }
@@ -76,18 +109,26 @@ fn slow_down(wait: Duration) -> Result<(), TxnError> {
         return Ok(());
     }
     let seconds = wait.as_secs() + 1;
-    let text = format!("too many sign-ins of this name or from this address have failed; try again in {seconds} s");
+    let text = format!(
+        "too many sign-ins of this name or from this address have failed; try again in {seconds} s"
+    );
     Err(TxnError::not_committed(reason::SLOW_DOWN, text))
 }
 
 pub fn bad_token() -> TxnError {
-    let text = "the token is not valid: it has expired, or its user's password has changed; sign in again";
+    let text =
+        "the token is not valid: it has expired, or its user's password has changed; sign in again";
     TxnError::not_committed(reason::BAD_TOKEN, text)
 }
 
 impl Access {
-    pub async fn sign_in(self: &Arc<Self>, request: SignInRequest, from: IpAddr) -> Result<SignInResponse, TxnError> {
-        let wrong = || TxnError::invalid(reason::BAD_CREDENTIALS, "the name or the password is wrong");
+    pub async fn sign_in(
+        self: &Arc<Self>,
+        request: SignInRequest,
+        from: IpAddr,
+    ) -> Result<SignInResponse, TxnError> {
+        let wrong =
+            || TxnError::invalid(reason::BAD_CREDENTIALS, "the name or the password is wrong");
         let SignInRequest { user, password } = request;
         if user.len() > MAX_NAME_BYTES || password.len() > *PASSWORD_BYTES.end() {
             return Err(wrong());
@@ -99,7 +140,8 @@ impl Access {
         let check = move |turn: &Turn| {
             let (sign_ins, policy) = (&access.sign_ins, access.policy()?);
             sign_ins.check_throttle(&user, from)?;
-            let response = sign_ins.issue(turn, sign_ins.verifier(&policy, &user), &user, &password);
+            let response =
+                sign_ins.issue(turn, sign_ins.verifier(&policy, &user), &user, &password);
             let mut throttle = sign_ins.throttle.lock();
             let waived = throttle.wait_of_stranger(&user, from, Instant::now());
             throttle.record(&user, from, response.is_some(), Instant::now());
@@ -116,18 +158,33 @@ impl Access {
     pub async fn verifier_of(&self, password: String, from: IpAddr) -> Result<Verifier, TxnError> {
         if !PASSWORD_BYTES.contains(&password.len()) {
             let (least, most) = PASSWORD_BYTES.into_inner();
-            return Err(TxnError::invalid(reason::BAD_OPERATION, format!("a password has {least} to {most} bytes")));
+            return Err(TxnError::invalid(
+                reason::BAD_OPERATION,
+                format!("a password has {least} to {most} bytes"),
+            ));
         }
-        self.sign_ins.hashers.run(from, move |_| Verifier::of(&password)).await
+        self.sign_ins
+            .hashers
+            .run(from, move |_| Verifier::of(&password))
+            .await
     }
 
     /// Prepares a password that comes through etcd's API, which has no least length. Also returns its bcrypt hash.
-    pub async fn hashes_of(&self, password: String, from: IpAddr) -> Result<(Verifier, Vec<u8>), TxnError> {
+    pub async fn hashes_of(
+        &self,
+        password: String,
+        from: IpAddr,
+    ) -> Result<(Verifier, Vec<u8>), TxnError> {
         if password.len() > *PASSWORD_BYTES.end() {
             let text = format!("a password has at most {} bytes", PASSWORD_BYTES.end());
             return Err(TxnError::invalid(reason::LAYER_REFUSED, text));
         }
-        self.sign_ins.hashers.run(from, move |_| (Verifier::of(&password), password::bcrypt_of(&password))).await
+        self.sign_ins
+            .hashers
+            .run(from, move |_| {
+                (Verifier::of(&password), password::bcrypt_of(&password))
+            })
+            .await
     }
 
     /// Returns a verifier for the password of an imported user, if it matches etcd's hash. [`Self::sign_in`] must follow,
@@ -140,7 +197,9 @@ impl Access {
     ) -> Result<Option<Verifier>, TxnError> {
         self.sign_ins.check_throttle(&request.user, from)?;
         let password = request.password.clone();
-        let check = move |_: &Turn| password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password));
+        let check = move |_: &Turn| {
+            password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password))
+        };
         self.sign_ins.hashers.run(from, check).await
     }
 
@@ -150,8 +209,12 @@ impl Access {
             let text = "the metadata `authorization` is not `Bearer TOKEN`, with a token from `Auth.SignIn`";
             TxnError::invalid(reason::BAD_TOKEN, text)
         };
-        let split = header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
-        let text = split.map(|(_, text)| text.trim_ascii()).filter(|text| text.len() <= MAX_TOKEN_BYTES);
+        let split = header
+            .split_at_checked(7)
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
+        let text = split
+            .map(|(_, text)| text.trim_ascii())
+            .filter(|text| text.len() <= MAX_TOKEN_BYTES);
         let (text, sign_ins) = (text.ok_or_else(malformed)?, &self.sign_ins);
         if let Some(known) = sign_ins.known.lock().get(text) {
             return Ok(known.clone());
@@ -163,8 +226,13 @@ impl Access {
         if !verifier.has_signed(&claims, sign_ins.cluster, &signature) {
             return Err(bad_token());
         }
-        let (token, mut known) =
-            (Arc::new(Token { claims, public_key: verifier.public_key.clone() }), sign_ins.known.lock());
+        let (token, mut known) = (
+            Arc::new(Token {
+                claims,
+                public_key: verifier.public_key.clone(),
+            }),
+            sign_ins.known.lock(),
+        );
         if known.len() >= KNOWN_TOKENS {
             known.clear();
         }

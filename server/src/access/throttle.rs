@@ -36,12 +36,22 @@ impl<K: Hash + Eq> Counts<K> {
             self.0.retain(|_, (_, at)| *at > median);
         }
         let (count, at) = self.0.entry(key).or_insert((0, now));
-        (*count, *at) = (if now - *at > MEMORY { 1 } else { count.saturating_add(1) }, now);
+        (*count, *at) = (
+            if now - *at > MEMORY {
+                1
+            } else {
+                count.saturating_add(1)
+            },
+            now,
+        );
     }
 
     fn wait(&self, key: &K, free: u32, now: Instant) -> Duration {
-        let Some((count, at)) = self.0.get(key).filter(|(count, _)| *count >= free) else { return Duration::ZERO };
-        (*at + MAX_DELAY.min(FIRST_DELAY * (1 << (count - free).min(16)))).saturating_duration_since(now)
+        let Some((count, at)) = self.0.get(key).filter(|(count, _)| *count >= free) else {
+            return Duration::ZERO;
+        };
+        (*at + MAX_DELAY.min(FIRST_DELAY * (1 << (count - free).min(16))))
+            .saturating_duration_since(now)
     }
 }
 
@@ -66,7 +76,9 @@ impl Throttle {
 
     /// How long it would have to wait if the name had never signed in from there.
     pub fn wait_of_stranger(&self, name: &str, from: IpAddr, now: Instant) -> Duration {
-        self.names.wait(&name.to_owned(), FREE_BY_NAME, now).max(self.addresses.wait(&from, FREE_BY_ADDRESS, now))
+        self.names
+            .wait(&name.to_owned(), FREE_BY_NAME, now)
+            .max(self.addresses.wait(&from, FREE_BY_ADDRESS, now))
     }
 
     pub fn record(&mut self, name: &str, from: IpAddr, succeeded: bool, now: Instant) {
@@ -87,7 +99,9 @@ mod tests {
 
     #[test]
     fn failures_slow_down_their_name_and_their_address_but_no_familiar_pair() {
-        let (mut throttle, now, at) = (Throttle::default(), Instant::now(), |host: u8| IpAddr::from([10, 0, 0, host]));
+        let (mut throttle, now, at) = (Throttle::default(), Instant::now(), |host: u8| {
+            IpAddr::from([10, 0, 0, host])
+        });
         throttle.record("ann", at(200), true, now);
         let mut waits = Vec::new();
         for host in 0..12 {
@@ -95,12 +109,19 @@ mod tests {
             waits.push(throttle.wait("ann", at(100), now).as_secs());
         }
         assert_eq!(waits, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
-        assert!(throttle.wait("ann", at(200), now).is_zero() && throttle.wait("bob", at(1), now).is_zero());
+        assert!(
+            throttle.wait("ann", at(200), now).is_zero()
+                && throttle.wait("bob", at(1), now).is_zero()
+        );
         (0..20).for_each(|name| throttle.record(&name.to_string(), at(200), false, now));
         assert_eq!(throttle.wait("bob", at(200), now), FIRST_DELAY);
         assert!(throttle.wait("ann", at(200), now).is_zero());
         (0..5).for_each(|_| throttle.record("ann", at(200), false, now));
-        assert_eq!(throttle.wait("ann", at(200), now), FIRST_DELAY, "guessing from a familiar address is slow too");
+        assert_eq!(
+            throttle.wait("ann", at(200), now),
+            FIRST_DELAY,
+            "guessing from a familiar address is slow too"
+        );
         let later = now + MEMORY * 2;
         throttle.record("ann", at(1), false, later);
         assert!(throttle.wait("ann", at(1), later).is_zero());
@@ -110,6 +131,9 @@ mod tests {
     fn the_tables_are_bounded() {
         let (mut counts, now) = (Counts::default(), Instant::now());
         (0..3 * ENTRIES).for_each(|key| counts.add(key, now + Duration::from_micros(key as u64)));
-        assert!((ENTRIES / 3..=ENTRIES).contains(&counts.0.len()) && counts.0.contains_key(&(3 * ENTRIES - 1)));
+        assert!(
+            (ENTRIES / 3..=ENTRIES).contains(&counts.0.len())
+                && counts.0.contains_key(&(3 * ENTRIES - 1))
+        );
     }
 }

@@ -10,7 +10,10 @@ use calamus_proto::v1::{
 /// Converts a log id.
 #[must_use]
 pub fn log_id(at: Option<LogId>) -> Option<v1::Position> {
-    at.map(|at| v1::Position { term: at.term.0, index: at.index.0 })
+    at.map(|at| v1::Position {
+        term: at.term.0,
+        index: at.index.0,
+    })
 }
 
 /// Converts a manifest.
@@ -24,7 +27,11 @@ pub fn backup(manifest: &Manifest) -> BackupInfo {
     BackupInfo {
         id: manifest.id.clone(),
         kind: kind.into(),
-        parent: manifest.parent.as_ref().map(|parent| parent.id.clone()).unwrap_or_default(),
+        parent: manifest
+            .parent
+            .as_ref()
+            .map(|parent| parent.id.clone())
+            .unwrap_or_default(),
         sealed: manifest.sealed,
         database_id: manifest.database_id().to_string(),
         cluster_id: manifest.cluster_id().to_string(),
@@ -46,10 +53,13 @@ pub fn backup(manifest: &Manifest) -> BackupInfo {
 /// Converts the contents of a store.
 #[must_use]
 pub fn catalog(catalog: &Catalog) -> ListBackupsResponse {
-    let chains = catalog
-        .chains
-        .iter()
-        .map(|chain| BackupChain { backups: chain.backups.iter().map(|member| backup(&member.manifest)).collect() });
+    let chains = catalog.chains.iter().map(|chain| BackupChain {
+        backups: chain
+            .backups
+            .iter()
+            .map(|member| backup(&member.manifest))
+            .collect(),
+    });
     let leftovers = catalog.leftovers.iter().map(|leftover| BackupLeftover {
         id: leftover.id.to_string(),
         bytes: leftover.bytes,
@@ -60,13 +70,20 @@ pub fn catalog(catalog: &Catalog) -> ListBackupsResponse {
         object: problem.object.clone(),
         what: problem.what.clone(),
     });
-    ListBackupsResponse { chains: chains.collect(), leftovers: leftovers.collect(), problems: problems.collect() }
+    ListBackupsResponse {
+        chains: chains.collect(),
+        leftovers: leftovers.collect(),
+        problems: problems.collect(),
+    }
 }
 
 /// The last backup of the newest chain.
 #[must_use]
 pub fn newest(catalog: &Catalog) -> Option<BackupInfo> {
-    catalog.chains.last().map(|chain| backup(&chain.newest().manifest))
+    catalog
+        .chains
+        .last()
+        .map(|chain| backup(&chain.newest().manifest))
 }
 
 /// Converts the result of a backup.
@@ -74,7 +91,11 @@ pub fn newest(catalog: &Catalog) -> Option<BackupInfo> {
 pub fn done(report: &BackupReport) -> BackupDone {
     BackupDone {
         backup: report.backup.as_ref().map(backup),
-        full_because: report.full_because.as_ref().map(ToString::to_string).unwrap_or_default(),
+        full_because: report
+            .full_because
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         resumed: report.resumed,
         begun_anew_because: report.begun_anew_because.clone().unwrap_or_default(),
     }

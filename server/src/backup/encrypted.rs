@@ -16,7 +16,9 @@
 
 use std::sync::Arc;
 
-use calamus_engine::backup::{BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
+use calamus_engine::backup::{
+    BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError,
+};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
@@ -31,7 +33,10 @@ const TAG_BYTES: usize = 16;
 const SEALED_BYTES: usize = CHUNK_BYTES + TAG_BYTES;
 
 fn key_id(key: &Key) -> [u8; 8] {
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"calamus backup key id");
+    let tag = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, key),
+        b"calamus backup key id",
+    );
     *tag.as_ref().first_chunk().expect("a tag has 32 bytes")
 }
 
@@ -41,8 +46,16 @@ fn header(id: &[u8], salt: &[u8]) -> Vec<u8> {
 }
 
 fn object_key(key: &Key, salt: &[u8], name: &str) -> LessSafeKey {
-    let (secret, info) = (Salt::new(HKDF_SHA256, salt).extract(key), [b"calamus backup object ", name.as_bytes()]);
-    LessSafeKey::new(secret.expand(&info, &AES_256_GCM).expect("a key is short").into())
+    let (secret, info) = (
+        Salt::new(HKDF_SHA256, salt).extract(key),
+        [b"calamus backup object ", name.as_bytes()],
+    );
+    LessSafeKey::new(
+        secret
+            .expand(&info, &AES_256_GCM)
+            .expect("a key is short")
+            .into(),
+    )
 }
 
 fn nonce(number: u64, is_last: bool) -> Nonce {
@@ -72,7 +85,10 @@ impl EncryptedStore {
             return Err(StoreError::Key(text.to_owned()));
         }
         if found.len() < HEADER_BYTES || found != header(&found[8..16], &found[16..48]) {
-            return Err(StoreError::Damaged { name: name.to_owned(), what: "its header is not intact".to_owned() });
+            return Err(StoreError::Damaged {
+                name: name.to_owned(),
+                what: "its header is not intact".to_owned(),
+            });
         }
         let (id, salt) = (&found[8..16], &found[16..48]);
         let key = self.keys.iter().find(|key| key_id(key) == id).ok_or_else(|| {
@@ -101,7 +117,9 @@ impl EncryptedStore {
 impl BackupStore for EncryptedStore {
     fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError> {
         let mut inner = self.inner.create(name)?;
-        let Some(key) = self.keys.first() else { return Ok(inner) };
+        let Some(key) = self.keys.first() else {
+            return Ok(inner);
+        };
         let salt: [u8; 32] = rand::random();
         inner.write(&header(&key_id(key), &salt))?;
         Ok(Box::new(Sealer {
@@ -125,11 +143,18 @@ impl BackupStore for EncryptedStore {
         if self.keys.is_empty() {
             return self.read_plain(name, offset, length);
         }
-        let (key, first, skipped) = (self.key_of(name)?, offset / CHUNK_BYTES as u64, offset as usize % CHUNK_BYTES);
+        let (key, first, skipped) = (
+            self.key_of(name)?,
+            offset / CHUNK_BYTES as u64,
+            offset as usize % CHUNK_BYTES,
+        );
         // A read that ends with a full chunk takes the next one too, so reading to the end always checks the end.
         let count = (skipped + length) / CHUNK_BYTES + 1;
-        let mut bytes =
-            self.inner.read(name, HEADER_BYTES as u64 + first * SEALED_BYTES as u64, count * SEALED_BYTES)?;
+        let mut bytes = self.inner.read(
+            name,
+            HEADER_BYTES as u64 + first * SEALED_BYTES as u64,
+            count * SEALED_BYTES,
+        )?;
         let (mut opened, mut has_end) = (0, false);
         for (at, number) in (0..bytes.len()).step_by(SEALED_BYTES).zip(first..) {
             let sealed = at..bytes.len().min(at + SEALED_BYTES);
@@ -143,7 +168,10 @@ impl BackupStore for EncryptedStore {
             opened += plain_bytes;
         }
         if !has_end && opened < count * CHUNK_BYTES {
-            return Err(StoreError::Damaged { name: name.to_owned(), what: "it was cut short".to_owned() });
+            return Err(StoreError::Damaged {
+                name: name.to_owned(),
+                what: "it was cut short".to_owned(),
+            });
         }
         bytes.truncate(opened.min(skipped + length));
         bytes.drain(..skipped.min(opened));
@@ -183,7 +211,9 @@ struct Sealer {
 impl Sealer {
     fn seal(&mut self) -> Result<(), StoreError> {
         let nonce = nonce(self.number, self.chunk.len() < CHUNK_BYTES);
-        self.key.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.chunk).expect("a chunk is short");
+        self.key
+            .seal_in_place_append_tag(nonce, Aad::empty(), &mut self.chunk)
+            .expect("a chunk is short");
         self.number += 1;
         let written = self.inner.write(&self.chunk);
         self.chunk.clear();
@@ -229,14 +259,29 @@ mod tests {
     #[test]
     fn any_range_of_any_length_reads_back() {
         let dir = tempfile::tempdir().unwrap();
-        let edges = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES + 7];
+        let edges = [
+            0,
+            1,
+            CHUNK_BYTES - 1,
+            CHUNK_BYTES,
+            CHUNK_BYTES + 1,
+            2 * CHUNK_BYTES,
+            2 * CHUNK_BYTES + 7,
+        ];
         for total in edges {
             let (store, bytes) = (open(&dir, &[2, 1]), content(total));
             open(&dir, &[1]).put("b/part", &bytes).unwrap();
             assert_eq!(store.list("").unwrap()[0].bytes, total as u64);
-            for (offset, length) in edges.into_iter().filter(|at| *at <= total).flat_map(|at| edges.map(|n| (at, n))) {
+            for (offset, length) in edges
+                .into_iter()
+                .filter(|at| *at <= total)
+                .flat_map(|at| edges.map(|n| (at, n)))
+            {
                 let read = store.read("b/part", offset as u64, length).unwrap();
-                assert!(read == bytes[offset..total.min(offset + length)], "{length} at {offset} of {total}");
+                assert!(
+                    read == bytes[offset..total.min(offset + length)],
+                    "{length} at {offset} of {total}"
+                );
             }
         }
     }
@@ -251,15 +296,30 @@ mod tests {
         };
         let (earlier, other, good) = (stored("b/part"), stored("b/other"), stored("b/part"));
         let chunk = |number: usize| HEADER_BYTES + number * SEALED_BYTES;
-        let flipped = (0..HEADER_BYTES + 2).chain([chunk(1) - 1, chunk(2), good.len() - 1]).map(|at| {
-            let mut bytes = good.clone();
-            bytes[at] ^= 1;
-            bytes
-        });
-        let cut =
-            [0, HEADER_BYTES, chunk(1), chunk(2) + TAG_BYTES, chunk(3), good.len() - 1].map(|at| good[..at].to_vec());
+        let flipped = (0..HEADER_BYTES + 2)
+            .chain([chunk(1) - 1, chunk(2), good.len() - 1])
+            .map(|at| {
+                let mut bytes = good.clone();
+                bytes[at] ^= 1;
+                bytes
+            });
+        let cut = [
+            0,
+            HEADER_BYTES,
+            chunk(1),
+            chunk(2) + TAG_BYTES,
+            chunk(3),
+            good.len() - 1,
+        ]
+        .map(|at| good[..at].to_vec());
         let spliced = [
-            [&good[..chunk(0)], &good[chunk(1)..chunk(2)], &good[chunk(0)..chunk(1)], &good[chunk(2)..]].concat(),
+            [
+                &good[..chunk(0)],
+                &good[chunk(1)..chunk(2)],
+                &good[chunk(0)..chunk(1)],
+                &good[chunk(2)..],
+            ]
+            .concat(),
             [&good[..chunk(1)], &good[chunk(2)..]].concat(),
             [&good[..chunk(1)], &earlier[chunk(1)..]].concat(),
             [&good[..], &[0]].concat(),

@@ -35,7 +35,13 @@ pub(crate) struct JournalHold {
 pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<JournalHold> {
     let hold = |(target, _): (&String, _)| {
         let (engine, targets, target) = (engine.clone(), targets.clone(), target.clone());
-        let mut hold = JournalHold { engine, targets, target, max_bytes, pin: None };
+        let mut hold = JournalHold {
+            engine,
+            targets,
+            target,
+            max_bytes,
+            pin: None,
+        };
         let purged = hold.engine.log_state().last_purged;
         hold.pin = hold.pin_from(purged.map_or(LogIndex(0), |log_id| log_id.index.next()));
         hold
@@ -52,7 +58,9 @@ pub(crate) async fn keep(
 ) -> Infallible {
     loop {
         let advancing = futures::future::join_all(holds.into_iter().map(JournalHold::keep));
-        let mut advancing = std::pin::pin!(async { (advancing.await, std::future::pending::<Infallible>().await).1 });
+        let mut advancing = std::pin::pin!(async {
+            (advancing.await, std::future::pending::<Infallible>().await).1
+        });
         tokio::select! {
             never = &mut advancing => match never {},
             // The old pins still hold, so nothing is purged in between.
@@ -69,15 +77,21 @@ impl JournalHold {
             let checkpoint = self.engine.checkpointed().log_end().next_index();
             let mut pause = CHECK_INTERVAL;
             if checkpoint != listed_at {
-                let (targets, target, began) = (self.targets.clone(), self.target.clone(), Instant::now());
-                let listing = tokio::task::spawn_blocking(move || targets.open(&target, None).ok()?.list().ok());
+                let (targets, target, began) =
+                    (self.targets.clone(), self.target.clone(), Instant::now());
+                let listing = tokio::task::spawn_blocking(move || {
+                    targets.open(&target, None).ok()?.list().ok()
+                });
                 // If the target cannot be read, the pin does not move.
                 if let Ok(Some(catalog)) = self.watch_space_during(listing).await {
                     let cluster = self.engine.identity().cluster_id;
                     let newest = catalog.chains.last().map(|chain| &chain.newest().manifest);
-                    let needed =
-                        newest.filter(|newest| newest.cluster_id() == cluster).map(|newest| newest.end.next_index());
-                    self.pin = needed.and_then(|from| self.pin_from(from)).or_else(|| self.pin_from(checkpoint));
+                    let needed = newest
+                        .filter(|newest| newest.cluster_id() == cluster)
+                        .map(|newest| newest.end.next_index());
+                    self.pin = needed
+                        .and_then(|from| self.pin_from(from))
+                        .or_else(|| self.pin_from(checkpoint));
                 }
                 listed_at = checkpoint;
                 pause = (began.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
@@ -88,18 +102,24 @@ impl JournalHold {
 
     fn pin_from(&self, from: LogIndex) -> Option<Pin> {
         let name = format!("next backup to {}", self.target);
-        self.has_space(from).then(|| self.engine.pin(&name, from, self.max_bytes).ok())?
+        self.has_space(from)
+            .then(|| self.engine.pin(&name, from, self.max_bytes).ok())?
     }
 
     fn has_space(&self, from: LogIndex) -> bool {
         let space = self.engine.space();
-        space.level == SpaceLevel::Normal && self.engine.journal_bytes_from(from) <= space.room_bytes()
+        space.level == SpaceLevel::Normal
+            && self.engine.journal_bytes_from(from) <= space.room_bytes()
     }
 
     async fn watch_space_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            if self.pin.as_ref().is_some_and(|pin| !self.has_space(pin.from())) {
+            if self
+                .pin
+                .as_ref()
+                .is_some_and(|pin| !self.has_space(pin.from()))
+            {
                 warn!(
                     backup_target = self.target,
                     "no disk space to keep the journal for the next backup; back up more often"

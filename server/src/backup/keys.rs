@@ -38,10 +38,15 @@ impl fmt::Debug for KeySource {
 
 impl KeySource {
     /// The source that one of two settings names; `None` if neither does.
-    pub fn of(file: Option<PathBuf>, command: Option<String>) -> Result<Option<KeySource>, &'static str> {
+    pub fn of(
+        file: Option<PathBuf>,
+        command: Option<String>,
+    ) -> Result<Option<KeySource>, &'static str> {
         match (file, command) {
             (Some(_), Some(_)) => Err("give a key file or a key command, not both"),
-            (file, command) => Ok(file.map(KeySource::File).or(command.map(KeySource::Command))),
+            (file, command) => Ok(file
+                .map(KeySource::File)
+                .or(command.map(KeySource::Command))),
         }
     }
 
@@ -53,37 +58,64 @@ impl KeySource {
         };
         match self {
             KeySource::File(path) => parse(&calamus_tls::files::read(path)?).map_err(unusable),
-            KeySource::Command(command) => run(command).and_then(|output| parse(&output)).map_err(unusable),
+            KeySource::Command(command) => run(command)
+                .and_then(|output| parse(&output))
+                .map_err(unusable),
         }
     }
 
     /// A warning if other users may read the file.
     pub fn exposure(&self) -> Option<String> {
-        let KeySource::File(path) = self else { return None };
+        let KeySource::File(path) = self else {
+            return None;
+        };
         calamus_tls::files::exposure(path)
     }
 }
 
 fn run(command: &str) -> Result<Vec<u8>, String> {
-    let child = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    let child = Command::new("sh")
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn();
     let mut child = child.map_err(|error| format!("cannot start sh: {error}"))?;
     let (stdout, (sender, output)) = (child.stdout.take().expect("it is piped"), mpsc::channel());
-    let reader = std::thread::Builder::new().name("backup-key".into()).spawn(move || {
-        let mut bytes = Vec::new();
-        sender.send(stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).map(|_| bytes)).ok()
-    });
-    let (began, output) = (Instant::now(), reader.ok().and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok()));
+    let reader = std::thread::Builder::new()
+        .name("backup-key".into())
+        .spawn(move || {
+            let mut bytes = Vec::new();
+            sender
+                .send(
+                    stdout
+                        .take(MAX_OUTPUT_BYTES)
+                        .read_to_end(&mut bytes)
+                        .map(|_| bytes),
+                )
+                .ok()
+        });
+    let (began, output) = (
+        Instant::now(),
+        reader
+            .ok()
+            .and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok()),
+    );
     if let Some(output) = output {
         while began.elapsed() < COMMAND_LIMIT {
             match child.try_wait().map_err(|error| error.to_string())? {
-                Some(status) if status.success() => return output.map_err(|error| error.to_string()),
+                Some(status) if status.success() => {
+                    return output.map_err(|error| error.to_string());
+                }
                 Some(status) => return Err(format!("it ended with {status}")),
                 None => std::thread::sleep(Duration::from_millis(2)),
             }
         }
     }
     let _ = (child.kill(), child.wait());
-    Err(format!("it did not finish within {} s", COMMAND_LIMIT.as_secs()))
+    Err(format!(
+        "it did not finish within {} s",
+        COMMAND_LIMIT.as_secs()
+    ))
 }
 
 fn parse(bytes: &[u8]) -> Result<Vec<Key>, String> {
@@ -91,10 +123,17 @@ fn parse(bytes: &[u8]) -> Result<Vec<Key>, String> {
     for (line, number) in decode_text(bytes)?.lines().zip(1..) {
         let digits = line.split('#').next().unwrap_or_default().trim();
         if !digits.is_empty() {
-            keys.push(hex::FromHex::from_hex(digits).map_err(|_| format!("line {number} is not a key"))?);
+            keys.push(
+                hex::FromHex::from_hex(digits)
+                    .map_err(|_| format!("line {number} is not a key"))?,
+            );
         }
     }
-    if keys.is_empty() { Err("it gives no key".to_owned()) } else { Ok(keys) }
+    if keys.is_empty() {
+        Err("it gives no key".to_owned())
+    } else {
+        Ok(keys)
+    }
 }
 
 #[cfg(test)]
@@ -103,15 +142,32 @@ mod tests {
 
     #[test]
     fn keys_are_read_however_they_were_saved_and_never_quoted() {
-        let text = format!("\u{feff}# new\r\n{} \r\n\r\n{} # old\r\n", "0A".repeat(32), "0b".repeat(32));
-        for saved in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let text = format!(
+            "\u{feff}# new\r\n{} \r\n\r\n{} # old\r\n",
+            "0A".repeat(32),
+            "0b".repeat(32)
+        );
+        for saved in [
+            text.clone().into_bytes(),
+            text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ] {
             assert_eq!(parse(&saved), Ok(vec![[10; 32], [11; 32]]));
         }
-        let load = |command: &str| KeySource::of(None, Some(command.to_owned())).unwrap().unwrap().load();
-        assert_eq!(load(&format!("echo {}", "0c".repeat(32))), Ok(vec![[12; 32]]));
-        for (command, why) in
-            [("echo sesame", "line 1 is not a key"), ("exit 3 # sesame", "status: 3"), ("true", "no key")]
-        {
+        let load = |command: &str| {
+            KeySource::of(None, Some(command.to_owned()))
+                .unwrap()
+                .unwrap()
+                .load()
+        };
+        assert_eq!(
+            load(&format!("echo {}", "0c".repeat(32))),
+            Ok(vec![[12; 32]])
+        );
+        for (command, why) in [
+            ("echo sesame", "line 1 is not a key"),
+            ("exit 3 # sesame", "status: 3"),
+            ("true", "no key"),
+        ] {
             let error = load(command).unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("sesame"), "{error}");
         }

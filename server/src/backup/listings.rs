@@ -38,7 +38,12 @@ impl Listings {
         patience: Duration,
     ) -> Option<Result<Catalog, RunError>> {
         let answered = Arc::new(Notify::new());
-        let silence = async { while tokio::time::timeout(patience, answered.notified()).await.is_ok() {} };
+        let silence = async {
+            while tokio::time::timeout(patience, answered.notified())
+                .await
+                .is_ok()
+            {}
+        };
         tokio::select! {
             listed = self.list_notifying(targets, target, answered.clone()) => Some(listed),
             () = silence => None,
@@ -54,7 +59,10 @@ impl Listings {
         let key = (target.to_owned(), targets.place(target)?.to_string());
         let new = || Arc::new(Semaphore::new(THREADS_PER_TARGET));
         let threads = self.threads.lock().entry(key).or_insert_with(new).clone();
-        let permit = threads.acquire_owned().await.expect("the semaphore is never closed");
+        let permit = threads
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
         let targets = targets.clone();
         let target = target.to_owned();
         let listing = tokio::task::spawn_blocking(move || {

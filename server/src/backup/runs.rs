@@ -14,10 +14,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError};
+use calamus_engine::backup::{
+    BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError,
+};
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::backup_event::Event;
-use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind};
+use calamus_proto::v1::{
+    BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind,
+};
 use parking_lot::{Condvar, Mutex};
 
 use super::describe;
@@ -58,10 +62,14 @@ struct Running {
 impl RunsState {
     /// The run that a new one must wait for: it has the same target, or may write to the same place.
     fn in_the_way(&self, target: &str, place: Option<&PlaceUrl>) -> Option<&Running> {
-        self.now.iter().find(|running| match (&running.place, place) {
-            (Some(theirs), Some(ours)) => running.status.target == target || theirs.is_same_place(ours),
-            _ => true,
-        })
+        self.now
+            .iter()
+            .find(|running| match (&running.place, place) {
+                (Some(theirs), Some(ours)) => {
+                    running.status.target == target || theirs.is_same_place(ours)
+                }
+                _ => true,
+            })
     }
 }
 
@@ -100,7 +108,11 @@ impl Runs {
 
     /// Whether [`Self::begin_in`] would have to wait for another run.
     pub(crate) fn is_busy(&self, target: &str, place: &PlaceUrl) -> bool {
-        self.0.state.lock().in_the_way(target, Some(place)).is_some()
+        self.0
+            .state
+            .lock()
+            .in_the_way(target, Some(place))
+            .is_some()
     }
 
     fn start(
@@ -115,19 +127,42 @@ impl Runs {
             return Err(RunError::Ending);
         }
         if let Some(other) = state.in_the_way(target, place) {
-            return Err(RunError::Busy { target: other.status.target.clone() });
+            return Err(RunError::Busy {
+                target: other.status.target.clone(),
+            });
         }
         let target = target.to_owned();
-        let status = BackupRun { target: target.clone(), kind: kind.into(), since: seconds(), ..BackupRun::default() };
-        state.now.push(Running { status, place: place.cloned() });
-        let end = BackupRunEnd { target, kind: kind.into(), ..BackupRunEnd::default() };
-        Ok(Run { runs: self.clone(), end, cancelled })
+        let status = BackupRun {
+            target: target.clone(),
+            kind: kind.into(),
+            since: seconds(),
+            ..BackupRun::default()
+        };
+        state.now.push(Running {
+            status,
+            place: place.cloned(),
+        });
+        let end = BackupRunEnd {
+            target,
+            kind: kind.into(),
+            ..BackupRunEnd::default()
+        };
+        Ok(Run {
+            runs: self.clone(),
+            end,
+            cancelled,
+        })
     }
 
     /// The run in progress. Of several, the one that began last, so that a hung run does not hide the others.
     #[must_use]
     pub fn now(&self) -> Option<BackupRun> {
-        self.0.state.lock().now.last().map(|running| running.status.clone())
+        self.0
+            .state
+            .lock()
+            .now
+            .last()
+            .map(|running| running.status.clone())
     }
 
     /// The result of the last finished run.
@@ -142,7 +177,10 @@ impl Runs {
         let mut state = self.0.state.lock();
         state.ending = true;
         self.0.changed.notify_all();
-        let _ = self.0.changed.wait_while_for(&mut state, |state| !state.now.is_empty(), timeout);
+        let _ = self
+            .0
+            .changed
+            .wait_while_for(&mut state, |state| !state.now.is_empty(), timeout);
     }
 }
 
@@ -162,7 +200,11 @@ impl Run {
     /// Sleeps for `time`, or until the node shuts down.
     pub fn pause(&self, time: Duration) {
         let mut state = self.runs.0.state.lock();
-        let _ = self.runs.0.changed.wait_while_for(&mut state, |state| !state.ending, time);
+        let _ = self
+            .runs
+            .0
+            .changed
+            .wait_while_for(&mut state, |state| !state.ending, time);
     }
 
     /// Records the run's progress.
@@ -196,7 +238,10 @@ impl Run {
 
     fn change(&self, change: impl FnOnce(&mut BackupRun)) {
         let mut state = self.runs.0.state.lock();
-        let own = state.now.iter_mut().find(|running| running.status.target == self.end.target);
+        let own = state
+            .now
+            .iter_mut()
+            .find(|running| running.status.target == self.end.target);
         change(&mut own.expect("the run is in progress").status);
     }
 }
@@ -207,8 +252,13 @@ impl Drop for Run {
             self.end.error = RunError::Broken.to_string();
         }
         let mut state = self.runs.0.state.lock();
-        state.now.retain(|running| running.status.target != self.end.target);
-        state.last = Some(BackupRunEnd { ended_at: seconds(), ..std::mem::take(&mut self.end) });
+        state
+            .now
+            .retain(|running| running.status.target != self.end.target);
+        state.last = Some(BackupRunEnd {
+            ended_at: seconds(),
+            ..std::mem::take(&mut self.end)
+        });
         self.runs.0.changed.notify_all();
     }
 }
@@ -230,11 +280,18 @@ pub fn work(
     every: Duration,
     notify: &mut dyn FnMut(Event),
 ) -> Result<(), RunError> {
-    let mut job = BackupJob { run, engine, backups, notify };
+    let mut job = BackupJob {
+        run,
+        engine,
+        backups,
+        notify,
+    };
     match kind {
         RunKind::Full | RunKind::Incremental => job.back_up(kind),
         RunKind::Follow => job.follow_with_retries(every),
-        RunKind::Unspecified => Err(RunError::Invalid("the kind of run must be full, incremental or follow".into())),
+        RunKind::Unspecified => Err(RunError::Invalid(
+            "the kind of run must be full, incremental or follow".into(),
+        )),
     }
 }
 
@@ -247,12 +304,20 @@ struct BackupJob<'j> {
 
 impl BackupJob<'_> {
     fn back_up(&mut self, kind: RunKind) -> Result<(), RunError> {
-        let back_up = if kind == RunKind::Full { Backups::full } else { Backups::incremental };
+        let back_up = if kind == RunKind::Full {
+            Backups::full
+        } else {
+            Backups::incremental
+        };
         let report = back_up(self.backups, self.engine, &mut |progress| {
             let progress = describe::progress(&progress);
             self.run.progress(progress.clone());
             (self.notify)(Event::Progress(progress));
-            if self.run.should_continue() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if self.run.should_continue() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         // Without limits, an expiry removes only the interrupted backups that can no longer resume.
         if report.found_leftovers
@@ -296,7 +361,10 @@ impl BackupJob<'_> {
                 }
                 match follower.step(CANCEL_CHECK_INTERVAL.min(every))? {
                     Followed::Saved(at) => {
-                        let saved = BackupSaved { position: describe::log_id(at.log_id()), txn_id: at.txn_id };
+                        let saved = BackupSaved {
+                            position: describe::log_id(at.log_id()),
+                            txn_id: at.txn_id,
+                        };
                         self.run.saved(saved);
                         (self.notify)(Event::Saved(saved));
                     }
@@ -328,10 +396,15 @@ impl BackupJob<'_> {
 
 fn is_transient(error: &BackupError) -> bool {
     match error {
-        BackupError::Chain(ChainError::Store(StoreError::Storage(error))) => error.damage().is_none(),
+        BackupError::Chain(ChainError::Store(StoreError::Storage(error))) => {
+            error.damage().is_none()
+        }
         BackupError::Chain(ChainError::Store(StoreError::Key(_))) => false,
         BackupError::Chain(error) => matches!(error, ChainError::Store(_)),
-        error => matches!(error, BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)),
+        error => matches!(
+            error,
+            BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)
+        ),
     }
 }
 
@@ -344,8 +417,13 @@ mod tests {
         let runs = Runs::default();
         let mut first = runs.begin("a", RunKind::Full, || false).unwrap();
         assert!(first.should_continue());
-        assert!(matches!(runs.begin("b", RunKind::Full, || false), Err(RunError::Busy { target }) if target == "a"));
-        first.progress(BackupProgress { done_bytes: 7, ..BackupProgress::default() });
+        assert!(
+            matches!(runs.begin("b", RunKind::Full, || false), Err(RunError::Busy { target }) if target == "a")
+        );
+        first.progress(BackupProgress {
+            done_bytes: 7,
+            ..BackupProgress::default()
+        });
         assert_eq!(runs.now().unwrap().progress.unwrap().done_bytes, 7);
         first.failed(&RunError::Broken);
         drop(first);
@@ -354,17 +432,27 @@ mod tests {
         let gone = runs.begin("b", RunKind::Follow, || true).unwrap();
         assert!(!gone.should_continue(), "the run is cancelled");
         drop(gone);
-        assert_eq!((runs.last().unwrap().target.as_str(), runs.last().unwrap().error.as_str()), ("b", ""));
+        assert_eq!(
+            (
+                runs.last().unwrap().target.as_str(),
+                runs.last().unwrap().error.as_str()
+            ),
+            ("b", "")
+        );
     }
 
     #[test]
     fn runs_exclude_each_other_only_in_one_target_or_place() {
         let runs = Runs::default();
-        let begin = |target, place: &str| runs.begin_in(target, &place.parse().unwrap(), RunKind::Full, || false);
+        let begin = |target, place: &str| {
+            runs.begin_in(target, &place.parse().unwrap(), RunKind::Full, || false)
+        };
         let first = begin("a", "/a").unwrap();
         let second = begin("b", "/b").unwrap();
         assert!(matches!(begin("a", "/moved"), Err(RunError::Busy { target }) if target == "a"));
-        assert!(matches!(begin("c", "file:///b/"), Err(RunError::Busy { target }) if target == "b"));
+        assert!(
+            matches!(begin("c", "file:///b/"), Err(RunError::Busy { target }) if target == "b")
+        );
         first.trouble("of the first");
         assert_eq!(runs.now().unwrap().trouble, "");
         drop(second);
@@ -383,6 +471,9 @@ mod tests {
         });
         drop(run);
         waiter.join().unwrap();
-        assert!(matches!(runs.begin("a", RunKind::Full, || false), Err(RunError::Ending)));
+        assert!(matches!(
+            runs.begin("a", RunKind::Full, || false),
+            Err(RunError::Ending)
+        ));
     }
 }

@@ -44,7 +44,12 @@ pub(crate) struct Plan {
 impl Plan {
     /// The time between two backups of any kind.
     pub fn interval(&self) -> Duration {
-        self.schedule.full_every.into_iter().chain(self.schedule.incremental_every).min().unwrap_or_default()
+        self.schedule
+            .full_every
+            .into_iter()
+            .chain(self.schedule.incremental_every)
+            .min()
+            .unwrap_or_default()
     }
 }
 
@@ -55,9 +60,15 @@ impl Targets {
         Self::with_care(settings, &BTreeMap::new())
     }
 
-    pub(crate) fn with_care(settings: &BackupSettings, care: &BTreeMap<String, CareSettings>) -> Self {
+    pub(crate) fn with_care(
+        settings: &BackupSettings,
+        care: &BTreeMap<String, CareSettings>,
+    ) -> Self {
         let target = |(name, target): (&String, &TargetSettings)| {
-            let plan = Plan { schedule: target.schedule(), care: care.get(name).cloned().unwrap_or_default() };
+            let plan = Plan {
+                schedule: target.schedule(),
+                care: care.get(name).cloned().unwrap_or_default(),
+            };
             (name.clone(), (target.url.clone(), plan))
         };
         Self(settings.targets.iter().map(target).collect())
@@ -75,7 +86,10 @@ impl Targets {
 
     /// The targets that have a schedule.
     pub(crate) fn scheduled(&self) -> impl Iterator<Item = (&String, &Plan)> {
-        self.0.iter().map(|(name, (_, plan))| (name, plan)).filter(|(_, plan)| plan.schedule.is_set())
+        self.0
+            .iter()
+            .map(|(name, (_, plan))| (name, plan))
+            .filter(|(_, plan)| plan.schedule.is_set())
     }
 
     pub(crate) fn plan(&self, name: &str) -> Option<&Plan> {
@@ -92,7 +106,10 @@ impl Targets {
     /// # Errors
     /// [`RunError::NoTarget`].
     pub fn place(&self, name: &str) -> Result<&PlaceUrl, RunError> {
-        let missing = || RunError::NoTarget { name: name.to_owned(), known: self.0.keys().cloned().collect() };
+        let missing = || RunError::NoTarget {
+            name: name.to_owned(),
+            known: self.0.keys().cloned().collect(),
+        };
         self.0.get(name).map(|(place, _)| place).ok_or_else(missing)
     }
 
@@ -104,7 +121,11 @@ impl Targets {
         let store = self.place(name)?.open().map_err(RunError::Place)?;
         let mut options = BackupOptions::default();
         options.bytes_per_second = bytes_per_second;
-        Ok(Backups::with(store, Arc::new(BackupClock::default()), options))
+        Ok(Backups::with(
+            store,
+            Arc::new(BackupClock::default()),
+            options,
+        ))
     }
 }
 
@@ -128,9 +149,16 @@ impl PlaceUrl {
     /// # Errors
     /// If the key cannot be had. For a bucket, if the environment lacks a valid S3 configuration.
     pub fn open(&self) -> Result<Arc<dyn BackupStore>, Failure> {
-        let keys = self.key.as_ref().map(KeySource::load).transpose()?.unwrap_or_default();
+        let keys = self
+            .key
+            .as_ref()
+            .map(KeySource::load)
+            .transpose()?
+            .unwrap_or_default();
         let store: Arc<dyn BackupStore> = match &self.kind {
-            StoreKind::Directory(path) => Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path)),
+            StoreKind::Directory(path) => {
+                Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))
+            }
             StoreKind::Bucket { bucket, prefix } => {
                 Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?)
             }
@@ -165,34 +193,60 @@ impl FromStr for PlaceUrl {
     fn from_str(text: &str) -> Result<Self, String> {
         let kind = StoreKind::parse(text).map_err(|why| {
             // The text before an `@` may hold a secret.
-            let text = text.rsplit_once('@').map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
+            let text = text
+                .rsplit_once('@')
+                .map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
             format!(
                 "`{text}` is not a backup location: {why}; use a directory (`/var/backups/a`, \
                  `file:///var/backups/a`) or a bucket (`s3://BUCKET/PREFIX`)"
             )
         })?;
-        Ok(Self { text: text.to_owned(), kind, key: None })
+        Ok(Self {
+            text: text.to_owned(),
+            kind,
+            key: None,
+        })
     }
 }
 
 impl StoreKind {
     fn parse(text: &str) -> Result<Self, String> {
         let Some((scheme, _)) = text.split_once("://") else {
-            return if text.is_empty() { Err("it is empty".into()) } else { Ok(Self::Directory(text.into())) };
+            return if text.is_empty() {
+                Err("it is empty".into())
+            } else {
+                Ok(Self::Directory(text.into()))
+            };
         };
         let url = Url::parse(text).map_err(|error| error.to_string())?;
-        if url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() || url.password().is_some() {
+        if url.query().is_some()
+            || url.fragment().is_some()
+            || !url.username().is_empty()
+            || url.password().is_some()
+        {
             return Err("it has more than a path; credentials belong in the environment".into());
         }
         match scheme {
-            "file" => Ok(Self::Directory(url.to_file_path().map_err(|()| "its path is not on this machine")?)),
+            "file" => Ok(Self::Directory(
+                url.to_file_path()
+                    .map_err(|()| "its path is not on this machine")?,
+            )),
             "s3" => {
-                let bucket = url.host_str().filter(|_| url.port().is_none()).ok_or("it has no valid bucket name")?;
+                let bucket = url
+                    .host_str()
+                    .filter(|_| url.port().is_none())
+                    .ok_or("it has no valid bucket name")?;
                 let prefix = url.path().trim_matches('/');
                 if prefix.contains("//") || prefix.contains('%') {
-                    return Err("its prefix has an empty part or a character that needs percent-encoding".into());
+                    return Err(
+                        "its prefix has an empty part or a character that needs percent-encoding"
+                            .into(),
+                    );
                 }
-                Ok(Self::Bucket { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+                Ok(Self::Bucket {
+                    bucket: bucket.to_owned(),
+                    prefix: prefix.to_owned(),
+                })
             }
             _ => Err(format!("the scheme `{scheme}` is not supported")),
         }
@@ -206,8 +260,10 @@ mod tests {
     #[test]
     fn directories_and_buckets() {
         let directory = |path: &str| StoreKind::Directory(PathBuf::from(path));
-        let bucket =
-            |bucket: &str, prefix: &str| StoreKind::Bucket { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
+        let bucket = |bucket: &str, prefix: &str| StoreKind::Bucket {
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
+        };
         for (text, kind) in [
             ("/var/backups/a", directory("/var/backups/a")),
             ("backups", directory("backups")),
@@ -235,7 +291,10 @@ mod tests {
             ("s3://cold/a//b", "empty part"),
         ] {
             let error = bad.parse::<PlaceUrl>().expect_err(bad);
-            assert!(error.contains(why) && error.contains("s3://BUCKET/PREFIX"), "{bad}: {error}");
+            assert!(
+                error.contains(why) && error.contains("s3://BUCKET/PREFIX"),
+                "{bad}: {error}"
+            );
             assert!(!error.contains("secret"), "{error}");
         }
     }

@@ -37,7 +37,11 @@ pub fn run(command: AboutCommand) -> Result<Exit, Failure> {
     match command {
         AboutCommand::Version { json: false } => print(format!("calamus {version}\n"), Exit::Done),
         AboutCommand::Version { json: true } => {
-            let (commit, os, arch) = (option_env!("CALAMUS_COMMIT"), std::env::consts::OS, std::env::consts::ARCH);
+            let (commit, os, arch) = (
+                option_env!("CALAMUS_COMMIT"),
+                std::env::consts::OS,
+                std::env::consts::ARCH,
+            );
             let about = json!({ "version": version, "commit": commit, "format": FORMAT, "os": os, "arch": arch });
             print(format!("{about}\n"), Exit::Done)
         }
@@ -47,9 +51,15 @@ pub fn run(command: AboutCommand) -> Result<Exit, Failure> {
             print(script, Exit::Done)
         }
         AboutCommand::Manual { dir } => {
-            let written = std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(Cli::command(), &dir));
-            let failed =
-                |error| Failure::new(format!("cannot write to {}", dir.display()), error, "name another directory");
+            let written = std::fs::create_dir_all(&dir)
+                .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir));
+            let failed = |error| {
+                Failure::new(
+                    format!("cannot write to {}", dir.display()),
+                    error,
+                    "name another directory",
+                )
+            };
             written.map(|()| Exit::Done).map_err(failed)
         }
     }

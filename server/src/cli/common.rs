@@ -53,7 +53,10 @@ impl Args for ClientArgs {
 impl FromArgMatches for ClientArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ClientArgs, clap::Error> {
         let ClientFlags { endpoints, json } = ClientFlags::from_arg_matches(matches)?;
-        Ok(ClientArgs { endpoints: endpoints.concat(), json })
+        Ok(ClientArgs {
+            endpoints: endpoints.concat(),
+            json,
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -67,7 +70,10 @@ impl FromArgMatches for ClientArgs {
 /// # Panics
 /// If the process cannot start threads.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     runtime.expect("the runtime starts").block_on(future)
 }
 
@@ -82,13 +88,24 @@ impl ClientArgs {
         let new_file = options.topology_file.clone().filter(|file| !file.exists());
         let is_decided = options.topology_file.is_some() && new_file.is_none();
         let endpoints = self.endpoints.iter().map(Endpoint::as_str);
-        let client = Client::connect_as_and_report(endpoints, options, peer::credentials(), report_waiting).await;
+        let client =
+            Client::connect_as_and_report(endpoints, options, peer::credentials(), report_waiting)
+                .await;
         let client = client.map_err(|error| not_connected(&error))?;
-        let Some(others) = client.other_clusters().filter(|_| !is_decided) else { return Ok(client) };
+        let Some(others) = client.other_clusters().filter(|_| !is_decided) else {
+            return Ok(client);
+        };
         // Remove the topology file that was just created, or it would select a cluster on the next attempt.
         let _ = new_file.map(std::fs::remove_file);
-        let why = format!("{others}, and the rest to cluster {}; nothing was sent", client.topology().cluster_id);
-        Err(Failure::new("the endpoints belong to more than one cluster", why, "list nodes of one cluster only"))
+        let why = format!(
+            "{others}, and the rest to cluster {}; nothing was sent",
+            client.topology().cluster_id
+        );
+        Err(Failure::new(
+            "the endpoints belong to more than one cluster",
+            why,
+            "list nodes of one cluster only",
+        ))
     }
 
     /// Prints `document` to stdout if `--json` is set. Commands use this to report failures as JSON.
@@ -110,7 +127,11 @@ fn not_connected(error: &ConnectError) -> Failure {
         }
         _ => "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT",
     };
-    Failure::new("the cluster is not reachable", error, super::unreachable::advice(&error.to_string(), next))
+    Failure::new(
+        "the cluster is not reachable",
+        error,
+        super::unreachable::advice(&error.to_string(), next),
+    )
 }
 
 /// Prints why the client is waiting, with advice for the operator.
@@ -123,7 +144,9 @@ fn report_waiting(waiting: &Waiting) {
         WaitingReason::NoQuorum => {
             "start the missing nodes (with --join, if all have new addresses); this command continues when enough of them are back"
         }
-        WaitingReason::NoLeader => "`calamus cluster status` shows the nodes; this command continues after an election",
+        WaitingReason::NoLeader => {
+            "`calamus cluster status` shows the nodes; this command continues after an election"
+        }
         _ => "",
     };
     waits_for(waiting, next);
@@ -131,16 +154,30 @@ fn report_waiting(waiting: &Waiting) {
 
 /// Prints to stderr what a command is waiting for, followed by the advice `next` unless it is empty.
 pub(super) fn waits_for(what: impl std::fmt::Display, next: &str) {
-    let next = if next.is_empty() { String::new() } else { format!("\n  next: {next}") };
+    let next = if next.is_empty() {
+        String::new()
+    } else {
+        format!("\n  next: {next}")
+    };
     // A failed write to stderr must not fail the command.
     let _ = writeln!(io::stderr(), "calamus: waiting: {what}{next}");
 }
 
 /// Warns on stderr if `txn_id` is not committed yet. That is usually a typo or an id from another cluster.
 pub(super) async fn say_if_not_there_yet(client: Client, txn_id: u64, advice: &'static str) {
-    let newest = client.trees(ReadAs::default(), false).await.ok().and_then(|answer| answer.read_point);
-    if let Some(newest) = newest.map(|newest| newest.txn_id).filter(|newest| *newest < txn_id) {
-        let _ = writeln!(io::stderr(), "calamus: txn {txn_id} is not there yet, the newest is {newest}: {advice}");
+    let newest = client
+        .trees(ReadAs::default(), false)
+        .await
+        .ok()
+        .and_then(|answer| answer.read_point);
+    if let Some(newest) = newest
+        .map(|newest| newest.txn_id)
+        .filter(|newest| *newest < txn_id)
+    {
+        let _ = writeln!(
+            io::stderr(),
+            "calamus: txn {txn_id} is not there yet, the newest is {newest}: {advice}"
+        );
     }
 }
 
@@ -149,7 +186,9 @@ pub(super) async fn say_if_not_there_yet(client: Client, txn_id: u64, advice: &'
 /// # Errors
 /// If the write fails. A broken pipe (`| head`) is not an error.
 pub fn print(text: impl AsRef<[u8]>, exit: Exit) -> Result<Exit, Failure> {
-    write(text.as_ref()).map(|()| exit).map_err(|error| stdout_failed(&error))
+    write(text.as_ref())
+        .map(|()| exit)
+        .map_err(|error| stdout_failed(&error))
 }
 
 /// Writes to stdout.
@@ -166,7 +205,13 @@ pub fn write(bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Any other error in `written`.
 pub fn unless_gone(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+    written.or_else(|error| {
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// The failure for a write error on stdout.

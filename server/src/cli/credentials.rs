@@ -15,17 +15,30 @@ use crate::config::security::CertificateFlags;
 use crate::peer;
 
 /// The advice after a node has refused the credentials, or its certificate was refused.
-pub const CHECK_CREDENTIALS: &str = "check --certs and --user; `calamus pki show DIR` describes certificates";
+pub const CHECK_CREDENTIALS: &str =
+    "check --certs and --user; `calamus pki show DIR` describes certificates";
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct CredentialFlags {
     #[command(flatten)]
     certificates: CertificateFlags,
     /// Sign in as this user. The password comes from --password-file, the variable CALAMUS_PASSWORD, or a prompt.
-    #[arg(long, env = "CALAMUS_USER", global = true, help_heading = "Security", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "CALAMUS_USER",
+        global = true,
+        help_heading = "Security",
+        value_name = "NAME"
+    )]
     user: Option<String>,
     /// The file whose first line is the password of --user.
-    #[arg(long, env = "CALAMUS_PASSWORD_FILE", global = true, help_heading = "Security", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "CALAMUS_PASSWORD_FILE",
+        global = true,
+        help_heading = "Security",
+        value_name = "FILE"
+    )]
     password_file: Option<PathBuf>,
 }
 
@@ -46,23 +59,44 @@ impl CredentialFlags {
     pub fn dialer(&self) -> Result<Dialer, Failure> {
         let Some(files) = self.certificates.files()? else {
             let next = "add --certs DIR, or --tls-ca FILE, with the cluster's ca.crt";
-            let plain = Failure::new("cannot sign in", "a password is sent only over TLS", next).with_exit(Exit::Usage);
-            return if self.user.is_some() { Err(plain) } else { Ok(Dialer::default()) };
+            let plain = Failure::new("cannot sign in", "a password is sent only over TLS", next)
+                .with_exit(Exit::Usage);
+            return if self.user.is_some() {
+                Err(plain)
+            } else {
+                Ok(Dialer::default())
+            };
         };
-        files.key().and_then(calamus_tls::files::exposure).inspect(|warning| warn(warning));
+        files
+            .key()
+            .and_then(calamus_tls::files::exposure)
+            .inspect(|warning| warn(warning));
         let tls = Tls::load(files, Role::Client)?;
-        if let Some(first) = tls.current().first_to_expire().filter(|first| first.expires_soon()) {
-            warn(&format!("the certificate of {} {}; see `calamus pki renew`", first.holder, first.expiry()));
+        if let Some(first) = tls
+            .current()
+            .first_to_expire()
+            .filter(|first| first.expires_soon())
+        {
+            warn(&format!(
+                "the certificate of {} {}; see `calamus pki renew`",
+                first.holder,
+                first.expiry()
+            ));
         }
         Ok(Dialer::new(tls))
     }
 
     /// The name and the password, if `--user` is given.
     pub fn account(&self) -> Result<Option<(String, String)>, Failure> {
-        let Some(user) = &self.user else { return Ok(None) };
+        let Some(user) = &self.user else {
+            return Ok(None);
+        };
         let password = match given_password(self.password_file.as_deref(), "CALAMUS_PASSWORD")? {
             Some(password) => password,
-            None => prompt(&format!("Password of {user}: "), "pass --password-file FILE, or set CALAMUS_PASSWORD")?,
+            None => prompt(
+                &format!("Password of {user}: "),
+                "pass --password-file FILE, or set CALAMUS_PASSWORD",
+            )?,
         };
         Ok(Some((user.clone(), password)))
     }
@@ -84,13 +118,19 @@ impl NewPasswordFlags {
         if !self.set_password && self.new_password_file.is_none() {
             return Ok(None);
         }
-        if let Some(password) = given_password(self.new_password_file.as_deref(), "CALAMUS_NEW_PASSWORD")? {
+        if let Some(password) =
+            given_password(self.new_password_file.as_deref(), "CALAMUS_NEW_PASSWORD")?
+        {
             return Ok(Some(password));
         }
         let next = "pass --new-password-file FILE, or set CALAMUS_NEW_PASSWORD";
         let password = prompt("New password: ", next)?;
         if prompt("The same again: ", next)? != password {
-            return Err(Failure::new("the password was not set", "the two entries differ", "try again"));
+            return Err(Failure::new(
+                "the password was not set",
+                "the two entries differ",
+                "try again",
+            ));
         }
         Ok(Some(password))
     }
@@ -101,20 +141,30 @@ pub fn warn(warning: &str) {
 }
 
 pub fn given_password(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
-    let Some(file) = file else { return Ok(std::env::var(variable).ok().filter(|text| !text.is_empty())) };
+    let Some(file) = file else {
+        return Ok(std::env::var(variable).ok().filter(|text| !text.is_empty()));
+    };
     calamus_tls::files::exposure(file).inspect(|warning| warn(warning));
     let text = decode_text(&calamus_tls::files::read(file)?);
     let line = text.and_then(|text| {
         let first = text.split(['\r', '\n']).find(|line| !line.is_empty());
-        first.map(str::to_owned).ok_or_else(|| "it is empty".to_owned())
+        first
+            .map(str::to_owned)
+            .ok_or_else(|| "it is empty".to_owned())
     });
     line.map(Some).map_err(|why| {
-        Failure::new(format!("cannot use {}", file.display()), why, "put the password in its first line")
+        Failure::new(
+            format!("cannot use {}", file.display()),
+            why,
+            "put the password in its first line",
+        )
     })
 }
 
 pub fn prompt(question: &str, next: &str) -> Result<String, Failure> {
-    let missing = |why: &dyn std::fmt::Display| Failure::new("no password was given", why, next).with_exit(Exit::Usage);
+    let missing = |why: &dyn std::fmt::Display| {
+        Failure::new("no password was given", why, next).with_exit(Exit::Usage)
+    };
     if !stderr().is_terminal() {
         return Err(missing(&"there is no terminal to ask on"));
     }

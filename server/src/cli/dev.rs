@@ -36,7 +36,24 @@ pub struct DevArgs {
 
 /// Runs `calamus dev`.
 pub fn run(args: DevArgs) -> Result<Exit, Failure> {
-    let DevArgs { nodes, dir, first_port, log, tls, etcd, json } = args;
-    crate::dev::run_with(&DevOptions { nodes, dir, first_port, log, json }, Extras { tls, etcd })?;
+    let DevArgs {
+        nodes,
+        dir,
+        first_port,
+        log,
+        tls,
+        etcd,
+        json,
+    } = args;
+    crate::dev::run_with(
+        &DevOptions {
+            nodes,
+            dir,
+            first_port,
+            log,
+            json,
+        },
+        Extras { tls, etcd },
+    )?;
     Ok(Exit::Done)
 }

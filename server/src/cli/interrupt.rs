@@ -39,7 +39,10 @@ impl Drop for Guard {
 /// Gives the command `grace` to stop after a signal, and then runs `last_resort` on another thread.
 pub(super) fn guard(grace: Duration, last_resort: impl FnOnce() + Send + 'static) -> Guard {
     static LISTENER: Once = Once::new();
-    *PLAN.lock() = Some(Plan { grace, last_resort: Box::new(last_resort) });
+    *PLAN.lock() = Some(Plan {
+        grace,
+        last_resort: Box::new(last_resort),
+    });
     LISTENER.call_once(start_listener);
     Guard(())
 }
@@ -53,7 +56,12 @@ pub(super) fn is_requested() -> bool {
 fn start_listener() {
     let (installed, wait) = std::sync::mpsc::channel::<()>();
     let listener = move || {
-        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
+        let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+        else {
+            return;
+        };
         runtime.block_on(async {
             let signals = install();
             drop(installed);
@@ -62,28 +70,39 @@ fn start_listener() {
             }
         });
     };
-    let _ = std::thread::Builder::new().name("interrupt".into()).spawn(listener);
+    let _ = std::thread::Builder::new()
+        .name("interrupt".into())
+        .spawn(listener);
     let _ = wait.recv();
 }
 
 fn install() -> Vec<(i32, Signal)> {
     let ignored = ignored_signals().unwrap_or(0);
     let numbers = [Number::INT, Number::TERM, Number::HUP].map(Number::as_raw);
-    let heeded = numbers.into_iter().filter(|number| ignored & (1 << (number - 1)) == 0);
-    heeded.filter_map(|number| Some((number, signal(SignalKind::from_raw(number)).ok()?))).collect()
+    let heeded = numbers
+        .into_iter()
+        .filter(|number| ignored & (1 << (number - 1)) == 0);
+    heeded
+        .filter_map(|number| Some((number, signal(SignalKind::from_raw(number)).ok()?)))
+        .collect()
 }
 
 /// The signals that this process ignores. The lowest bit is signal 1.
 fn ignored_signals() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
     u64::from_str_radix(mask.trim(), 16).ok()
 }
 
 async fn listen(mut signals: Vec<(i32, Signal)>) {
     let number = next(&mut signals).await;
     IS_REQUESTED.store(true, Ordering::Relaxed);
-    let grace = PLAN.lock().as_ref().map_or(Duration::ZERO, |plan| plan.grace);
+    let grace = PLAN
+        .lock()
+        .as_ref()
+        .map_or(Duration::ZERO, |plan| plan.grace);
     let _ = tokio::time::timeout(grace, next(&mut signals)).await;
     // The lock keeps the command from ending the process in the middle of the last resort.
     let mut plan = PLAN.lock();
@@ -94,7 +113,9 @@ async fn listen(mut signals: Vec<(i32, Signal)>) {
 }
 
 async fn next(signals: &mut [(i32, Signal)]) -> i32 {
-    let arrivals = signals.iter_mut().map(|(_, signal)| Box::pin(signal.recv()));
+    let arrivals = signals
+        .iter_mut()
+        .map(|(_, signal)| Box::pin(signal.recv()));
     let (_, index, _) = select_all(arrivals).await;
     signals[index].0
 }

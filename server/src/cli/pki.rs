@@ -92,45 +92,81 @@ enum PkiCommand {
 }
 
 fn node_with_hosts(text: &str) -> Result<(String, Vec<String>), String> {
-    let (name, hosts) = text.split_once('=').ok_or("it is not NAME=HOST; an example: n1=db1.example,10.0.0.1")?;
-    Ok((check_name(&node_name(name)?)?, hosts.split(',').map(check_host).collect::<Result<_, _>>()?))
+    let (name, hosts) = text
+        .split_once('=')
+        .ok_or("it is not NAME=HOST; an example: n1=db1.example,10.0.0.1")?;
+    Ok((
+        check_name(&node_name(name)?)?,
+        hosts.split(',').map(check_host).collect::<Result<_, _>>()?,
+    ))
 }
 
 pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
     let (written, next) = match args.command {
-        PkiCommand::Init { issue, nodes, users } => {
-            let mut names: Vec<&String> = nodes.iter().map(|(name, _)| name).chain(&users).collect();
+        PkiCommand::Init {
+            issue,
+            nodes,
+            users,
+        } => {
+            let mut names: Vec<&String> =
+                nodes.iter().map(|(name, _)| name).chain(&users).collect();
             names.sort();
             if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
                 let why = format!("{} is named twice", twice[0]);
-                return Err(Failure::new("nothing was created", why, "give each its own name").with_exit(Exit::Usage));
+                return Err(
+                    Failure::new("nothing was created", why, "give each its own name")
+                        .with_exit(Exit::Usage),
+                );
             }
-            let (authority, expires) = (Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?, in_days(issue.days));
-            let nodes = nodes.iter().map(|(name, hosts)| authority.issue_node(name, hosts, expires));
+            let (authority, expires) = (
+                Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?,
+                in_days(issue.days),
+            );
+            let nodes = nodes
+                .iter()
+                .map(|(name, hosts)| authority.issue_node(name, hosts, expires));
             let users = users.iter().map(|name| authority.issue_user(name, expires));
             let key = issue.dir.join(AUTHORITY_KEY);
-            (nodes.chain(users).collect::<Result<_, _>>()?, format!("{HAND_OUT} Keep {} off the nodes.", key.display()))
+            (
+                nodes.chain(users).collect::<Result<_, _>>()?,
+                format!("{HAND_OUT} Keep {} off the nodes.", key.display()),
+            )
         }
-        PkiCommand::Node { issue, name, hosts } => {
-            (vec![Authority::open(&issue.dir)?.issue_node(&name, &hosts, in_days(issue.days))?], HAND_OUT.to_owned())
-        }
-        PkiCommand::User { issue, name } => {
-            (vec![Authority::open(&issue.dir)?.issue_user(&name, in_days(issue.days))?], HAND_OUT.to_owned())
-        }
+        PkiCommand::Node { issue, name, hosts } => (
+            vec![Authority::open(&issue.dir)?.issue_node(&name, &hosts, in_days(issue.days))?],
+            HAND_OUT.to_owned(),
+        ),
+        PkiCommand::User { issue, name } => (
+            vec![Authority::open(&issue.dir)?.issue_user(&name, in_days(issue.days))?],
+            HAND_OUT.to_owned(),
+        ),
         PkiCommand::Renew { issue, names } => (renew(&issue, names)?, RENEWED.to_owned()),
         PkiCommand::Rotate { dir } => {
             let new = Authority::open(&dir)?.rotate(in_days(AUTHORITY_DAYS))?;
-            (Vec::new(), format!("New certificates are signed by {}.\n{ROTATED}", new.certificate().holder))
+            (
+                Vec::new(),
+                format!(
+                    "New certificates are signed by {}.\n{ROTATED}",
+                    new.certificate().holder
+                ),
+            )
         }
         PkiCommand::Retire { dir } => {
             let only = Authority::open(&dir)?.retire_others()?;
-            (Vec::new(), format!("Only {} is trusted.\n{RETIRED}", only.certificate().holder))
+            (
+                Vec::new(),
+                format!("Only {} is trusted.\n{RETIRED}", only.certificate().holder),
+            )
         }
         PkiCommand::Show { paths, json } => return show(&paths, json),
     };
     let mut text = String::new();
     for dir in written {
-        text += &format!("{}: {}\n", dir.display(), describe(&read(&dir.join(files::CERTIFICATE))?[0]));
+        text += &format!(
+            "{}: {}\n",
+            dir.display(),
+            describe(&read(&dir.join(files::CERTIFICATE))?[0])
+        );
     }
     print(format!("{text}{next}\n"), Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
@@ -138,25 +174,40 @@ pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
 const HAND_OUT: &str = "Copy each directory to its node or user, and pass it to --certs.";
 const RENEWED: &str = "Copy each directory over its old copy. Nodes need no restart.";
 const ROTATED: &str = "Copy ca.crt to every node and client. Only then run `calamus pki renew`.";
-const RETIRED: &str = "Copy ca.crt to every node and client. Nodes then end the connections of older certificates.";
+const RETIRED: &str =
+    "Copy ca.crt to every node and client. Nodes then end the connections of older certificates.";
 
 fn renew(issue: &Issue, names: Vec<String>) -> Result<Vec<PathBuf>, Failure> {
     let authority = Authority::open(&issue.dir)?;
     let all = authority.holders()?;
     if let Some(unknown) = names.iter().find(|name| !all.contains(name)) {
         let why = format!("{} has no certificate of {unknown}", issue.dir.display());
-        return Err(Failure::new("nothing was renewed", why, format!("name some of: {}", all.join(", "))));
+        return Err(Failure::new(
+            "nothing was renewed",
+            why,
+            format!("name some of: {}", all.join(", ")),
+        ));
     }
     let names = if names.is_empty() { all } else { names };
-    Ok(names.iter().map(|name| authority.renew(name, in_days(issue.days))).collect::<Result<_, _>>()?)
+    Ok(names
+        .iter()
+        .map(|name| authority.renew(name, in_days(issue.days)))
+        .collect::<Result<_, _>>()?)
 }
 
 fn read(path: &Path) -> Result<Vec<Certificate>, FileError> {
-    Ok(files::certificates(path, &files::read(path)?)?.into_iter().map(|(_, parsed)| parsed).collect())
+    Ok(files::certificates(path, &files::read(path)?)?
+        .into_iter()
+        .map(|(_, parsed)| parsed)
+        .collect())
 }
 
 fn describe(certificate: &Certificate) -> String {
-    let hosts = if certificate.hosts.is_empty() { String::new() } else { format!(" at {}", certificate.host_list()) };
+    let hosts = if certificate.hosts.is_empty() {
+        String::new()
+    } else {
+        format!(" at {}", certificate.host_list())
+    };
     format!("{}{hosts}; {}", certificate.holder, certificate.expiry())
 }
 
@@ -177,7 +228,9 @@ impl Report {
             self.problems.extend(files::exposure(path));
         }
         match read(path) {
-            Ok(found) => self.certificates.extend(found.into_iter().map(|one| (path.to_owned(), one))),
+            Ok(found) => self
+                .certificates
+                .extend(found.into_iter().map(|one| (path.to_owned(), one))),
             Err(_) if has_key => {}
             Err(error) if path.extension().is_some_and(|end| end == "key") => {
                 return Err(files::key(path, &bytes).err().unwrap_or(error));
@@ -191,21 +244,41 @@ impl Report {
     fn add_holder(&mut self, dir: &Path) -> Result<(), FileError> {
         let at = self.certificates.len();
         self.add_file(&dir.join(files::CERTIFICATE))?;
-        let is_node = self.certificates.get(at).is_some_and(|(_, own)| own.holder.is_node());
-        let loaded = Tls::load(Files::in_dir(dir), if is_node { Role::Node } else { Role::Client });
-        self.problems.extend(loaded.err().map(|error| error.to_string()).or(files::exposure(&dir.join(files::KEY))));
+        let is_node = self
+            .certificates
+            .get(at)
+            .is_some_and(|(_, own)| own.holder.is_node());
+        let loaded = Tls::load(
+            Files::in_dir(dir),
+            if is_node { Role::Node } else { Role::Client },
+        );
+        self.problems.extend(
+            loaded
+                .err()
+                .map(|error| error.to_string())
+                .or(files::exposure(&dir.join(files::KEY))),
+        );
         Ok(())
     }
 
     fn add(&mut self, path: &Path) -> Result<(), FileError> {
-        let Ok(entries) = std::fs::read_dir(path) else { return self.add_file(path) };
+        let Ok(entries) = std::fs::read_dir(path) else {
+            return self.add_file(path);
+        };
         self.add_file(&path.join(files::AUTHORITIES))?;
-        self.problems.extend(files::exposure(&path.join(AUTHORITY_KEY)));
-        let mut dirs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).chain([path.to_owned()]).collect();
+        self.problems
+            .extend(files::exposure(&path.join(AUTHORITY_KEY)));
+        let mut dirs: Vec<PathBuf> = entries
+            .flatten()
+            .map(|entry| entry.path())
+            .chain([path.to_owned()])
+            .collect();
         // A mounted Kubernetes secret repeats its files in directories whose names begin with two dots.
         dirs.retain(|dir| {
             dir.join(files::CERTIFICATE).exists()
-                && !dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
+                && !dir
+                    .file_name()
+                    .is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
         });
         dirs.sort();
         dirs.iter().try_for_each(|dir| self.add_holder(dir))
@@ -215,21 +288,61 @@ impl Report {
 fn show(paths: &[PathBuf], json: bool) -> Result<Exit, Failure> {
     let mut report = Report::default();
     paths.iter().try_for_each(|path| report.add(path))?;
-    let Report { certificates, keys, mut problems } = report;
+    let Report {
+        certificates,
+        keys,
+        mut problems,
+    } = report;
     let expiring = certificates.iter().filter(|(_, one)| one.expires_soon());
-    problems
-        .extend(expiring.map(|(path, one)| format!("{} {}; see `calamus pki renew`", path.display(), one.expiry())));
-    let exit = if problems.is_empty() { Exit::Done } else { Exit::No };
+    problems.extend(expiring.map(|(path, one)| {
+        format!(
+            "{} {}; see `calamus pki renew`",
+            path.display(),
+            one.expiry()
+        )
+    }));
+    let exit = if problems.is_empty() {
+        Exit::Done
+    } else {
+        Exit::No
+    };
     if json {
-        let certificates: Vec<Value> = certificates.iter().map(|(path, one)| to_json(path, one)).collect();
-        return print(format!("{:#}\n", json!({ "certificates": certificates, "problems": problems })), exit);
+        let certificates: Vec<Value> = certificates
+            .iter()
+            .map(|(path, one)| to_json(path, one))
+            .collect();
+        return print(
+            format!(
+                "{:#}\n",
+                json!({ "certificates": certificates, "problems": problems })
+            ),
+            exit,
+        );
     }
     let certificate = |(path, one): &(PathBuf, Certificate)| {
-        format!("{}: {}\n  signed by {:?} on {}\n", path.display(), describe(one), one.issuer, date(one.begins))
+        format!(
+            "{}: {}\n  signed by {:?} on {}\n",
+            path.display(),
+            describe(one),
+            one.issuer,
+            date(one.begins)
+        )
     };
-    let keys = keys.iter().map(|path| format!("{}: a private key\n", path.display()));
-    let problems = problems.iter().map(|problem| format!("PROBLEM {problem}\n"));
-    print(certificates.iter().map(certificate).chain(keys).chain(problems).collect::<String>(), exit)
+    let keys = keys
+        .iter()
+        .map(|path| format!("{}: a private key\n", path.display()));
+    let problems = problems
+        .iter()
+        .map(|problem| format!("PROBLEM {problem}\n"));
+    print(
+        certificates
+            .iter()
+            .map(certificate)
+            .chain(keys)
+            .chain(problems)
+            .collect::<String>(),
+        exit,
+    )
 }
 
 fn to_json(path: &Path, certificate: &Certificate) -> Value {
@@ -239,7 +352,11 @@ fn to_json(path: &Path, certificate: &Certificate) -> Value {
         Holder::User(name) => ("user", Some(name)),
         Holder::Authority(name) => ("authority", Some(name)),
     };
-    let expires_at = certificate.expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let expires_at = certificate
+        .expires
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     json!({
         "file": path.display().to_string(), "kind": kind, "name": name, "hosts": certificate.hosts,
         "issuer": certificate.issuer, "expires_at": expires_at,

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use calamus_engine::backup::{
-    BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport, StoreError,
+    BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport,
+    StoreError,
 };
 use calamus_engine::{Disk, RealDisk, TxnId};
 use calamus_replication::cluster::membership;
@@ -65,7 +66,8 @@ pub struct RestoreArgs {
 }
 
 fn backup_id(text: &str) -> Result<BackupId, String> {
-    let expected = "a backup id looks like 20261126t222254.123456z-1a2b3c4d; `calamus backup list` shows them";
+    let expected =
+        "a backup id looks like 20261126t222254.123456z-1a2b3c4d; `calamus backup list` shows them";
     BackupId::parse(text).ok_or_else(|| expected.to_owned())
 }
 
@@ -94,38 +96,67 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     drop(bar);
     let report = restored.map_err(|error| explain(args, &error))?;
     refill::abandon(&*disk, &args.to).map_err(|error| {
-        let what = format!("{} is restored, but still contains `first-start` or `setting-aside`", args.to.display());
-        Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
+        let what = format!(
+            "{} is restored, but still contains `first-start` or `setting-aside`",
+            args.to.display()
+        );
+        Failure::new(what, error, "remove that file before the node is started")
+            .with_exit(Exit::Unknown)
     })?;
     // The restore has succeeded even if stdout fails.
-    let text = if args.json { json(args, &report) } else { text(args, &report) };
+    let text = if args.json {
+        json(args, &report)
+    } else {
+        text(args, &report)
+    };
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
 
 fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
-    let what = format!("cannot restore the backups at {} to {}", args.from, args.to.display());
+    let what = format!(
+        "cannot restore the backups at {} to {}",
+        args.from,
+        args.to.display()
+    );
     let (next, exit) = match error {
-        RestoreError::NoBackup | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => {
-            ("check the URL; `calamus backup list --at URL` shows the available backups", Exit::Failed)
-        }
+        RestoreError::NoBackup
+        | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => (
+            "check the URL; `calamus backup list --at URL` shows the available backups",
+            Exit::Failed,
+        ),
         RestoreError::Chain(error @ ChainError::Store(_)) => (backup::advice(error), Exit::Failed),
-        RestoreError::Chain(_) | RestoreError::Differs(_) => {
-            ("`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup", Exit::No)
+        RestoreError::Chain(_) | RestoreError::Differs(_) => (
+            "`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup",
+            Exit::No,
+        ),
+        RestoreError::Point(_) => (
+            "`calamus backup list --at URL` shows the available backups",
+            Exit::Failed,
+        ),
+        RestoreError::NotEmpty { .. } => {
+            ("choose an empty directory, or pass --replace", Exit::Failed)
         }
-        RestoreError::Point(_) => ("`calamus backup list --at URL` shows the available backups", Exit::Failed),
-        RestoreError::NotEmpty { .. } => ("choose an empty directory, or pass --replace", Exit::Failed),
         RestoreError::Stopped => ("run the same command again: it starts over", Exit::Failed),
         RestoreError::Locked(_) => ("stop the node that runs there first", Exit::Failed),
-        _ => ("check the disk and its free space; the directory is unchanged", Exit::Failed),
+        _ => (
+            "check the disk and its free space; the directory is unchanged",
+            Exit::Failed,
+        ),
     };
     Failure::new(what, error, next).with_exit(exit)
 }
 
 fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
     let identity = &report.identity;
-    let at = report.restored.log_id().map_or_else(|| "-".to_owned(), |at| at.to_string());
-    let uncertain =
-        |txn| format!("note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is exact\n");
+    let at = report
+        .restored
+        .log_id()
+        .map_or_else(|| "-".to_owned(), |at| at.to_string());
+    let uncertain = |txn| {
+        format!(
+            "note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is exact\n"
+        )
+    };
     let notes: String = report.clock_set_back_after.iter().map(uncertain).collect();
     format!(
         "restored {} backups: txn {} at {at}, of {}, digest {:032x}\nnode {}, cluster {}, timeline {} (forked from {})\n\

@@ -22,10 +22,17 @@ pub struct ServeArgs {
 
 /// Runs the node with the arguments of this process.
 pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
-    let config = flags::resolve(&std::env::args_os().skip(2).collect::<Vec<_>>(), Variables::Read)?;
+    let config = flags::resolve(
+        &std::env::args_os().skip(2).collect::<Vec<_>>(),
+        Variables::Read,
+    )?;
     if config.dir.as_os_str().is_empty() {
-        let next = "pass --dir DIR, or put `dir = \"/var/lib/calamus\"` at the top of the configuration";
-        return Err(Failure::new("the node has no directory", "nothing sets `dir`", next).with_exit(Exit::Usage));
+        let next =
+            "pass --dir DIR, or put `dir = \"/var/lib/calamus\"` at the top of the configuration";
+        return Err(
+            Failure::new("the node has no directory", "nothing sets `dir`", next)
+                .with_exit(Exit::Usage),
+        );
     }
     start_log(&config)?;
     crate::serve::run_with(config, gate)?;
@@ -35,7 +42,12 @@ pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
 /// Sets up the output and the log of a node.
 pub(super) fn start_log(config: &ServeConfig) -> Result<(), Failure> {
     let filter = log::parse_filter(&config.log).map_err(|why| {
-        Failure::new(format!("--log `{}` is not a filter", config.log), why, log::EXAMPLES).with_exit(Exit::Usage)
+        Failure::new(
+            format!("--log `{}` is not a filter", config.log),
+            why,
+            log::EXAMPLES,
+        )
+        .with_exit(Exit::Usage)
     })?;
     output::start(|lost, why| format!("calamus: {lost} lines are lost here: {why}"))?;
     if config.monitoring.log_format == LogFormat::Json {

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 /// Creates a borderless table whose cells never wrap.
 pub fn new(header: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table
+        .load_style(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|name| name.to_uppercase()));
     table
 }
@@ -37,7 +39,10 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
 
 /// A log id as a JSON object, or `null` for `None`.
 pub(super) fn log_id_json(at: impl Into<Option<LogId>>) -> Value {
-    at.into().map_or(Value::Null, |at| json!({ "term": at.term.0, "index": at.index.0 }))
+    at.into().map_or(
+        Value::Null,
+        |at| json!({ "term": at.term.0, "index": at.index.0 }),
+    )
 }
 
 /// Formats a byte count with up to three digits and a binary unit.
@@ -49,7 +54,11 @@ pub fn bytes(count: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.*} {}", usize::from(value < 100.0), UNITS[unit]) }
+    if unit == 0 {
+        format!("{count} B")
+    } else {
+        format!("{value:.*} {}", usize::from(value < 100.0), UNITS[unit])
+    }
 }
 
 #[cfg(test)]
@@ -58,7 +67,13 @@ mod tests {
 
     #[test]
     fn bytes_have_three_digits() {
-        let cases = [(0, "0 B"), (999, "999 B"), (1536, "1.5 KiB"), (8 << 20, "8.0 MiB"), (500 << 30, "500 GiB")];
+        let cases = [
+            (0, "0 B"),
+            (999, "999 B"),
+            (1536, "1.5 KiB"),
+            (8 << 20, "8.0 MiB"),
+            (500 << 30, "500 GiB"),
+        ];
         for (count, text) in cases {
             assert_eq!(bytes(count), text);
         }

@@ -37,7 +37,11 @@ impl UnnamedFile {
         };
         // Without locks, no other process can lock the file either, so none removes it.
         let _ = file.try_lock();
-        Ok(UnnamedFile { file, folder: folder.to_owned(), prefix })
+        Ok(UnnamedFile {
+            file,
+            folder: folder.to_owned(),
+            prefix,
+        })
     }
 
     pub fn file(&self) -> &File {
@@ -51,13 +55,20 @@ impl UnnamedFile {
     pub fn publish(self, path: &Path, overwrite: bool) -> io::Result<()> {
         self.file.sync_all()?;
         let part = self.link().or_else(|_| self.copy())?;
-        let renamed = if overwrite { part.persist(path) } else { part.persist_noclobber(path) };
+        let renamed = if overwrite {
+            part.persist(path)
+        } else {
+            part.persist_noclobber(path)
+        };
         renamed.map(drop).map_err(|failed| failed.error)
     }
 
     fn names(&self) -> Builder<'static, 'static> {
         let mut names = Builder::new();
-        names.prefix(self.prefix).rand_bytes(RANDOM_BYTES).suffix(SUFFIX);
+        names
+            .prefix(self.prefix)
+            .rand_bytes(RANDOM_BYTES)
+            .suffix(SUFFIX);
         names
     }
 
@@ -86,15 +97,21 @@ fn is_random_part(text: &str) -> bool {
 }
 
 fn remove_abandoned(folder: &Path, prefix: &str) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+    let Ok(entries) = fs::read_dir(folder) else {
+        return;
+    };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let random = name.to_str().and_then(|name| name.strip_prefix(prefix)?.strip_suffix(SUFFIX));
+        let random = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(prefix)?.strip_suffix(SUFFIX));
         if !random.is_some_and(is_random_part) {
             continue;
         }
         // A copy is locked before its first byte is written.
-        let is_own = entry.metadata().is_ok_and(|found| found.is_file() && found.len() > 0 && is_of_this_user(&found));
+        let is_own = entry
+            .metadata()
+            .is_ok_and(|found| found.is_file() && found.len() > 0 && is_of_this_user(&found));
         if is_own && lock_unused(&entry.path()).is_some() {
             let _ = fs::remove_file(entry.path());
         }
@@ -120,7 +137,10 @@ mod tests {
         let first = written("first");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
         first.publish(&path, false).unwrap();
-        assert_eq!(written("second").publish(&path, false).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(
+            written("second").publish(&path, false).unwrap_err().kind(),
+            io::ErrorKind::AlreadyExists
+        );
         written("third").publish(&path, true).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "third");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0);

@@ -4,11 +4,21 @@
 pub(super) fn advice<'a>(why: &str, usual: &'a str) -> &'a str {
     if why.contains("--client-connections") {
         "close connections from this machine that are not needed, or raise the node's --client-connections"
-    } else if why.contains("--client-calls") || why.contains("--client-streams") || why.contains("--client-mib") {
+    } else if why.contains("--client-calls")
+        || why.contains("--client-streams")
+        || why.contains("--client-mib")
+    {
         "let the other calls of this user or machine finish, or raise that limit of the node"
     } else if why.contains("limit of open files") {
         "close connections that are not needed, or raise the node's limit of open files"
-    } else if ["the connection ended", "transport error", "connection closed"].iter().any(|words| why.contains(words)) {
+    } else if [
+        "the connection ended",
+        "transport error",
+        "connection closed",
+    ]
+    .iter()
+    .any(|words| why.contains(words))
+    {
         "a program there accepts connections and closes them; if it is a node, it is stopping, or has too many: \
          close connections that are not needed, or raise its --client-connections and its limit of open files"
     } else {

@@ -33,7 +33,9 @@ pub(crate) struct AsEtcd {
 impl AsEtcd {
     /// The listed members besides this node.
     pub fn others(&self) -> impl Iterator<Item = &Listed> {
-        self.members.iter().filter(|member| member.name != self.own.name)
+        self.members
+            .iter()
+            .filter(|member| member.name != self.own.name)
     }
 
     /// Equal on all nodes with the same token and members. Cluster ids hold it, so its computation must never change.

@@ -28,7 +28,10 @@ impl Endpoint {
 
     /// Parses a possibly empty list, separated by commas, semicolons or white space.
     pub(crate) fn list(text: &str) -> Result<EndpointList, String> {
-        Ok(calamus_client::Endpoint::list(text)?.into_iter().map(Endpoint).collect())
+        Ok(calamus_client::Endpoint::list(text)?
+            .into_iter()
+            .map(Endpoint)
+            .collect())
     }
 }
 

@@ -108,13 +108,19 @@ pub fn misfit(why: impl std::fmt::Display, next: &str) -> Failure {
 
 /// The items of a list, without padding and without empty ones.
 pub fn items(list: &[String]) -> Vec<String> {
-    list.iter().map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
+    list.iter()
+        .map(|item| item.trim().to_owned())
+        .filter(|item| !item.is_empty())
+        .collect()
 }
 
 /// Fails if one of `flags` is given, because it would protect nothing without the flag `missing`.
 fn refuse_without(missing: &str, flags: &[(&str, bool)]) -> Result<(), Failure> {
     match flags.iter().find(|(_, is_given)| *is_given) {
-        Some((flag, _)) => Err(misfit(format!("{flag} needs {missing}"), &format!("add {missing}, or omit {flag}"))),
+        Some((flag, _)) => Err(misfit(
+            format!("{flag} needs {missing}"),
+            &format!("add {missing}, or omit {flag}"),
+        )),
         None => Ok(()),
     }
 }
@@ -126,13 +132,22 @@ fn pair<'f>(
     key: &'f Option<PathBuf>,
 ) -> Result<Option<(&'f PathBuf, &'f PathBuf)>, Failure> {
     if certificate.is_some() != key.is_some() {
-        return Err(misfit(format!("{prefix}cert-file and {prefix}key-file come together"), "pass both, or neither"));
+        return Err(misfit(
+            format!("{prefix}cert-file and {prefix}key-file come together"),
+            "pass both, or neither",
+        ));
     }
     Ok(certificate.as_ref().zip(key.as_ref()))
 }
 
-fn files_of(own: (&PathBuf, &PathBuf), authorities: &Option<PathBuf>, revocations: &Option<PathBuf>) -> Files {
-    let files = authorities.as_ref().map_or_else(Files::without_authorities, Files::trusting);
+fn files_of(
+    own: (&PathBuf, &PathBuf),
+    authorities: &Option<PathBuf>,
+    revocations: &Option<PathBuf>,
+) -> Files {
+    let files = authorities
+        .as_ref()
+        .map_or_else(Files::without_authorities, Files::trusting);
     let files = files.presenting(own.0, own.1);
     match revocations {
         Some(lists) => files.revoking(lists),
@@ -144,13 +159,19 @@ impl ClientPortFlags {
     /// The files to use; `None` without `--cert-file`.
     pub fn files(&self) -> Result<Option<Files>, Failure> {
         let Some(own) = pair("--", &self.cert_file, &self.key_file)? else {
-            let checks =
-                [("--trusted-ca-file", self.trusted_ca_file.is_some()), ("--client-cert-auth", self.client_cert_auth)];
+            let checks = [
+                ("--trusted-ca-file", self.trusted_ca_file.is_some()),
+                ("--client-cert-auth", self.client_cert_auth),
+            ];
             refuse_without("--cert-file", &checks)?;
             return self.check_authority().map(|()| None);
         };
         self.check_authority()?;
-        Ok(Some(files_of(own, &self.trusted_ca_file, &self.client_crl_file)))
+        Ok(Some(files_of(
+            own,
+            &self.trusted_ca_file,
+            &self.client_crl_file,
+        )))
     }
 
     /// etcd would fall back on the authorities of the system, and so admit the owner of any public web site.
@@ -161,7 +182,10 @@ impl ClientPortFlags {
         let checks = [
             ("--client-cert-auth", self.client_cert_auth),
             ("--client-crl-file", self.client_crl_file.is_some()),
-            ("--client-cert-allowed-hostname", !items(&self.client_cert_allowed_hostname).is_empty()),
+            (
+                "--client-cert-allowed-hostname",
+                !items(&self.client_cert_allowed_hostname).is_empty(),
+            ),
         ];
         refuse_without("--trusted-ca-file", &checks)
     }
@@ -170,10 +194,17 @@ impl ClientPortFlags {
 impl PeerFlags {
     /// The files to use; `None` without `--peer-cert-file`.
     pub fn files(&self) -> Result<Option<Files>, Failure> {
-        let caller = pair("--peer-client-", &self.peer_client_cert_file, &self.peer_client_key_file)?;
+        let caller = pair(
+            "--peer-client-",
+            &self.peer_client_cert_file,
+            &self.peer_client_key_file,
+        )?;
         let Some(own) = pair("--peer-", &self.peer_cert_file, &self.peer_key_file)? else {
             let checks = [
-                ("--peer-trusted-ca-file", self.peer_trusted_ca_file.is_some()),
+                (
+                    "--peer-trusted-ca-file",
+                    self.peer_trusted_ca_file.is_some(),
+                ),
                 ("--peer-client-cert-auth", self.peer_client_cert_auth),
                 ("--peer-client-cert-file", caller.is_some()),
             ];
@@ -190,7 +221,8 @@ impl PeerFlags {
 
     /// Whether a list of names or hosts says who the peers are.
     pub fn has_allow_list(&self) -> bool {
-        !items(&self.peer_cert_allowed_cn).is_empty() || !items(&self.peer_cert_allowed_hostname).is_empty()
+        !items(&self.peer_cert_allowed_cn).is_empty()
+            || !items(&self.peer_cert_allowed_hostname).is_empty()
     }
 
     fn check_authority(&self) -> Result<(), Failure> {
@@ -200,8 +232,14 @@ impl PeerFlags {
         let checks = [
             ("--peer-client-cert-auth", self.peer_client_cert_auth),
             ("--peer-crl-file", self.peer_crl_file.is_some()),
-            ("--peer-cert-allowed-cn", !items(&self.peer_cert_allowed_cn).is_empty()),
-            ("--peer-cert-allowed-hostname", !items(&self.peer_cert_allowed_hostname).is_empty()),
+            (
+                "--peer-cert-allowed-cn",
+                !items(&self.peer_cert_allowed_cn).is_empty(),
+            ),
+            (
+                "--peer-cert-allowed-hostname",
+                !items(&self.peer_cert_allowed_hostname).is_empty(),
+            ),
         ];
         refuse_without("--peer-trusted-ca-file", &checks)
     }

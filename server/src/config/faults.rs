@@ -56,12 +56,21 @@ pub fn raft_id_is_kept() -> bool {
 #[must_use]
 pub fn split_percent() -> Option<u8> {
     let text = node_fault("CALAMUS_PLANTED_SPLIT_PERCENT")?;
-    let percent = text.parse().ok().filter(|percent| (10..=90).contains(percent));
-    Some(percent.unwrap_or_else(|| panic!("CALAMUS_PLANTED_SPLIT_PERCENT=`{text}` is not a number from 10 to 90")))
+    let percent = text
+        .parse()
+        .ok()
+        .filter(|percent| (10..=90).contains(percent));
+    Some(percent.unwrap_or_else(|| {
+        panic!("CALAMUS_PLANTED_SPLIT_PERCENT=`{text}` is not a number from 10 to 90")
+    }))
 }
 
 fn node_fault(variable: &str) -> Option<String> {
-    if cfg!(feature = "fault-door") { std::env::var(variable).ok() } else { None }
+    if cfg!(feature = "fault-door") {
+        std::env::var(variable).ok()
+    } else {
+        None
+    }
 }
 
 /// Returns the disk for this process: the real disk, unless the environment injects faults.
@@ -69,14 +78,34 @@ fn node_fault(variable: &str) -> Option<String> {
 /// # Errors
 /// If a fault variable has an invalid value.
 pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
-    let invalid = |why: String| Failure::new("invalid fault injection setting", why, "see server/src/config/faults.rs");
+    let invalid = |why: String| {
+        Failure::new(
+            "invalid fault injection setting",
+            why,
+            "see server/src/config/faults.rs",
+        )
+    };
     let enabled = gate == FaultGate::Open || cfg!(feature = "fault-door");
-    let disk = match std::env::var("CALAMUS_DISK").ok().filter(|_| enabled).as_deref() {
+    let disk = match std::env::var("CALAMUS_DISK")
+        .ok()
+        .filter(|_| enabled)
+        .as_deref()
+    {
         None => return Ok(Arc::new(RealDisk::new())),
         Some("losing") => LosingDisk::new(),
-        Some(other) => return Err(invalid(format!("CALAMUS_DISK=`{other}`; the only valid value is `losing`"))),
+        Some(other) => {
+            return Err(invalid(format!(
+                "CALAMUS_DISK=`{other}`; the only valid value is `losing`"
+            )));
+        }
     };
-    let number = |name| std::env::var(name).ok().map(|text| parse(name, &text)).transpose().map_err(invalid);
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .map(|text| parse(name, &text))
+            .transpose()
+            .map_err(invalid)
+    };
     let faults = DiskFaults {
         sync_delay: Duration::from_millis(number("CALAMUS_DISK_SYNC_DELAY_MS")?.unwrap_or(0)),
         space_limit: number("CALAMUS_DISK_SPACE_LIMIT")?,
@@ -124,7 +153,9 @@ impl DiskFaults {
 }
 
 fn parse(name: &str, text: &str) -> Result<u64, String> {
-    text.trim().parse().map_err(|_| format!("{name}: `{text}` is not a whole number"))
+    text.trim()
+        .parse()
+        .map_err(|_| format!("{name}: `{text}` is not a whole number"))
 }
 
 /// Polls the control file until the process exits. Faults are applied only when they change, because setting the space
@@ -132,7 +163,9 @@ fn parse(name: &str, text: &str) -> Result<u64, String> {
 fn follow(disk: &LosingDisk, file: &str, mut now: DiskFaults) {
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let Ok(text) = std::fs::read_to_string(file) else { continue };
+        let Ok(text) = std::fs::read_to_string(file) else {
+            continue;
+        };
         match DiskFaults::parse(&text) {
             Ok(wanted) if wanted != now => {
                 tracing::warn!(?wanted, "the injected disk faults changed");

@@ -132,17 +132,52 @@ impl TryFrom<WrittenTarget> for WholeTarget {
     type Error = &'static str;
 
     fn try_from(written: WrittenTarget) -> Result<Self, Self::Error> {
-        let WrittenTarget { keep_chains, keep_for, test_every, test_dir, .. } = written;
-        let WrittenTarget { mut url, key_file, key_command, full_every, incremental_every, limit_mib_s, .. } = written;
-        let care = CareSettings { keep_chains, keep_for, test_every, test_dir };
-        if [&key_file, &care.test_dir].into_iter().flatten().any(|path| path.is_relative()) {
-            return Err("key_file or test_dir is relative to the working directory; use an absolute path");
+        let WrittenTarget {
+            keep_chains,
+            keep_for,
+            test_every,
+            test_dir,
+            ..
+        } = written;
+        let WrittenTarget {
+            mut url,
+            key_file,
+            key_command,
+            full_every,
+            incremental_every,
+            limit_mib_s,
+            ..
+        } = written;
+        let care = CareSettings {
+            keep_chains,
+            keep_for,
+            test_every,
+            test_dir,
+        };
+        if [&key_file, &care.test_dir]
+            .into_iter()
+            .flatten()
+            .any(|path| path.is_relative())
+        {
+            return Err(
+                "key_file or test_dir is relative to the working directory; use an absolute path",
+            );
         }
         if care.is_set() && full_every.or(incremental_every).is_none() {
-            return Err("expiry and tests follow scheduled backups; add full_every or incremental_every");
+            return Err(
+                "expiry and tests follow scheduled backups; add full_every or incremental_every",
+            );
         }
         url.key = KeySource::of(key_file, key_command)?;
-        Ok(WholeTarget(TargetSettings { url, full_every, incremental_every, limit_mib_s }, care))
+        Ok(WholeTarget(
+            TargetSettings {
+                url,
+                full_every,
+                incremental_every,
+                limit_mib_s,
+            },
+            care,
+        ))
     }
 }
 
@@ -177,23 +212,27 @@ impl ScheduleSettings {
     }
 }
 
-fn duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+fn duration<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(deserializer)?;
     match humantime::parse_duration(&text) {
         Ok(every) if every >= Duration::from_secs(1) => Ok(Some(every)),
         Ok(_) => Err(Error::custom(format!("`{text}` is less than a second"))),
-        Err(error) => {
-            Err(Error::custom(format!("`{text}` is not a duration: {error}; examples: 1week, 1day, 1h, 30m")))
-        }
+        Err(error) => Err(Error::custom(format!(
+            "`{text}` is not a duration: {error}; examples: 1week, 1day, 1h, 30m"
+        ))),
     }
 }
 
 fn place<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<PlaceUrl, D::Error> {
-    let place: PlaceUrl = String::deserialize(deserializer)?.parse().map_err(Error::custom)?;
+    let place: PlaceUrl = String::deserialize(deserializer)?
+        .parse()
+        .map_err(Error::custom)?;
     match place.directory() {
-        Some(path) if path.is_relative() => {
-            Err(Error::custom(format!("`{place}` is relative to the working directory; use an absolute path")))
-        }
+        Some(path) if path.is_relative() => Err(Error::custom(format!(
+            "`{place}` is relative to the working directory; use an absolute path"
+        ))),
         _ => Ok(place),
     }
 }
@@ -222,13 +261,25 @@ pub(crate) struct ConfigFile {
 impl ConfigFile {
     /// Reads `file`, or returns an empty one for `None`.
     pub fn read(file: Option<&Path>) -> Result<ConfigFile, Failure> {
-        let Some(file) = file else { return Ok(ConfigFile::default()) };
+        let Some(file) = file else {
+            return Ok(ConfigFile::default());
+        };
         let mut bytes = Vec::new();
-        File::open(file).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)).map_err(|error| {
-            let what = format!("cannot read the configuration {}", file.display());
-            Failure::new(what, error, "check the path given to --config, and its permissions")
-        })?;
-        let text = if bytes.len() > MAX_BYTES { Err("it has more than 1 MiB".to_owned()) } else { decode_text(&bytes) };
+        File::open(file)
+            .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| {
+                let what = format!("cannot read the configuration {}", file.display());
+                Failure::new(
+                    what,
+                    error,
+                    "check the path given to --config, and its permissions",
+                )
+            })?;
+        let text = if bytes.len() > MAX_BYTES {
+            Err("it has more than 1 MiB".to_owned())
+        } else {
+            decode_text(&bytes)
+        };
         text.and_then(|text| ConfigFile::parse(&text)).map_err(|why| {
             let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, as in the lines \
                         `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; see docs/operations/configuration.md";
@@ -237,35 +288,62 @@ impl ConfigFile {
     }
 
     pub(super) fn parse(text: &str) -> Result<ConfigFile, String> {
-        let mut top: BTreeMap<Spanned<String>, Value> = toml::from_str(text).map_err(|error| describe(&error, text))?;
+        let mut top: BTreeMap<Spanned<String>, Value> =
+            toml::from_str(text).map_err(|error| describe(&error, text))?;
         top.remove("backup");
-        let written =
-            top.iter().map(|(name, value)| (line_at(text, name.span().start), name.get_ref().as_str(), value));
-        let mut file = ConfigFile { flags: flags::read(written)?, ..ConfigFile::default() };
+        let written = top.iter().map(|(name, value)| {
+            (
+                line_at(text, name.span().start),
+                name.get_ref().as_str(),
+                value,
+            )
+        });
+        let mut file = ConfigFile {
+            flags: flags::read(written)?,
+            ..ConfigFile::default()
+        };
         for (name, WholeTarget(settings, care)) in targets_in(text)? {
-            node_name(&name)
-                .map_err(|why| format!("the target `{name}`: {}", why.replace("node name", "target's name")))?;
+            node_name(&name).map_err(|why| {
+                format!(
+                    "the target `{name}`: {}",
+                    why.replace("node name", "target's name")
+                )
+            })?;
             file.settings.backup.targets.insert(name.clone(), settings);
             file.care.insert(name, care);
         }
         for (name, entries) in targets_in::<BTreeMap<String, Spanned<Value>>>(text)? {
-            file.target_lines.extend(entries.into_iter().map(|(key, value)| {
-                // A command may hold a secret.
-                let shown =
-                    if key == "key_command" { Some("(not shown)".into()) } else { flags::scalar(value.get_ref()) };
-                let source = flags::in_file(line_at(text, value.span().start));
-                Setting { name: format!("backup.targets.{name}.{key}"), value: shown.unwrap_or_default(), source }
-            }));
+            file.target_lines
+                .extend(entries.into_iter().map(|(key, value)| {
+                    // A command may hold a secret.
+                    let shown = if key == "key_command" {
+                        Some("(not shown)".into())
+                    } else {
+                        flags::scalar(value.get_ref())
+                    };
+                    let source = flags::in_file(line_at(text, value.span().start));
+                    Setting {
+                        name: format!("backup.targets.{name}.{key}"),
+                        value: shown.unwrap_or_default(),
+                        source,
+                    }
+                }));
         }
         Ok(file)
     }
 
     /// Reads the key files. A command runs only on use: a key service that is down must not keep the node from starting.
     pub fn check_keys(&self) -> Result<(), Failure> {
-        let keys = self.settings.backup.targets.values().filter_map(|target| target.url.key.as_ref());
+        let keys = self
+            .settings
+            .backup
+            .targets
+            .values()
+            .filter_map(|target| target.url.key.as_ref());
         for key in keys.filter(|key| matches!(key, KeySource::File(_))) {
             key.load()?;
-            key.exposure().inspect(|warning| tracing::warn!("{warning}"));
+            key.exposure()
+                .inspect(|warning| tracing::warn!("{warning}"));
         }
         Ok(())
     }
@@ -287,42 +365,73 @@ fn targets_in<T: DeserializeOwned>(text: &str) -> Result<BTreeMap<String, T>, St
         backup: Option<Backup<T>>,
     }
     let tables: Tables<T> = toml::from_str(text).map_err(|error| describe(&error, text))?;
-    Ok(tables.backup.and_then(|backup| backup.targets).unwrap_or_default())
+    Ok(tables
+        .backup
+        .and_then(|backup| backup.targets)
+        .unwrap_or_default())
 }
 
 /// The number of the line that holds this offset, from 1.
 fn line_at(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+    text.bytes()
+        .take(offset)
+        .filter(|byte| *byte == b'\n')
+        .count()
+        + 1
 }
 
 /// Names the line and its setting, but does not quote the line: it may hold a secret.
 fn describe(error: &toml::de::Error, text: &str) -> String {
-    let Some(number) = error.span().map(|span| line_at(text, span.start)) else { return error.message().to_owned() };
-    let (setting, value) = text.lines().nth(number - 1).and_then(|line| line.split_once('=')).unzip();
+    let Some(number) = error.span().map(|span| line_at(text, span.start)) else {
+        return error.message().to_owned();
+    };
+    let (setting, value) = text
+        .lines()
+        .nth(number - 1)
+        .and_then(|line| line.split_once('='))
+        .unzip();
     let setting = setting.map(str::trim);
     let is_bare = |value: &str| {
-        !value.trim_start().starts_with(['"', '\'', '[', '{']) && format!("v ={value}").parse::<Table>().is_err()
+        !value.trim_start().starts_with(['"', '\'', '[', '{'])
+            && format!("v ={value}").parse::<Table>().is_err()
     };
     let hint = match text.lines().nth(number - 1).unwrap_or_default() {
         line if line.starts_with("```") => "; remove the lines that begin with ```",
-        line if line.contains(['\u{a0}', '\u{200b}']) => "; it has an invisible or no-break space, so type it again",
-        line if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}']) => "; use straight quotes",
+        line if line.contains(['\u{a0}', '\u{200b}']) => {
+            "; it has an invisible or no-break space, so type it again"
+        }
+        line if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}']) => {
+            "; use straight quotes"
+        }
         _ if value.is_some_and(is_bare) => "; text needs quotes",
         _ => "",
     };
     if setting.is_some_and(flags::exists) && error.message().starts_with("unknown field") {
-        return format!("line {number} ({}): a flag must stand above the first `[table]`", setting.unwrap_or_default());
+        return format!(
+            "line {number} ({}): a flag must stand above the first `[table]`",
+            setting.unwrap_or_default()
+        );
     }
-    let setting = setting.filter(|name| !name.contains(' ')).map(|name| format!(" ({name})")).unwrap_or_default();
-    format!("line {number}{setting}: {}{hint}", error.message().trim_end())
+    let setting = setting
+        .filter(|name| !name.contains(' '))
+        .map(|name| format!(" ({name})"))
+        .unwrap_or_default();
+    format!(
+        "line {number}{setting}: {}{hint}",
+        error.message().trim_end()
+    )
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a
 /// zero byte reveals the UTF-16 byte order.
 pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let units = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks(2).map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)])).collect();
-        String::from_utf16(&units).map_err(|_| "the file is invalid UTF-16; save it as UTF-8".to_owned())
+        let units: Vec<u16> = bytes
+            .chunks(2)
+            .map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)]))
+            .collect();
+        String::from_utf16(&units)
+            .map_err(|_| "the file is invalid UTF-16; save it as UTF-8".to_owned())
     };
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_text(rest),
@@ -333,7 +442,9 @@ pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
         _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
             let before = &bytes[..error.utf8_error().valid_up_to()];
             let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-            format!("line {line} has a character that is not saved as UTF-8; save the file as UTF-8")
+            format!(
+                "line {line} has a character that is not saved as UTF-8; save the file as UTF-8"
+            )
         }),
     }
 }
@@ -349,7 +460,8 @@ mod tests {
     #[test]
     fn a_file_is_read_however_an_editor_saved_it() {
         let text = "[backup.targets.cold]\r\nurl = \"s3://cold/a\" # \u{e4} \u{1f980}\r\n";
-        let wide = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+        let wide =
+            |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
         let saved = [
             text.as_bytes().to_vec(),
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
@@ -371,8 +483,17 @@ mod tests {
     fn targets_have_names_and_places() {
         let text = "[backup.targets.cold]\nurl = \"s3://cold/a\"\n[backup.targets.near]\nurl = \"/var/backups\"\n";
         let targets = parse(text).unwrap().backup.targets;
-        let urls: Vec<_> = targets.iter().map(|(name, target)| (name.as_str(), target.url.to_string())).collect();
-        assert_eq!(urls, [("cold", "s3://cold/a".to_owned()), ("near", "/var/backups".to_owned())]);
+        let urls: Vec<_> = targets
+            .iter()
+            .map(|(name, target)| (name.as_str(), target.url.to_string()))
+            .collect();
+        assert_eq!(
+            urls,
+            [
+                ("cold", "s3://cold/a".to_owned()),
+                ("near", "/var/backups".to_owned())
+            ]
+        );
         assert_eq!(parse("").unwrap(), Settings::default());
         assert!(!targets["cold"].schedule().is_set());
     }
@@ -398,10 +519,22 @@ mod tests {
             ("[backups]", "backups"),
             ("[backup.targets.a]\nurl = \"s3://b\"\nspeed = 1", "speed"),
             ("[backup.targets.a]", "url"),
-            ("[backup.targets.a]\nurl = \"/a\"\nkeep_chains = 2", "add full_every"),
-            ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1h\"\nkeep_chains = 0", "line 4 (keep_chains)"),
-            ("[backup.targets.a]\nurl = \"/a\"\nworkers = 2", "line 3 (workers): a flag must stand above"),
-            ("\nworker = 2", "line 2 (worker): there is no such setting; is it `workers`?"),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nkeep_chains = 2",
+                "add full_every",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1h\"\nkeep_chains = 0",
+                "line 4 (keep_chains)",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nworkers = 2",
+                "line 3 (workers): a flag must stand above",
+            ),
+            (
+                "\nworker = 2",
+                "line 2 (worker): there is no such setting; is it `workers`?",
+            ),
             ("workers\u{a0}= 2", "no-break space"),
             ("name = \u{201c}a\u{201d}", "straight quotes"),
             ("```toml\nworkers = 2\n```", "remove the lines"),
@@ -415,19 +548,43 @@ mod tests {
             ("log = \"verbose\"", "verbose"),
             ("config = \"/b.toml\"", "no such setting"),
             ("seed_mib_s = 1\nseed-mib-s = 2", "twice"),
-            ("seed_from = \"backup:s3://key:sesame@b\"", "line 1 (seed_from)"),
+            (
+                "seed_from = \"backup:s3://key:sesame@b\"",
+                "line 1 (seed_from)",
+            ),
             ("[backup.targets.a]\nurl = \"gs://b\"", "gs"),
             ("[backup.targets.a]\nurl = \"backups\"", "absolute path"),
-            ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"often\"", "often"),
-            ("[backup.targets.a]\nurl = \"/a\"\nfull_every = \"0s\"", "less than a second"),
-            ("[backup.targets.a]\nurl = \"/a\"\nlimit_mib_s = 0", "limit_mib_s"),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"often\"",
+                "often",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"0s\"",
+                "less than a second",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nlimit_mib_s = 0",
+                "limit_mib_s",
+            ),
             ("[backup.targets.\"a b\"]\nurl = \"/a\"", "a b"),
-            ("[backup.targets.a]\nurl = \"s3://key:sesame@b\"", "line 2 (url)"),
-            ("[backup.targets.a]\nurl = \"/a\"\nkey_comand = \"echo sesame\"", "key_comand"),
-            ("[backup.targets.a]\nurl = \"/a\"\nkey_file = \"a.key\"", "absolute path"),
+            (
+                "[backup.targets.a]\nurl = \"s3://key:sesame@b\"",
+                "line 2 (url)",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nkey_comand = \"echo sesame\"",
+                "key_comand",
+            ),
+            (
+                "[backup.targets.a]\nurl = \"/a\"\nkey_file = \"a.key\"",
+                "absolute path",
+            ),
         ] {
             let why = parse(text).expect_err(text);
-            assert!(why.contains(named) && !why.contains("sesame"), "{text}: {why}");
+            assert!(
+                why.contains(named) && !why.contains("sesame"),
+                "{text}: {why}"
+            );
         }
     }
 }

@@ -29,11 +29,14 @@ pub struct WrittenFlag {
 
 /// All flags, with none required.
 fn declared() -> Command {
-    ServeConfig::augment_args(Command::new("calamus serve").no_binary_name(true)).mut_args(|arg| arg.required(false))
+    ServeConfig::augment_args(Command::new("calamus serve").no_binary_name(true))
+        .mut_args(|arg| arg.required(false))
 }
 
 fn find<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
-    command.get_arguments().find(|arg| arg.get_long() == Some(&name.replace('_', "-")) && name != "config")
+    command
+        .get_arguments()
+        .find(|arg| arg.get_long() == Some(&name.replace('_', "-")) && name != "config")
 }
 
 pub(super) fn exists(name: &str) -> bool {
@@ -49,43 +52,79 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
 }
 
 /// Checks the top-level entries of a file, each with its line.
-pub(super) fn read<'t>(written: impl Iterator<Item = (usize, &'t str, &'t Value)>) -> Result<Vec<WrittenFlag>, String> {
+pub(super) fn read<'t>(
+    written: impl Iterator<Item = (usize, &'t str, &'t Value)>,
+) -> Result<Vec<WrittenFlag>, String> {
     let mut written: Vec<_> = written.collect();
     written.sort_by_key(|(line, ..)| *line);
-    let (command, mut flags) = (declared().mut_args(|arg| arg.env(None)), Vec::<WrittenFlag>::new());
+    let (command, mut flags) = (
+        declared().mut_args(|arg| arg.env(None)),
+        Vec::<WrittenFlag>::new(),
+    );
     for (line, name, value) in written {
-        let (long, at) = (name.replace('_', "-"), |why| format!("line {line} ({}): {why}", name.escape_debug()));
+        let (long, at) = (name.replace('_', "-"), |why| {
+            format!("line {line} ({}): {why}", name.escape_debug())
+        });
         if flags.iter().any(|flag| flag.long == long) {
             return Err(at("it is set twice".to_owned()));
         }
-        flags.push(WrittenFlag { values: values_of(&command, &long, value).map_err(at)?, long, line });
+        flags.push(WrittenFlag {
+            values: values_of(&command, &long, value).map_err(at)?,
+            long,
+            line,
+        });
     }
     Ok(flags)
 }
 
 fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>, String> {
-    let parse = |text: &str| command.clone().try_get_matches_from([format!("--{long}={text}")]);
+    let parse = |text: &str| {
+        command
+            .clone()
+            .try_get_matches_from([format!("--{long}={text}")])
+    };
     let Some(arg) = find(command, long) else {
-        let similar = parse("1").err().and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string()));
-        let similar = similar.map(|flag| format!("; is it `{}`?", flag.trim_start_matches('-').replace('-', "_")));
-        return Err(format!("there is no such setting{}", similar.unwrap_or_default()));
+        let similar = parse("1")
+            .err()
+            .and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string()));
+        let similar = similar.map(|flag| {
+            format!(
+                "; is it `{}`?",
+                flag.trim_start_matches('-').replace('-', "_")
+            )
+        });
+        return Err(format!(
+            "there is no such setting{}",
+            similar.unwrap_or_default()
+        ));
     };
     let values = match (arg.get_action(), value) {
         (ArgAction::SetTrue, Value::Boolean(is_set)) => return Ok(vec![is_set.to_string()]),
         (ArgAction::SetTrue, _) => return Err("it takes true or false, without quotes".to_owned()),
-        (_, Value::Boolean(is_set)) if arg.is_require_equals_set() => Some(vec![is_set.to_string()]),
+        (_, Value::Boolean(is_set)) if arg.is_require_equals_set() => {
+            Some(vec![is_set.to_string()])
+        }
         (ArgAction::Append, Value::Array(list)) => list.iter().map(scalar).collect(),
         (_, value) => scalar(value).map(|text| vec![text]),
     };
     let values = values.ok_or("it takes one value: text in quotes, or a whole number")?;
     for text in &values {
-        let matches = parse(text).map_err(|error| match (error.source(), error.get(ContextKind::ValidValue)) {
-            (Some(cause), _) => cause.to_string(),
-            (None, Some(valid)) if !valid.to_string().is_empty() => format!("it takes one of {valid}"),
-            _ => "it is empty; give it a value, or remove the line".to_owned(),
+        let matches = parse(text).map_err(|error| {
+            match (error.source(), error.get(ContextKind::ValidValue)) {
+                (Some(cause), _) => cause.to_string(),
+                (None, Some(valid)) if !valid.to_string().is_empty() => {
+                    format!("it takes one of {valid}")
+                }
+                _ => "it is empty; give it a value, or remove the line".to_owned(),
+            }
         })?;
-        let is_path = matches.try_get_one::<PathBuf>(arg.get_id().as_str()).is_ok();
-        if is_path && Path::new(text).is_relative() && !(long == "audit" && ["log", "off"].contains(&text.as_str())) {
+        let is_path = matches
+            .try_get_one::<PathBuf>(arg.get_id().as_str())
+            .is_ok();
+        if is_path
+            && Path::new(text).is_relative()
+            && !(long == "audit" && ["log", "off"].contains(&text.as_str()))
+        {
             return Err("it is relative to the working directory; use an absolute path".to_owned());
         }
         if long == "log" {
@@ -106,25 +145,47 @@ pub enum Variables {
 /// them sets it.
 pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConfig, Failure> {
     let wrong = |error: clap::Error| {
-        let why = error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned();
-        Failure::new("the flags are invalid", why, "see `calamus serve --help`").with_exit(Exit::Usage)
+        let why = error
+            .to_string()
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("error: ")
+            .to_owned();
+        Failure::new("the flags are invalid", why, "see `calamus serve --help`")
+            .with_exit(Exit::Usage)
     };
     let mut command = match variables {
         Variables::Read => without_empty_variables(declared()),
         Variables::Ignore => declared().mut_args(|arg| arg.env(None)),
     };
-    let given = command.clone().try_get_matches_from(arguments).map_err(wrong)?;
+    let given = command
+        .clone()
+        .try_get_matches_from(arguments)
+        .map_err(wrong)?;
     let file = ConfigFile::read(given.get_one::<PathBuf>("config").map(PathBuf::as_path))?;
-    command = command.mut_args(|arg| match file.flags.iter().find(|flag| arg.get_long() == Some(&flag.long)) {
-        Some(flag) => arg.default_values(flag.values.clone()),
-        None if arg.get_id() == "dir" && !given.contains_id("dir") => {
-            arg.value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text))).default_value("")
+    command = command.mut_args(|arg| {
+        match file
+            .flags
+            .iter()
+            .find(|flag| arg.get_long() == Some(&flag.long))
+        {
+            Some(flag) => arg.default_values(flag.values.clone()),
+            None if arg.get_id() == "dir" && !given.contains_id("dir") => arg
+                .value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text)))
+                .default_value(""),
+            None => arg,
         }
-        None => arg,
     });
-    let matches = command.clone().try_get_matches_from(arguments).map_err(wrong)?;
+    let matches = command
+        .clone()
+        .try_get_matches_from(arguments)
+        .map_err(wrong)?;
     let mut config = ServeConfig::from_arg_matches(&matches).map_err(wrong)?;
-    config.settings = command.get_arguments().filter_map(|arg| setting(arg, &matches, &file)).collect();
+    config.settings = command
+        .get_arguments()
+        .filter_map(|arg| setting(arg, &matches, &file))
+        .collect();
     config.fit_to_memory();
     config.settings.extend(file.target_lines.iter().cloned());
     (config.arguments, config.file) = (Some(arguments.to_vec()), Some(file));
@@ -138,15 +199,27 @@ pub(super) fn in_file(line: usize) -> String {
 
 fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting> {
     let (long, id) = (arg.get_long()?, arg.get_id().as_str());
-    let values: Vec<_> = matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy()).collect();
-    let source = match (matches.value_source(id), file.flags.iter().find(|flag| flag.long == long)) {
+    let values: Vec<_> = matches
+        .get_raw(id)
+        .into_iter()
+        .flatten()
+        .map(|value| value.to_string_lossy())
+        .collect();
+    let source = match (
+        matches.value_source(id),
+        file.flags.iter().find(|flag| flag.long == long),
+    ) {
         (Some(ValueSource::CommandLine), _) => "flag".to_owned(),
         (Some(ValueSource::EnvVariable), _) => format!("variable {}", arg.get_env()?.display()),
         (_, Some(flag)) => in_file(flag.line),
         _ if arg.is_hide_set() => return None,
         _ => "default".to_owned(),
     };
-    Some(Setting { name: long.replace('-', "_"), value: values.join(","), source })
+    Some(Setting {
+        name: long.replace('-', "_"),
+        value: values.join(","),
+        source,
+    })
 }
 
 #[cfg(test)]
@@ -156,7 +229,9 @@ mod tests {
     fn resolved(text: &str, flags: &[&str]) -> ServeConfig {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text).unwrap();
-        let arguments = ["--config".into(), file.path().into()].into_iter().chain(flags.iter().map(OsString::from));
+        let arguments = ["--config".into(), file.path().into()]
+            .into_iter()
+            .chain(flags.iter().map(OsString::from));
         resolve(&arguments.collect::<Vec<_>>(), Variables::Ignore).unwrap()
     }
 
@@ -164,20 +239,49 @@ mod tests {
     fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
         let text = "dir = '/d'\nworkers = 3\nretention-mib = 7\nbootstrap = true\njoin = ['a:1', 'b:2']\ncerts = '/c'";
         let config = resolved(text, &["--workers", "5"]);
-        assert_eq!((config.dir.to_str(), config.workers, config.retention_mib), (Some("/d"), 5, 7));
-        assert_eq!((config.bootstrap, config.hosts()), (true, vec!["a:1".to_owned(), "b:2".to_owned()]));
-        assert_eq!(config.security.certificates.certs.as_deref(), Some(Path::new("/c")));
-        let source = |name: &str| config.settings.iter().find(|one| one.name == name).unwrap().source.clone();
-        assert_eq!(["workers", "retention_mib", "token_s"].map(source), ["flag", "file, line 3", "default"]);
+        assert_eq!(
+            (config.dir.to_str(), config.workers, config.retention_mib),
+            (Some("/d"), 5, 7)
+        );
+        assert_eq!(
+            (config.bootstrap, config.hosts()),
+            (true, vec!["a:1".to_owned(), "b:2".to_owned()])
+        );
+        assert_eq!(
+            config.security.certificates.certs.as_deref(),
+            Some(Path::new("/c"))
+        );
+        let source = |name: &str| {
+            config
+                .settings
+                .iter()
+                .find(|one| one.name == name)
+                .unwrap()
+                .source
+                .clone()
+        };
+        assert_eq!(
+            ["workers", "retention_mib", "token_s"].map(source),
+            ["flag", "file, line 3", "default"]
+        );
         assert_eq!(resolved(text, &["--join", "c:3"]).hosts(), ["c:3"]);
-        assert!(resolved("join = []\nbootstrap = false", &[]).hosts().is_empty());
+        assert!(
+            resolved("join = []\nbootstrap = false", &[])
+                .hosts()
+                .is_empty()
+        );
     }
 
     #[test]
     fn every_flag_can_stand_in_the_file() {
-        for arg in declared().get_arguments().filter(|arg| arg.get_id() != "config") {
-            let (name, kind) =
-                (arg.get_long().unwrap().replace('-', "_"), arg.get_value_names().map(|names| names[0].as_str()));
+        for arg in declared()
+            .get_arguments()
+            .filter(|arg| arg.get_id() != "config")
+        {
+            let (name, kind) = (
+                arg.get_long().unwrap().replace('-', "_"),
+                arg.get_value_names().map(|names| names[0].as_str()),
+            );
             let value = match (arg.get_default_values(), kind) {
                 _ if !arg.get_action().takes_values() => "true",
                 ([default], _) => default.to_str().unwrap(),
@@ -189,9 +293,22 @@ mod tests {
                 (_, Some("LIMIT")) => "1h",
                 _ => "/path",
             };
-            let written = if value == "true" { value.to_owned() } else { format!("'{value}'") };
-            let expected = Setting { name: name.clone(), value: value.to_owned(), source: "file, line 1".to_owned() };
-            assert!(resolved(&format!("{name} = {written}"), &[]).settings.contains(&expected), "{name}");
+            let written = if value == "true" {
+                value.to_owned()
+            } else {
+                format!("'{value}'")
+            };
+            let expected = Setting {
+                name: name.clone(),
+                value: value.to_owned(),
+                source: "file, line 1".to_owned(),
+            };
+            assert!(
+                resolved(&format!("{name} = {written}"), &[])
+                    .settings
+                    .contains(&expected),
+                "{name}"
+            );
         }
     }
 }

@@ -28,7 +28,9 @@ pub(crate) struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> MemoryConfig {
-        MemoryConfig { memory_mib: default_mib() }
+        MemoryConfig {
+            memory_mib: default_mib(),
+        }
     }
 }
 
@@ -39,13 +41,32 @@ impl ServeConfig {
         let limits = &mut self.security.limits;
         let parts = [
             ("versions_mib", &mut self.node.versions_mib, budget / 8),
-            ("client_mib", &mut limits.client_mib, LEAST_CLIENT_MIB.max(budget / 8)),
-            ("client_calls", &mut limits.client_calls, budget.saturating_mul(8)),
-            ("client_streams", &mut limits.client_streams, budget.saturating_mul(4)),
-            ("client_connections", &mut limits.client_connections, budget.saturating_mul(4)),
+            (
+                "client_mib",
+                &mut limits.client_mib,
+                LEAST_CLIENT_MIB.max(budget / 8),
+            ),
+            (
+                "client_calls",
+                &mut limits.client_calls,
+                budget.saturating_mul(8),
+            ),
+            (
+                "client_streams",
+                &mut limits.client_streams,
+                budget.saturating_mul(4),
+            ),
+            (
+                "client_connections",
+                &mut limits.client_connections,
+                budget.saturating_mul(4),
+            ),
         ];
         for (name, value, fitting) in parts {
-            let unset = self.settings.iter_mut().find(|setting| setting.name == name && setting.source == "default");
+            let unset = self
+                .settings
+                .iter_mut()
+                .find(|setting| setting.name == name && setting.source == "default");
             if let Some(setting) = unset
                 && fitting < *value
             {
@@ -84,13 +105,19 @@ fn default_mib_under(root: &Path) -> u32 {
     // The cgroup also counts socket buffers and the cache of the data file, and other programs use the machine.
     let of_cgroup = cgroup_limit_bytes(root).map(|bytes| bytes / 4 * 3);
     let of_machine = machine_bytes(root).map(|bytes| bytes / 2);
-    let Some(bytes) = of_cgroup.into_iter().chain(of_machine).min() else { return FALLBACK_MIB };
-    u32::try_from(bytes >> 20).unwrap_or(u32::MAX).max(LEAST_MIB)
+    let Some(bytes) = of_cgroup.into_iter().chain(of_machine).min() else {
+        return FALLBACK_MIB;
+    };
+    u32::try_from(bytes >> 20)
+        .unwrap_or(u32::MAX)
+        .max(LEAST_MIB)
 }
 
 fn machine_bytes(root: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
     Some(kib << 10)
 }
@@ -100,10 +127,17 @@ fn cgroup_limit_bytes(root: &Path) -> Option<u64> {
     let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let mounts = std::fs::read(root.join("proc/self/mountinfo")).ok()?;
     let mut limits = Vec::new();
-    for mount in String::from_utf8_lossy(&mounts).lines().filter_map(Mount::parse) {
-        let Some(group) = groups.lines().find_map(|line| mount.own_group(line)) else { continue };
+    for mount in String::from_utf8_lossy(&mounts)
+        .lines()
+        .filter_map(Mount::parse)
+    {
+        let Some(group) = groups.lines().find_map(|line| mount.own_group(line)) else {
+            continue;
+        };
         // A container may see only its own group, mounted as the top.
-        let below_top = Path::new(group).strip_prefix(&mount.top_group).unwrap_or(Path::new(""));
+        let below_top = Path::new(group)
+            .strip_prefix(&mount.top_group)
+            .unwrap_or(Path::new(""));
         let top = root.join(mount.place.strip_prefix("/").unwrap_or(&mount.place));
         for level in below_top.ancestors() {
             limits.extend(limits_in(&top.join(level)));
@@ -118,9 +152,14 @@ fn limits_in(directory: &Path) -> Vec<u64> {
     let mut texts = Vec::from(["memory.max", "memory.high", "memory.limit_in_bytes"].map(read));
     // Version 1 also tells the limit of the parents that a container cannot see.
     let statistics = read("memory.stat");
-    let inherited = statistics.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    let inherited = statistics
+        .lines()
+        .find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     texts.extend(inherited.map(str::to_owned));
-    texts.iter().filter_map(|text| text.trim().parse().ok()).collect()
+    texts
+        .iter()
+        .filter_map(|text| text.trim().parse().ok())
+        .collect()
 }
 
 /// A mounted hierarchy of cgroups that may limit memory.
@@ -140,9 +179,14 @@ impl Mount {
             ["cgroup", _, options] if options.split(',').any(|option| option == "memory") => false,
             _ => return None,
         };
-        let unescape = |field: &str| PathBuf::from(field.replace(r"\040", " ").replace(r"\134", r"\"));
+        let unescape =
+            |field: &str| PathBuf::from(field.replace(r"\040", " ").replace(r"\134", r"\"));
         let mut fields = general.split(' ').skip(3).map(unescape);
-        Some(Mount { is_version_2, top_group: fields.next()?, place: fields.next()? })
+        Some(Mount {
+            is_version_2,
+            top_group: fields.next()?,
+            place: fields.next()?,
+        })
     }
 
     /// The group in a line of `/proc/self/cgroup`, if the line is about this hierarchy.
@@ -150,7 +194,10 @@ impl Mount {
         let (_, rest) = line.split_once(':')?;
         let (controllers, group) = rest.split_once(':')?;
         let wanted = if self.is_version_2 { "" } else { "memory" };
-        controllers.split(',').any(|controller| controller == wanted).then_some(group)
+        controllers
+            .split(',')
+            .any(|controller| controller == wanted)
+            .then_some(group)
     }
 }
 
@@ -161,9 +208,14 @@ mod tests {
     use super::*;
     use crate::config::flags::{Variables, resolve};
 
-    const MACHINE: (&str, &str) = ("proc/meminfo", "MemTotal:       16777216 kB\nMemFree: 1 kB\n");
-    const VERSION_2: (&str, &str) =
-        ("proc/self/mountinfo", "4 3 0:4 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw\n");
+    const MACHINE: (&str, &str) = (
+        "proc/meminfo",
+        "MemTotal:       16777216 kB\nMemFree: 1 kB\n",
+    );
+    const VERSION_2: (&str, &str) = (
+        "proc/self/mountinfo",
+        "4 3 0:4 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw\n",
+    );
 
     fn default_with(files: &[(&str, &str)]) -> u32 {
         let root = tempfile::tempdir().unwrap();
@@ -180,23 +232,49 @@ mod tests {
         let group = ("proc/self/cgroup", "0::/db.slice/calamus.service\n");
         let own = ("sys/fs/cgroup/db.slice/calamus.service/memory.max", "max\n");
         let parent = ("sys/fs/cgroup/db.slice/memory.max", "1073741824\n");
-        let high = ("sys/fs/cgroup/db.slice/calamus.service/memory.high", "536870912\n");
+        let high = (
+            "sys/fs/cgroup/db.slice/calamus.service/memory.high",
+            "536870912\n",
+        );
         assert_eq!(default_with(&[MACHINE, VERSION_2, group, own]), 8192);
         assert_eq!(default_with(&[MACHINE, VERSION_2, group, own, parent]), 768);
-        assert_eq!(default_with(&[MACHINE, VERSION_2, group, own, parent, high]), 384);
+        assert_eq!(
+            default_with(&[MACHINE, VERSION_2, group, own, parent, high]),
+            384
+        );
 
         let container = ("proc/self/cgroup", "0::/\n");
-        assert_eq!(default_with(&[MACHINE, VERSION_2, container, ("sys/fs/cgroup/memory.max", "1000\n")]), LEAST_MIB);
+        assert_eq!(
+            default_with(&[
+                MACHINE,
+                VERSION_2,
+                container,
+                ("sys/fs/cgroup/memory.max", "1000\n")
+            ]),
+            LEAST_MIB
+        );
         assert_eq!(default_with(&[]), FALLBACK_MIB);
     }
 
     #[test]
     fn the_default_follows_version_1_also_where_the_parents_are_hidden() {
-        let group = ("proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/a\n0::/\n");
-        let mount = ("proc/self/mountinfo", "4 3 0:4 /docker/a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n");
-        let none = ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n");
+        let group = (
+            "proc/self/cgroup",
+            "5:cpu:/other\n4:memory:/docker/a\n0::/\n",
+        );
+        let mount = (
+            "proc/self/mountinfo",
+            "4 3 0:4 /docker/a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n",
+        );
+        let none = (
+            "sys/fs/cgroup/memory/memory.limit_in_bytes",
+            "9223372036854771712\n",
+        );
         let own = ("sys/fs/cgroup/memory/memory.limit_in_bytes", "2147483648\n");
-        let parent = ("sys/fs/cgroup/memory/memory.stat", "cache 1\nhierarchical_memory_limit 1073741824\n");
+        let parent = (
+            "sys/fs/cgroup/memory/memory.stat",
+            "cache 1\nhierarchical_memory_limit 1073741824\n",
+        );
         assert_eq!(default_with(&[MACHINE, group, mount, none]), 8192);
         assert_eq!(default_with(&[MACHINE, group, mount, own]), 1536);
         assert_eq!(default_with(&[MACHINE, group, mount, none, parent]), 768);
@@ -208,12 +286,24 @@ mod tests {
             let arguments: Vec<OsString> = flags.iter().map(OsString::from).collect();
             let config = resolve(&arguments, Variables::Ignore).unwrap();
             let limits = config.security.limits;
-            (config.versions_mib, limits.client_mib, limits.client_streams, config.call_memory_bytes() >> 20)
+            (
+                config.versions_mib,
+                limits.client_mib,
+                limits.client_streams,
+                config.call_memory_bytes() >> 20,
+            )
         };
         assert_eq!(parts(&["--memory-mib", "8192"]), (256, 256, 8192, 7552));
         assert_eq!(parts(&["--memory-mib", "512"]), (64, 64, 2048, 288));
         assert_eq!(
-            parts(&["--memory-mib", "512", "--versions-mib", "256", "--client-mib", "99"]),
+            parts(&[
+                "--memory-mib",
+                "512",
+                "--versions-mib",
+                "256",
+                "--client-mib",
+                "99"
+            ]),
             (256, 99, 2048, 128)
         );
     }

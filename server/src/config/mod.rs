@@ -98,7 +98,12 @@ pub struct NodeConfig {
     #[arg(long, env = "CALAMUS_SEED_FROM", value_name = "WHAT")]
     pub seed_from: Option<PreferredSource>,
     /// The total rate at which this node seeds other nodes, in MiB per second; 0 means no limit.
-    #[arg(long, env = "CALAMUS_SEED_MIB_S", default_value_t = 0, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_SEED_MIB_S",
+        default_value_t = 0,
+        value_name = "MIB"
+    )]
     pub seed_mib_s: u32,
     /// The maximum journal size that this node retains for a seeding, as its source or as the leader, in MiB.
     ///
@@ -115,7 +120,12 @@ pub struct NodeConfig {
     pub directory_was_moved: bool,
     /// How long the first start waits for a --join address to respond, in seconds. The other node may still be
     /// starting.
-    #[arg(long, env = "CALAMUS_JOIN_WAIT_S", default_value_t = 15, value_name = "S")]
+    #[arg(
+        long,
+        env = "CALAMUS_JOIN_WAIT_S",
+        default_value_t = 15,
+        value_name = "S"
+    )]
     pub join_wait_s: u32,
     /// For tests only: connect to the node NAME at this address instead of its advertised address. Can be repeated.
     /// Tests use it to insert a relay that breaks or slows one link.
@@ -140,7 +150,12 @@ pub struct NodeConfig {
     #[arg(long, env = "CALAMUS_VERSIONS_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(4..), value_name = "MIB")]
     pub versions_mib: u32,
     /// The maximum read rate of the scrub, in MiB per second; 0 disables the scrub.
-    #[arg(long, env = "CALAMUS_SCRUB_MIB_S", default_value_t = 16, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_SCRUB_MIB_S",
+        default_value_t = 16,
+        value_name = "MIB"
+    )]
     pub scrub_mib_s: u32,
     /// The duration of one full scrub pass, in seconds, unless --scrub-mib-s slows it further. Damage is found within
     /// one pass.
@@ -171,9 +186,17 @@ pub struct NodeConfig {
 
 /// Makes `command` treat empty environment variables as unset, as from `CALAMUS_NAME=${NAME:-}` in a Compose file.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
-    let is_empty =
-        |arg: &Arg| arg.get_env().is_some_and(|name| std::env::var_os(name).is_some_and(|value| value.is_empty()));
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
+    let is_empty = |arg: &Arg| {
+        arg.get_env()
+            .is_some_and(|name| std::env::var_os(name).is_some_and(|value| value.is_empty()))
+    };
+    command.mut_args(|arg| {
+        if is_empty(&arg) {
+            arg.env(Resettable::Reset)
+        } else {
+            arg
+        }
+    })
 }
 
 fn default_workers() -> u8 {
@@ -269,7 +292,12 @@ impl ServeConfig {
     /// The `--join` addresses in their given order, without duplicates.
     pub fn hosts(&self) -> Vec<String> {
         let mut hosts = Vec::new();
-        for host in self.join.iter().chain(self.join_lists.iter().flatten()).map(ToString::to_string) {
+        for host in self
+            .join
+            .iter()
+            .chain(self.join_lists.iter().flatten())
+            .map(ToString::to_string)
+        {
             if !hosts.contains(&host) {
                 hosts.push(host);
             }
@@ -287,7 +315,10 @@ impl NodeConfig {
         if self.space_high_mib < self.space_low_mib {
             return Err(Failure::new(
                 "the free space marks are the wrong way round",
-                format!("the high mark is {} MiB, the low mark {} MiB", self.space_high_mib, self.space_low_mib),
+                format!(
+                    "the high mark is {} MiB, the low mark {} MiB",
+                    self.space_high_mib, self.space_low_mib
+                ),
                 "set --space-high-mib (rejects growth) to at least --space-low-mib (rejects all but deletes)",
             ));
         }
@@ -306,7 +337,10 @@ impl NodeConfig {
     pub fn reach(&self) -> Result<Reach, Failure> {
         let mut overrides = BTreeMap::new();
         for (name, address) in &self.reach {
-            if overrides.insert(name.clone(), address.to_string()).is_some() {
+            if overrides
+                .insert(name.clone(), address.to_string())
+                .is_some()
+            {
                 return Err(Failure::new(
                     "cannot use --reach",
                     format!("{name} is listed twice"),
@@ -333,8 +367,9 @@ impl NodeConfig {
 
 /// Parses `NAME=HOST:PORT`.
 fn reach_entry(text: &str) -> Result<(String, Endpoint), String> {
-    let (name, address) =
-        text.split_once('=').ok_or_else(|| format!("`{text}` is not NAME=HOST:PORT: there is no `=`"))?;
+    let (name, address) = text
+        .split_once('=')
+        .ok_or_else(|| format!("`{text}` is not NAME=HOST:PORT: there is no `=`"))?;
     Ok((node_name(name)?, address.parse()?))
 }
 
@@ -345,12 +380,18 @@ pub const MAX_NODE_NAME_BYTES: usize = 64;
 pub fn node_name(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() || text.len() > MAX_NODE_NAME_BYTES {
-        return Err(format!("a node name has 1 to {MAX_NODE_NAME_BYTES} characters, this one has {}", text.len()));
+        return Err(format!(
+            "a node name has 1 to {MAX_NODE_NAME_BYTES} characters, this one has {}",
+            text.len()
+        ));
     }
     match text.chars().find(|c| !allowed(*c)) {
         None if text.starts_with('.') => Err("a node name must not start with a dot".to_owned()),
         None => Ok(text.to_owned()),
-        Some(c) => Err(format!("a node name allows letters, digits, `-`, `_` and `.`, not `{}`", c.escape_default())),
+        Some(c) => Err(format!(
+            "a node name allows letters, digits, `-`, `_` and `.`, not `{}`",
+            c.escape_default()
+        )),
     }
 }
 
@@ -361,7 +402,10 @@ mod tests {
     #[test]
     fn a_reach_entry_names_a_node_and_an_address() {
         let address: Endpoint = "127.0.0.1:1".parse().unwrap();
-        assert_eq!(reach_entry("n2=127.0.0.1:1"), Ok(("n2".to_owned(), address)));
+        assert_eq!(
+            reach_entry("n2=127.0.0.1:1"),
+            Ok(("n2".to_owned(), address))
+        );
         for bad in ["n2", "=127.0.0.1:1", "n2=", "n2=nowhere", "a b=127.0.0.1:1"] {
             assert!(reach_entry(bad).is_err(), "{bad}");
         }
@@ -371,14 +415,27 @@ mod tests {
     fn join_accepts_lists_and_repeated_flags() {
         let hosts = |flags: &[&str]| {
             let command = ServeConfig::augment_args(Command::new("serve"));
-            let matches = command.try_get_matches_from([&["serve", "--dir", "d"], flags].concat()).ok()?;
-            Some(<ServeConfig as clap::FromArgMatches>::from_arg_matches(&matches).unwrap().hosts())
+            let matches = command
+                .try_get_matches_from([&["serve", "--dir", "d"], flags].concat())
+                .ok()?;
+            Some(
+                <ServeConfig as clap::FromArgMatches>::from_arg_matches(&matches)
+                    .unwrap()
+                    .hosts(),
+            )
         };
         assert_eq!(hosts(&["--join", ""]), Some(Vec::new()));
         for list in ["a:1,b:2", " a:1, b:2,", "a:1 b:2", "a:1;\nb:2\n"] {
-            assert_eq!(hosts(&["--join", list]).unwrap(), ["a:1", "b:2"], "{list:?}");
+            assert_eq!(
+                hosts(&["--join", list]).unwrap(),
+                ["a:1", "b:2"],
+                "{list:?}"
+            );
         }
-        assert_eq!(hosts(&["--join", "b:2", "--join", "a:1,b:2"]).unwrap(), ["b:2", "a:1"]);
+        assert_eq!(
+            hosts(&["--join", "b:2", "--join", "a:1,b:2"]).unwrap(),
+            ["b:2", "a:1"]
+        );
         assert_eq!(hosts(&["--join", "a:1,b"]), None);
     }
 

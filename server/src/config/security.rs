@@ -14,22 +14,51 @@ use crate::failure::{Exit, Failure};
 #[derive(Clone, Debug, Default, Args)]
 pub struct CertificateFlags {
     /// Use TLS, with ca.crt in this directory and, if they exist, tls.crt and tls.key. `calamus pki` creates it.
-    #[arg(long, env = "CALAMUS_CERTS", global = true, help_heading = "Security", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "CALAMUS_CERTS",
+        global = true,
+        help_heading = "Security",
+        value_name = "DIR"
+    )]
     pub certs: Option<PathBuf>,
     /// Instead of --certs: use TLS, and trust the authorities in this PEM file.
-    #[arg(long, env = "CALAMUS_TLS_CA", global = true, help_heading = "Security", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "CALAMUS_TLS_CA",
+        global = true,
+        help_heading = "Security",
+        value_name = "FILE"
+    )]
     tls_ca: Option<PathBuf>,
     /// The certificate to present, followed by any intermediate ones.
-    #[arg(long, env = "CALAMUS_TLS_CERT", global = true, help_heading = "Security", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "CALAMUS_TLS_CERT",
+        global = true,
+        help_heading = "Security",
+        value_name = "FILE"
+    )]
     tls_cert: Option<PathBuf>,
     /// The key of --tls-cert.
-    #[arg(long, env = "CALAMUS_TLS_KEY", global = true, help_heading = "Security", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "CALAMUS_TLS_KEY",
+        global = true,
+        help_heading = "Security",
+        value_name = "FILE"
+    )]
     tls_key: Option<PathBuf>,
 }
 
 impl CertificateFlags {
     /// The environment variables of these flags.
-    pub const VARIABLES: [&str; 4] = ["CALAMUS_CERTS", "CALAMUS_TLS_CA", "CALAMUS_TLS_CERT", "CALAMUS_TLS_KEY"];
+    pub const VARIABLES: [&str; 4] = [
+        "CALAMUS_CERTS",
+        "CALAMUS_TLS_CA",
+        "CALAMUS_TLS_CERT",
+        "CALAMUS_TLS_KEY",
+    ];
 
     /// The files to use; `None` without TLS.
     pub fn files(&self) -> Result<Option<Files>, Failure> {
@@ -65,7 +94,12 @@ pub struct SecurityConfig {
     pub token_s: u32,
     /// Where sign-ins, refusals and administrative calls are recorded as JSON lines: a file, `log` or `off`. The
     /// default is `log` with TLS, and `off` without.
-    #[arg(long, env = "CALAMUS_AUDIT", help_heading = "Security", value_name = "WHERE")]
+    #[arg(
+        long,
+        env = "CALAMUS_AUDIT",
+        help_heading = "Security",
+        value_name = "WHERE"
+    )]
     pub audit: Option<PathBuf>,
     /// Also record every transaction that writes, with its keys but no values.
     #[arg(long, env = "CALAMUS_AUDIT_WRITES", help_heading = "Security", value_parser = FalseyValueParser::new())]

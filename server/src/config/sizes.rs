@@ -15,7 +15,11 @@ impl ServeConfig {
     /// The sizes that no flag, variable or file has set. A program that fills in the configuration itself sets a size by
     /// giving it another value than the default.
     pub fn fitted(&self) -> Fitted {
-        let is_given = |name| self.settings.iter().any(|setting| setting.name == name && setting.source != "default");
+        let is_given = |name| {
+            self.settings
+                .iter()
+                .any(|setting| setting.name == name && setting.source != "default")
+        };
         let is_fitted = |name, value: u32, default: u32| value == default && !is_given(name);
         let mut fitted = Fitted::default();
         fitted.checkpoint = is_fitted("checkpoint_mib", self.checkpoint_mib, CHECKPOINT_MIB);
@@ -36,14 +40,27 @@ mod tests {
     fn fitted(flags: &[&str]) -> [bool; 5] {
         let flags: Vec<OsString> = flags.iter().map(OsString::from).collect();
         let fitted = resolve(&flags, Variables::Ignore).unwrap().fitted();
-        [fitted.checkpoint, fitted.retention, fitted.reserve, fitted.low, fitted.high]
+        [
+            fitted.checkpoint,
+            fitted.retention,
+            fitted.reserve,
+            fitted.low,
+            fitted.high,
+        ]
     }
 
     #[test]
     fn a_given_size_is_not_fitted_even_if_it_equals_the_default() {
         assert_eq!(fitted(&[]), [true; 5]);
-        assert_eq!(fitted(&["--reserve-mib=256", "--checkpoint-mib=256"]), [false, true, false, true, true]);
-        let others = ["--retention-mib=1", "--space-low-mib=128", "--space-high-mib=512"];
+        assert_eq!(
+            fitted(&["--reserve-mib=256", "--checkpoint-mib=256"]),
+            [false, true, false, true, true]
+        );
+        let others = [
+            "--retention-mib=1",
+            "--space-low-mib=128",
+            "--space-high-mib=512",
+        ];
         assert_eq!(fitted(&others), [true, false, true, false, false]);
     }
 }

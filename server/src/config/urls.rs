@@ -43,13 +43,22 @@ impl FromStr for Url {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Url, String> {
-        let text = text.trim_start_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '\u{feff}'));
+        let text = text.trim_start_matches(|c: char| {
+            c.is_whitespace() || matches!(c, '"' | '\'' | '\u{feff}')
+        });
         let (scheme, address) = match text.split_once("://") {
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(Scheme::Http), rest),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(Scheme::Https), rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => {
+                (Some(Scheme::Http), rest)
+            }
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => {
+                (Some(Scheme::Https), rest)
+            }
             _ => (None, text),
         };
-        Ok(Url { scheme, address: address.parse()? })
+        Ok(Url {
+            scheme,
+            address: address.parse()?,
+        })
     }
 }
 
@@ -60,7 +69,10 @@ impl FromStr for Urls {
         let items = text.split(',').filter(|item| !item.trim().is_empty());
         let urls: Vec<Url> = items.map(str::parse).collect::<Result<_, _>>()?;
         if urls.is_empty() {
-            return Err("it has no HOST:PORT; an example: https://10.0.0.1:2379,http://127.0.0.1:2379".to_owned());
+            return Err(
+                "it has no HOST:PORT; an example: https://10.0.0.1:2379,http://127.0.0.1:2379"
+                    .to_owned(),
+            );
         }
         Ok(Urls(urls))
     }

@@ -14,8 +14,14 @@ use crate::failure::Failure;
 use crate::process::signals::take;
 
 /// A child must not inherit these variables, because they would conflict with its flags.
-const FLAG_VARIABLES: [&str; 6] =
-    ["CALAMUS_DIR", "CALAMUS_NAME", "CALAMUS_LISTEN", "CALAMUS_ADVERTISE", "CALAMUS_BOOTSTRAP", "CALAMUS_JOIN"];
+const FLAG_VARIABLES: [&str; 6] = [
+    "CALAMUS_DIR",
+    "CALAMUS_NAME",
+    "CALAMUS_LISTEN",
+    "CALAMUS_ADVERTISE",
+    "CALAMUS_BOOTSTRAP",
+    "CALAMUS_JOIN",
+];
 
 /// A child that has exited.
 pub struct ChildExit {
@@ -35,16 +41,29 @@ pub struct Children {
 
 impl Children {
     pub fn new(layout: Layout, log_filter: String) -> Result<Children, Failure> {
-        Ok(Children { layout, running: BTreeMap::new(), log_filter, sigchld: take(SignalKind::child())? })
+        Ok(Children {
+            layout,
+            running: BTreeMap::new(),
+            log_filter,
+            sigchld: take(SignalKind::child())?,
+        })
     }
 
     /// Starts a node. If it has no database yet, it joins the cluster at `join`, or else bootstraps one.
     pub fn start(&mut self, node: &DevNode, join: Option<&str>) -> Result<(), Failure> {
         let DevNode { name, address } = node;
-        let cannot = |error| Failure::new(format!("cannot start {name}"), error, "check --dir and this user's limits");
+        let cannot = |error| {
+            Failure::new(
+                format!("cannot start {name}"),
+                error,
+                "check --dir and this user's limits",
+            )
+        };
         let program = Command::new(std::env::current_exe().map_err(cannot)?);
         let mut command = serve::command(program, SERVE, &self.layout.node_dir(name));
-        command.args(["--log", &self.log_filter]).args(self.layout.has_etcd.then_some("--etcd"));
+        command
+            .args(["--log", &self.log_filter])
+            .args(self.layout.has_etcd.then_some("--etcd"));
         if !self.layout.has_database(name) {
             command.args(serve::first_start(name, address, join));
         }
@@ -58,7 +77,10 @@ impl Children {
         {
             command.env_remove(variable);
         }
-        self.running.insert(name.clone(), Process::spawn(command, &self.layout.log(name)).map_err(cannot)?);
+        self.running.insert(
+            name.clone(),
+            Process::spawn(command, &self.layout.log(name)).map_err(cannot)?,
+        );
         Ok(())
     }
 
@@ -74,10 +96,15 @@ impl Children {
 
     /// Returns an exit that has not been reported yet, without waiting.
     pub fn take_exit(&mut self) -> Option<ChildExit> {
-        let (status, name) =
-            self.running.iter_mut().find_map(|(name, child)| Some((child.try_wait()?, name.clone())))?;
+        let (status, name) = self
+            .running
+            .iter_mut()
+            .find_map(|(name, child)| Some((child.try_wait()?, name.clone())))?;
         self.running.remove(&name);
-        Some(ChildExit { name, how: describe(status) })
+        Some(ChildExit {
+            name,
+            how: describe(status),
+        })
     }
 }
 

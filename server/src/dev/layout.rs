@@ -60,9 +60,16 @@ impl Layout {
 
     /// The shell command that restarts a node.
     pub fn restart_command(&self, name: &str) -> String {
-        let certs = self.certs().map(|dir| format!(" --certs {}", shell_path(&dir.join(name)))).unwrap_or_default();
+        let certs = self
+            .certs()
+            .map(|dir| format!(" --certs {}", shell_path(&dir.join(name))))
+            .unwrap_or_default();
         let etcd = if self.has_etcd { " --etcd" } else { "" };
-        format!("{} serve --dir {}{certs}{etcd}", program(), shell_path(&self.node_dir(name)))
+        format!(
+            "{} serve --dir {}{certs}{etcd}",
+            program(),
+            shell_path(&self.node_dir(name))
+        )
     }
 
     /// The directory with the certificates, if the cluster has TLS.
@@ -77,21 +84,41 @@ impl Layout {
 
     /// All addresses, as a value for `--endpoints`.
     pub fn endpoints(&self) -> String {
-        self.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",")
+        self.nodes
+            .iter()
+            .map(|node| node.address.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }
 
 /// The shell word that runs this program from any directory. `cargo run` starts it by a relative path.
 pub fn program() -> String {
-    let program = std::env::args().next().unwrap_or_else(|| "calamus".to_owned());
-    if program.contains('/') { shell_path(Path::new(&program)) } else { program }
+    let program = std::env::args()
+        .next()
+        .unwrap_or_else(|| "calamus".to_owned());
+    if program.contains('/') {
+        shell_path(Path::new(&program))
+    } else {
+        program
+    }
 }
 
 /// Converts a path to an absolute one, quoted for a shell if necessary.
 pub fn shell_path(path: &Path) -> String {
-    let path = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
-    let plain = path.chars().all(|char| char.is_alphanumeric() || "/._-@+,:%".contains(char));
-    if plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+    let path = std::path::absolute(path)
+        .as_deref()
+        .unwrap_or(path)
+        .display()
+        .to_string();
+    let plain = path
+        .chars()
+        .all(|char| char.is_alphanumeric() || "/._-@+,:%".contains(char));
+    if plain {
+        path
+    } else {
+        format!("'{}'", path.replace('\'', r"'\''"))
+    }
 }
 
 /// The lock on the cluster's directory. Dropping it releases the lock.
@@ -102,42 +129,70 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
     let dir = &options.dir;
     let disk = RealDisk::new();
     let cannot = |error: &dyn std::fmt::Display| {
-        Failure::new(format!("cannot use the directory {}", dir.display()), error, "give another one with --dir")
+        Failure::new(
+            format!("cannot use the directory {}", dir.display()),
+            error,
+            "give another one with --dir",
+        )
     };
     if Engine::exists(&disk, dir).map_err(|error| cannot(&error))? {
         return Err(Failure::new(
             format!("{} is the directory of a single node", dir.display()),
             "`dev` needs a directory of its own, with a subdirectory for each node",
-            format!("give another --dir, or start that node with `calamus serve --dir {}`", dir.display()),
+            format!(
+                "give another --dir, or start that node with `calamus serve --dir {}`",
+                dir.display()
+            ),
         ));
     }
     disk.create_dir_all(dir).map_err(|error| cannot(&error))?;
-    let lock = disk.lock(dir).map_err(|error| cannot(&error))?.ok_or_else(|| {
-        let pid = small_file::read(&disk, dir, PID_FILE).ok().flatten().and_then(|pid| String::from_utf8(pid).ok());
-        let end = pid.map_or_else(String::new, |pid| format!(" with `kill {}`", pid.trim()));
-        Failure::new(
-            format!("{} is in use", dir.display()),
-            "another `calamus dev` runs on it",
-            format!("stop it{end}, or give another --dir"),
-        )
-    })?;
+    let lock = disk
+        .lock(dir)
+        .map_err(|error| cannot(&error))?
+        .ok_or_else(|| {
+            let pid = small_file::read(&disk, dir, PID_FILE)
+                .ok()
+                .flatten()
+                .and_then(|pid| String::from_utf8(pid).ok());
+            let end = pid.map_or_else(String::new, |pid| format!(" with `kill {}`", pid.trim()));
+            Failure::new(
+                format!("{} is in use", dir.display()),
+                "another `calamus dev` runs on it",
+                format!("stop it{end}, or give another --dir"),
+            )
+        })?;
     // The file only serves the message above, so a full disk must not prevent the start.
-    let _ = small_file::write(&disk, dir, PID_FILE, format!("{}\n", std::process::id()).as_bytes());
+    let _ = small_file::write(
+        &disk,
+        dir,
+        PID_FILE,
+        format!("{}\n", std::process::id()).as_bytes(),
+    );
     let kept = match small_file::read(&disk, dir, FILE).map_err(|error| cannot(&error))? {
         None => Vec::new(),
         Some(bytes) => {
-            let kept: SavedLayout =
-                serde_json::from_slice(&bytes).map_err(|error| cannot(&format!("{FILE}: {error}")))?;
+            let kept: SavedLayout = serde_json::from_slice(&bytes)
+                .map_err(|error| cannot(&format!("{FILE}: {error}")))?;
             check(&kept.nodes).map_err(|why| cannot(&format!("{FILE}: {why}")))?;
             kept.nodes
         }
     };
     let nodes = grow(kept.clone(), options)?;
     if nodes != kept {
-        let bytes = serde_json::to_vec_pretty(&SavedLayout { nodes: nodes.clone() }).expect("strings are always JSON");
+        let bytes = serde_json::to_vec_pretty(&SavedLayout {
+            nodes: nodes.clone(),
+        })
+        .expect("strings are always JSON");
         small_file::write(&disk, dir, FILE, &bytes).map_err(|error| cannot(&error))?;
     }
-    Ok((Layout { dir: dir.clone(), nodes, has_etcd: false }, lock))
+    Ok((
+        Layout {
+            dir: dir.clone(),
+            nodes,
+            has_etcd: false,
+        },
+        lock,
+    ))
 }
 
 /// Validates the file, which may have been edited. A node's name becomes a path.
@@ -151,35 +206,59 @@ fn check(nodes: &[DevNode]) -> Result<(), String> {
 
 fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, Failure> {
     let had = nodes.len();
-    let wanted = options.nodes.map_or(if had == 0 { usize::from(DEFAULT_NODES) } else { had }, usize::from);
+    let wanted = options.nodes.map_or(
+        if had == 0 {
+            usize::from(DEFAULT_NODES)
+        } else {
+            had
+        },
+        usize::from,
+    );
     if wanted < had {
         return Err(Failure::new(
             format!("{} has {had} nodes, not {wanted}", options.dir.display()),
             "a node remains a member even if it is not started",
-            format!("start all with --nodes {had} and use `calamus cluster remove NAME`, or give another --dir"),
+            format!(
+                "start all with --nodes {had} and use `calamus cluster remove NAME`, or give another --dir"
+            ),
         ));
     }
     let addresses = free_addresses(options.first_port, had..wanted).map_err(|error| {
-        Failure::new("cannot find free ports on 127.0.0.1", error, "stop the programs that use them")
+        Failure::new(
+            "cannot find free ports on 127.0.0.1",
+            error,
+            "stop the programs that use them",
+        )
     })?;
-    nodes.extend((had + 1..).zip(addresses).map(|(number, address)| DevNode { name: format!("n{number}"), address }));
+    nodes.extend((had + 1..).zip(addresses).map(|(number, address)| DevNode {
+        name: format!("n{number}"),
+        address,
+    }));
     Ok(nodes)
 }
 
 /// Finds a free address for each of `nodes`. Node k prefers port `first + k`, then the same offset in a later block.
 fn free_addresses(first: u16, nodes: std::ops::Range<usize>) -> std::io::Result<Vec<String>> {
     let try_port = |port: usize| {
-        TcpListener::bind(("127.0.0.1", u16::try_from(port).ok()?)).ok().map(|_| format!("127.0.0.1:{port}"))
+        TcpListener::bind(("127.0.0.1", u16::try_from(port).ok()?))
+            .ok()
+            .map(|_| format!("127.0.0.1:{port}"))
     };
-    let mut blocks = (usize::from(first)..).step_by(BLOCK_STEP).take(if first == 0 { 0 } else { BLOCKS });
-    let preferred = blocks.find_map(|start| nodes.clone().map(|node| try_port(start + node)).collect());
+    let mut blocks = (usize::from(first)..)
+        .step_by(BLOCK_STEP)
+        .take(if first == 0 { 0 } else { BLOCKS });
+    let preferred =
+        blocks.find_map(|start| nodes.clone().map(|node| try_port(start + node)).collect());
     preferred.map_or_else(|| nodes.map(|_| free_address()).collect(), Ok)
 }
 
 /// Formats a path relative to the current directory, if it is inside that directory.
 pub fn short(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(&here).unwrap_or(path).display().to_string()
+    path.strip_prefix(&here)
+        .unwrap_or(path)
+        .display()
+        .to_string()
 }
 
 #[cfg(test)]
@@ -187,7 +266,13 @@ mod tests {
     use super::*;
 
     fn options(dir: &Path, nodes: Option<u8>) -> DevOptions {
-        DevOptions { nodes, dir: dir.to_path_buf(), first_port: 0, log: String::new(), json: false }
+        DevOptions {
+            nodes,
+            dir: dir.to_path_buf(),
+            first_port: 0,
+            log: String::new(),
+            json: false,
+        }
     }
 
     #[test]
@@ -195,7 +280,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (first, lock) = load_or_plan(&options(dir.path(), None)).unwrap();
         assert_eq!(first.nodes.len(), 3);
-        let second = load_or_plan(&options(dir.path(), None)).err().unwrap().to_string();
+        let second = load_or_plan(&options(dir.path(), None))
+            .err()
+            .unwrap()
+            .to_string();
         assert!(second.contains("another `calamus dev`"), "{second}");
         drop(lock);
         let (grown, lock) = load_or_plan(&options(dir.path(), Some(5))).unwrap();
@@ -205,7 +293,10 @@ mod tests {
         let (again, lock) = load_or_plan(&options(dir.path(), None)).unwrap();
         assert_eq!(again.nodes, grown.nodes);
         drop(lock);
-        let fewer = load_or_plan(&options(dir.path(), Some(2))).err().unwrap().to_string();
+        let fewer = load_or_plan(&options(dir.path(), Some(2)))
+            .err()
+            .unwrap()
+            .to_string();
         assert!(fewer.contains("has 5 nodes"), "{fewer}");
     }
 

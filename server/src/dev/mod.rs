@@ -70,12 +70,22 @@ pub(crate) struct Extras {
 }
 
 pub(crate) fn run_with(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
-    output::start(if options.json { lost_events } else { lost_lines })?;
+    output::start(if options.json {
+        lost_events
+    } else {
+        lost_lines
+    })?;
     parent::tie();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new("cannot start", error, "check the limits of this user (`ulimit -a`)"))?;
+        .map_err(|error| {
+            Failure::new(
+                "cannot start",
+                error,
+                "check the limits of this user (`ulimit -a`)",
+            )
+        })?;
     runtime.block_on(supervise(options, extras))
 }
 
@@ -83,7 +93,10 @@ async fn supervise(options: &DevOptions, Extras { tls, etcd }: Extras) -> Result
     let printer = Printer { json: options.json };
     let mut signals = DevSignals::new(printer)?;
     let (layout, _lock) = layout::load_or_plan(options)?;
-    let layout = layout::Layout { has_etcd: etcd, ..layout };
+    let layout = layout::Layout {
+        has_etcd: etcd,
+        ..layout
+    };
     if tls || layout.certs().is_some() {
         secure::issue_certificates(&layout)?;
     }
@@ -143,8 +156,16 @@ struct DevSignals {
 
 impl DevSignals {
     fn new(printer: Printer) -> Result<DevSignals, Failure> {
-        let (interrupt, terminate) = (take(SignalKind::interrupt())?, take(SignalKind::terminate())?);
-        Ok(DevSignals { interrupt, terminate, harmless: Harmless::new()?, printer })
+        let (interrupt, terminate) = (
+            take(SignalKind::interrupt())?,
+            take(SignalKind::terminate())?,
+        );
+        Ok(DevSignals {
+            interrupt,
+            terminate,
+            harmless: Harmless::new()?,
+            printer,
+        })
     }
 
     /// Waits for SIGINT or SIGTERM, and reports ignored signals meanwhile.

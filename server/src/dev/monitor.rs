@@ -64,7 +64,11 @@ pub enum NodeProbe {
 
 impl NodeProbe {
     pub fn status(&self) -> Option<&NodeStatus> {
-        if let NodeProbe::Status(status) = self { Some(status) } else { None }
+        if let NodeProbe::Status(status) = self {
+            Some(status)
+        } else {
+            None
+        }
     }
 }
 
@@ -78,7 +82,13 @@ impl Monitor {
             process_id: 0,
             by_hand: false,
         });
-        Monitor { nodes: nodes.collect(), layout, cluster_id: None, leader: None, leaderless: 0 }
+        Monitor {
+            nodes: nodes.collect(),
+            layout,
+            cluster_id: None,
+            leader: None,
+            leaderless: 0,
+        }
     }
 
     /// The nodes, ordered by name.
@@ -88,7 +98,10 @@ impl Monitor {
 
     /// Remembers the cluster id that the children have reported.
     pub fn learn_cluster(&mut self, probes: &[NodeProbe]) {
-        self.cluster_id = probes.iter().find_map(NodeProbe::status).map(|status| status.cluster_id.clone());
+        self.cluster_id = probes
+            .iter()
+            .find_map(NodeProbe::status)
+            .map(|status| status.cluster_id.clone());
     }
 
     /// Requests the status of every node.
@@ -96,7 +109,9 @@ impl Monitor {
         join_all(self.layout.nodes.iter().map(|node| async {
             match peer::status(&node.address, false, STATUS_TIMEOUT).await {
                 Ok(probe) => match probe.node {
-                    Some(status) if self.is_ours(&status, &node.name, children) => NodeProbe::Status(Box::new(status)),
+                    Some(status) if self.is_ours(&status, &node.name, children) => {
+                        NodeProbe::Status(Box::new(status))
+                    }
                     Some(_) => NodeProbe::Stranger,
                     None => NodeProbe::Silent,
                 },
@@ -108,8 +123,14 @@ impl Monitor {
     }
 
     fn is_ours(&self, status: &NodeStatus, name: &str, children: &Children) -> bool {
-        let child = children.running.get(name).is_some_and(|child| u64::from(child.id()) == status.process_id);
-        let of_cluster = self.cluster_id.as_ref().is_some_and(|ours| *ours == status.cluster_id);
+        let child = children
+            .running
+            .get(name)
+            .is_some_and(|child| u64::from(child.id()) == status.process_id);
+        let of_cluster = self
+            .cluster_id
+            .as_ref()
+            .is_some_and(|ours| *ours == status.cluster_id);
         status.name == name && (child || of_cluster)
     }
 
@@ -122,9 +143,14 @@ impl Monitor {
             match probe {
                 NodeProbe::Status(status) => {
                     if seen.process_id != status.process_id && seen.process_id != 0 {
-                        events.push(Event::Back { name: seen.name.clone(), process_id: status.process_id });
+                        events.push(Event::Back {
+                            name: seen.name.clone(),
+                            process_id: status.process_id,
+                        });
                     } else if was_silent {
-                        events.push(Event::Answers { name: seen.name.clone() });
+                        events.push(Event::Answers {
+                            name: seen.name.clone(),
+                        });
                     }
                     seen.process_id = status.process_id;
                     seen.by_hand = !children.running.contains_key(&seen.name);
@@ -134,13 +160,18 @@ impl Monitor {
                     // `Children` reports the exit of a child, together with its exit status.
                     if seen.by_hand && seen.role != "down" {
                         let again = self.layout.restart_command(&seen.name);
-                        events.push(Event::Gone { name: seen.name.clone(), again });
+                        events.push(Event::Gone {
+                            name: seen.name.clone(),
+                            again,
+                        });
                     }
                     seen.role = "down".to_owned();
                 }
                 NodeProbe::Silent => {
                     if !was_silent {
-                        events.push(Event::Silent { name: seen.name.clone() });
+                        events.push(Event::Silent {
+                            name: seen.name.clone(),
+                        });
                     }
                     seen.role = "silent".to_owned();
                 }
@@ -152,8 +183,14 @@ impl Monitor {
 
     /// The leader with the highest term counts. A partitioned leader may not know yet that it was replaced.
     fn leader_event(&mut self, probes: &[NodeProbe]) -> Option<Event> {
-        let leaders = probes.iter().filter_map(NodeProbe::status).filter(|status| status.role() == Role::Leader);
-        let Some(leader) = leaders.max_by_key(|status| status.term).map(|node| (node.name.clone(), node.term)) else {
+        let leaders = probes
+            .iter()
+            .filter_map(NodeProbe::status)
+            .filter(|status| status.role() == Role::Leader);
+        let Some(leader) = leaders
+            .max_by_key(|status| status.term)
+            .map(|node| (node.name.clone(), node.term))
+        else {
             self.leaderless += 1;
             let announce = self.leaderless == LEADERLESS_POLLS;
             if announce {
@@ -164,7 +201,10 @@ impl Monitor {
         self.leaderless = 0;
         let announce = self.leader.as_ref() != Some(&leader);
         self.leader = Some(leader.clone());
-        announce.then_some(Event::Leader { name: leader.0, term: leader.1 })
+        announce.then_some(Event::Leader {
+            name: leader.0,
+            term: leader.1,
+        })
     }
 }
 
@@ -173,20 +213,49 @@ mod tests {
     use super::*;
 
     fn probe(name: &str, role: Role, term: u64) -> NodeProbe {
-        NodeProbe::Status(Box::new(NodeStatus { name: name.to_owned(), role: role.into(), term, ..Default::default() }))
+        NodeProbe::Status(Box::new(NodeStatus {
+            name: name.to_owned(),
+            role: role.into(),
+            term,
+            ..Default::default()
+        }))
     }
 
     #[test]
     fn a_leader_of_an_older_term_does_not_count_and_a_short_gap_is_not_announced() {
-        let mut monitor = Monitor::new(Layout { dir: "x".into(), nodes: Vec::new(), has_etcd: false });
-        let leader = |name: &str, term| Some(Event::Leader { name: name.to_owned(), term });
-        assert_eq!(monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Follower, 1)]), leader("a", 1));
-        assert_eq!(monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Leader, 2)]), leader("b", 2));
+        let mut monitor = Monitor::new(Layout {
+            dir: "x".into(),
+            nodes: Vec::new(),
+            has_etcd: false,
+        });
+        let leader = |name: &str, term| {
+            Some(Event::Leader {
+                name: name.to_owned(),
+                term,
+            })
+        };
+        assert_eq!(
+            monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Follower, 1)]),
+            leader("a", 1)
+        );
+        assert_eq!(
+            monitor.leader_event(&[probe("a", Role::Leader, 1), probe("b", Role::Leader, 2)]),
+            leader("b", 2)
+        );
         for _ in 1..LEADERLESS_POLLS {
-            assert_eq!(monitor.leader_event(&[probe("a", Role::Candidate, 2), NodeProbe::Down]), None);
+            assert_eq!(
+                monitor.leader_event(&[probe("a", Role::Candidate, 2), NodeProbe::Down]),
+                None
+            );
         }
-        assert_eq!(monitor.leader_event(&[NodeProbe::Down, NodeProbe::Silent]), Some(Event::NoLeader));
+        assert_eq!(
+            monitor.leader_event(&[NodeProbe::Down, NodeProbe::Silent]),
+            Some(Event::NoLeader)
+        );
         assert_eq!(monitor.leader_event(&[NodeProbe::Down]), None);
-        assert_eq!(monitor.leader_event(&[probe("b", Role::Leader, 2)]), leader("b", 2));
+        assert_eq!(
+            monitor.leader_event(&[probe("b", Role::Leader, 2)]),
+            leader("b", 2)
+        );
     }
 }

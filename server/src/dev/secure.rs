@@ -18,9 +18,20 @@ const DAYS: u32 = 3650;
 /// Creates the certificates that are missing. `dev` itself then acts as the first node, whose rights no user can remove.
 pub fn issue_certificates(layout: &Layout) -> Result<(), Failure> {
     let dir = layout.dir.join(CERTS);
-    let authority = if dir.exists() { Authority::open(&dir)? } else { Authority::create(&dir, in_days(DAYS))? };
-    let (issued, hosts) = (authority.holders()?, ["127.0.0.1".to_owned(), "localhost".to_owned()]);
-    for node in layout.nodes.iter().filter(|node| !issued.contains(&node.name)) {
+    let authority = if dir.exists() {
+        Authority::open(&dir)?
+    } else {
+        Authority::create(&dir, in_days(DAYS))?
+    };
+    let (issued, hosts) = (
+        authority.holders()?,
+        ["127.0.0.1".to_owned(), "localhost".to_owned()],
+    );
+    for node in layout
+        .nodes
+        .iter()
+        .filter(|node| !issued.contains(&node.name))
+    {
         authority.issue_node(&node.name, &hosts, in_days(DAYS))?;
     }
     if !dir.join("admin").exists() {
@@ -32,21 +43,63 @@ pub fn issue_certificates(layout: &Layout) -> Result<(), Failure> {
 
 /// Creates the users and turns access control on, unless there are users already.
 pub async fn create_users(layout: &Layout) -> Result<(), Failure> {
-    let Some(dir) = layout.certs() else { return Ok(()) };
-    let failed = |error: &dyn std::fmt::Display| Failure::new("cannot create the users", error, "start again");
-    let client = Client::connect_as([layout.endpoints()], Options::default(), peer::credentials()).await;
+    let Some(dir) = layout.certs() else {
+        return Ok(());
+    };
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new("cannot create the users", error, "start again")
+    };
+    let client = Client::connect_as(
+        [layout.endpoints()],
+        Options::default(),
+        peer::credentials(),
+    )
+    .await;
     let cluster = client.map_err(|error| failed(&error))?.cluster();
-    if !cluster.access().await.map_err(|error| failed(&error))?.users.is_empty() {
+    if !cluster
+        .access()
+        .await
+        .map_err(|error| failed(&error))?
+        .users
+        .is_empty()
+    {
         return Ok(());
     }
     let text = Alphanumeric.sample_string(&mut rand::rng(), 20);
-    pki::write(&dir.join(PASSWORD_FILE), format!("{text}\n").as_bytes(), 0o600)?;
-    let grants = vec![Grant { read: true, write: true, tree: "greetings".to_owned(), ..Grant::default() }];
-    let user = |name: &str| UserChange { name: name.to_owned(), ..UserChange::default() };
-    let role = AccessRole { name: "greeter".to_owned(), grants, privileges: Vec::new() };
-    let ann = UserChange { password: Some(NewPassword { text }), add_roles: vec![role.name.clone()], ..user("ann") };
-    for change in [Change::Enable(user("admin")), Change::Grant(role), Change::AddUser(ann)] {
-        cluster.change_access(change).await.map_err(|error| failed(&error))?;
+    pki::write(
+        &dir.join(PASSWORD_FILE),
+        format!("{text}\n").as_bytes(),
+        0o600,
+    )?;
+    let grants = vec![Grant {
+        read: true,
+        write: true,
+        tree: "greetings".to_owned(),
+        ..Grant::default()
+    }];
+    let user = |name: &str| UserChange {
+        name: name.to_owned(),
+        ..UserChange::default()
+    };
+    let role = AccessRole {
+        name: "greeter".to_owned(),
+        grants,
+        privileges: Vec::new(),
+    };
+    let ann = UserChange {
+        password: Some(NewPassword { text }),
+        add_roles: vec![role.name.clone()],
+        ..user("ann")
+    };
+    for change in [
+        Change::Enable(user("admin")),
+        Change::Grant(role),
+        Change::AddUser(ann),
+    ] {
+        cluster
+            .change_access(change)
+            .await
+            .map_err(|error| failed(&error))?;
     }
     Ok(())
 }

@@ -30,10 +30,18 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Shuts down all nodes, including those started by hand.
-pub async fn shut_down(children: &mut Children, monitor: &Monitor, printer: &Printer) -> Result<(), Failure> {
+pub async fn shut_down(
+    children: &mut Children,
+    monitor: &Monitor,
+    printer: &Printer,
+) -> Result<(), Failure> {
     printer.print(&Event::Ending);
     let ours = live(children, monitor).await;
-    join_all(ours.iter().map(|node| peer::freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT))).await;
+    join_all(
+        ours.iter()
+            .map(|node| peer::freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT)),
+    )
+    .await;
     printer.print(&converge(children, monitor).await);
     let mut order = live(children, monitor).await;
     order.sort_by_key(|status| status.role() == Role::Leader);
@@ -64,7 +72,9 @@ pub async fn kill_all(children: &mut Children) -> Vec<String> {
     // Dropping a child kills it.
     let mut killed: Vec<String> = std::mem::take(&mut children.running).into_keys().collect();
     for node in &children.layout.nodes {
-        let Some(pid) = lock_holder(&children.layout, &node.name) else { continue };
+        let Some(pid) = lock_holder(&children.layout, &node.name) else {
+            continue;
+        };
         let _ = kill_process(pid, Signal::KILL);
         wait_for_exit(&children.layout, &node.name, KILL_TIMEOUT).await;
         killed.push(node.name.clone());
@@ -74,28 +84,50 @@ pub async fn kill_all(children: &mut Children) -> Vec<String> {
 
 /// The nodes of this cluster that respond.
 async fn live(children: &Children, monitor: &Monitor) -> Vec<NodeStatus> {
-    monitor.probe(children).await.iter().filter_map(NodeProbe::status).cloned().collect()
+    monitor
+        .probe(children)
+        .await
+        .iter()
+        .filter_map(NodeProbe::status)
+        .cloned()
+        .collect()
 }
 
 /// Waits until every live node has applied the last entry of the longest log.
 async fn converge(children: &Children, monitor: &Monitor) -> Event {
-    let wait = Wait::until("the nodes converge").at_most(CONVERGE_TIMEOUT).every_ms(25);
+    let wait = Wait::until("the nodes converge")
+        .at_most(CONVERGE_TIMEOUT)
+        .every_ms(25);
     loop {
         let mut live = live(children, monitor).await;
         // A removed node receives no more entries, so wait only for the leader's members.
         if let Some(leader) = live.iter().find(|status| status.role() == Role::Leader)
             && let Ok(view) = peer::status(&leader.address, true, CALL_TIMEOUT).await
         {
-            live.retain(|status| view.members.iter().any(|member| member.raft_id == status.raft_id));
+            live.retain(|status| {
+                view.members
+                    .iter()
+                    .any(|member| member.raft_id == status.raft_id)
+            });
         }
-        let last = live.iter().filter_map(|status| status.last_log.as_ref().map(|at| at.index)).max().unwrap_or(0);
+        let last = live
+            .iter()
+            .filter_map(|status| status.last_log.as_ref().map(|at| at.index))
+            .max()
+            .unwrap_or(0);
         let applied = |status: &NodeStatus| status.applied.as_ref().map_or(0, |at| at.index);
         if live.iter().all(|status| applied(status) == last) {
-            return Event::Equal { index: last, nodes: live.len() };
+            return Event::Equal {
+                index: last,
+                nodes: live.len(),
+            };
         }
         if wait.pause().await.is_err() {
-            let words = |status: &NodeStatus| format!("{} {} of {last}", status.name, applied(status));
-            return Event::NotEqual { applied: live.iter().map(words).collect() };
+            let words =
+                |status: &NodeStatus| format!("{} {} of {last}", status.name, applied(status));
+            return Event::NotEqual {
+                applied: live.iter().map(words).collect(),
+            };
         }
     }
 }
@@ -103,13 +135,19 @@ async fn converge(children: &Children, monitor: &Monitor) -> Event {
 /// Asks a node to exit. Returns `false` if it fails or does not exit in time.
 async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
     if let Some(child) = children.running.get_mut(&node.name) {
-        let clean =
-            child.signal(Signal::USR1).is_ok() && child.end(EXIT_TIMEOUT).await.is_ok_and(|exit| exit.success());
+        let clean = child.signal(Signal::USR1).is_ok()
+            && child
+                .end(EXIT_TIMEOUT)
+                .await
+                .is_ok_and(|exit| exit.success());
         children.running.remove(&node.name);
         return clean;
     }
-    let Some(pid) = i32::try_from(node.process_id).ok().and_then(Pid::from_raw) else { return false };
-    kill_process(pid, Signal::USR1).is_ok() && wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
+    let Some(pid) = i32::try_from(node.process_id).ok().and_then(Pid::from_raw) else {
+        return false;
+    };
+    kill_process(pid, Signal::USR1).is_ok()
+        && wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
 }
 
 /// The process that holds the lock of a node's directory. This finds a node that was started by hand even if it hangs,

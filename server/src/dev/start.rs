@@ -18,10 +18,19 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const LOG_LINES: usize = 12;
 
 /// Starts every node, and waits until all are voters and know the leader.
-pub async fn start(children: &mut Children, monitor: &mut Monitor, printer: &Printer) -> Result<(), Failure> {
+pub async fn start(
+    children: &mut Children,
+    monitor: &mut Monitor,
+    printer: &Printer,
+) -> Result<(), Failure> {
     let layout = children.layout.clone();
-    let wait = Wait::until("the cluster is up").at_most(START_TIMEOUT).every_ms(50);
-    let existing = layout.nodes.iter().find(|node| layout.has_database(&node.name));
+    let wait = Wait::until("the cluster is up")
+        .at_most(START_TIMEOUT)
+        .every_ms(50);
+    let existing = layout
+        .nodes
+        .iter()
+        .find(|node| layout.has_database(&node.name));
     let first = existing.unwrap_or(&layout.nodes[0]);
     children.start(first, None)?;
     if existing.is_none() {
@@ -49,7 +58,8 @@ async fn wait_for_voters(
     count: usize,
 ) -> Result<Vec<NodeProbe>, Failure> {
     let is_up = |node: &&NodeStatus| {
-        node.role() == Role::Leader || node.role() == Role::Follower && node.voter && !node.leader.is_empty()
+        node.role() == Role::Leader
+            || node.role() == Role::Follower && node.voter && !node.leader.is_empty()
     };
     loop {
         let probes = monitor.probe(children).await;
@@ -57,12 +67,22 @@ async fn wait_for_voters(
         if let Some(exit) = children.take_exit() {
             return Err(exited(&children.layout, &exit));
         }
-        if probes.iter().filter_map(NodeProbe::status).filter(is_up).count() == count {
+        if probes
+            .iter()
+            .filter_map(NodeProbe::status)
+            .filter(is_up)
+            .count()
+            == count
+        {
             return Ok(probes);
         }
         wait.pause().await.map_err(|timeout| {
             let next = format!("read the logs in {}", children.layout.dir.display());
-            Failure::new(timeout.to_string(), probes.iter().map(describe).collect::<Vec<_>>().join("; "), next)
+            Failure::new(
+                timeout.to_string(),
+                probes.iter().map(describe).collect::<Vec<_>>().join("; "),
+                next,
+            )
         })?;
     }
 }
@@ -78,10 +98,20 @@ fn describe(probe: &NodeProbe) -> String {
 
 fn exited(layout: &Layout, exit: &ChildExit) -> Failure {
     let log = layout.log(&exit.name);
-    let lines: Vec<String> = tail(&log).lines().map(|line| format!("\n    {line}")).collect();
+    let lines: Vec<String> = tail(&log)
+        .lines()
+        .map(|line| format!("\n    {line}"))
+        .collect();
     Failure::new(
         format!("{} exited during startup: {}", exit.name, exit.how),
-        format!("the last lines of {}:{}", log.display(), lines[lines.len().saturating_sub(LOG_LINES)..].concat()),
-        format!("fix the cause and start again with the same --dir; to start over, remove {}", layout.dir.display()),
+        format!(
+            "the last lines of {}:{}",
+            log.display(),
+            lines[lines.len().saturating_sub(LOG_LINES)..].concat()
+        ),
+        format!(
+            "fix the cause and start again with the same --dir; to start over, remove {}",
+            layout.dir.display()
+        ),
     )
 }

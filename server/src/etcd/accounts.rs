@@ -24,13 +24,23 @@ pub const ROOT: &str = "root";
 const IMPORTED_ADMIN: &str = "etcd-admin";
 
 pub fn user<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut StoredUser, Refusal> {
-    let at = stored.users.binary_search_by(|user| user.name.as_str().cmp(name)).or(Err(Refusal::USER_NOT_FOUND))?;
+    let at = stored
+        .users
+        .binary_search_by(|user| user.name.as_str().cmp(name))
+        .or(Err(Refusal::USER_NOT_FOUND))?;
     Ok(&mut stored.users[at])
 }
 
 pub fn role<'a>(stored: &'a mut Stored, name: &str) -> Result<&'a mut AccessRole, Refusal> {
-    let missing = if name == ADMIN { Refusal::INVALID_AUTH_MANAGEMENT } else { Refusal::ROLE_NOT_FOUND };
-    let at = stored.roles.binary_search_by(|role| role.name.as_str().cmp(name)).or(Err(missing))?;
+    let missing = if name == ADMIN {
+        Refusal::INVALID_AUTH_MANAGEMENT
+    } else {
+        Refusal::ROLE_NOT_FOUND
+    };
+    let at = stored
+        .roles
+        .binary_search_by(|role| role.name.as_str().cmp(name))
+        .or(Err(missing))?;
     Ok(&mut stored.roles[at])
 }
 
@@ -39,7 +49,11 @@ pub fn add_user(stored: &mut Stored, new: StoredUser) -> Result<(), Status> {
         return Err(Refusal::USER_EMPTY.into());
     }
     check_name(&new.name).map_err(|error| of_node_error(&error))?;
-    let at = stored.users.binary_search_by(|user| user.name.cmp(&new.name)).err().ok_or(Refusal::USER_EXISTS)?;
+    let at = stored
+        .users
+        .binary_search_by(|user| user.name.cmp(&new.name))
+        .err()
+        .ok_or(Refusal::USER_EXISTS)?;
     stored.users.insert(at, new);
     Ok(())
 }
@@ -52,13 +66,32 @@ pub fn add_role(stored: &mut Stored, name: &str) -> Result<(), Status> {
     if name == ADMIN || role(stored, name).is_ok() {
         return Err(Refusal::ROLE_EXISTS.into());
     }
-    let mut new = AccessRole { name: name.to_owned(), ..AccessRole::default() };
+    let mut new = AccessRole {
+        name: name.to_owned(),
+        ..AccessRole::default()
+    };
     if name == ROOT {
-        new.grants = vec![Grant { read: true, write: true, tree: KEYS.to_owned(), ..Grant::default() }];
-        new.privileges =
-            [Privilege::Status, Privilege::Backup, Privilege::Membership, Privilege::Users].map(i32::from).into();
+        new.grants = vec![Grant {
+            read: true,
+            write: true,
+            tree: KEYS.to_owned(),
+            ..Grant::default()
+        }];
+        new.privileges = [
+            Privilege::Status,
+            Privilege::Backup,
+            Privilege::Membership,
+            Privilege::Users,
+        ]
+        .map(i32::from)
+        .into();
     }
-    stored.roles.insert(stored.roles.partition_point(|role| role.name.as_str() < name), new);
+    stored.roles.insert(
+        stored
+            .roles
+            .partition_point(|role| role.name.as_str() < name),
+        new,
+    );
     Ok(())
 }
 
@@ -78,23 +111,47 @@ pub fn give_role(stored: &mut Stored, user_name: &str, name: &str) -> Result<(),
 
 /// The keys of etcd that a grant covers.
 fn span_of(grant: &Grant) -> Option<Span> {
-    let has_tree = if grant.tree_is_prefix { KEYS.starts_with(&grant.tree) } else { grant.tree == KEYS };
-    let keys = KeyRange::from_message(grant.range.as_ref()).ok().filter(|_| has_tree)?;
+    let has_tree = if grant.tree_is_prefix {
+        KEYS.starts_with(&grant.tree)
+    } else {
+        grant.tree == KEYS
+    };
+    let keys = KeyRange::from_message(grant.range.as_ref())
+        .ok()
+        .filter(|_| has_tree)?;
     // In etcd's permissions, an empty key sorts last. No key is empty, so the first is a zero byte.
     let start = keys.start().max(&[0]).to_vec().into();
-    Some(Span { start, end: keys.end().map(|end| end.to_vec().into()) }).filter(|span| !span.is_empty())
+    Some(Span {
+        start,
+        end: keys.end().map(|end| end.to_vec().into()),
+    })
+    .filter(|span| !span.is_empty())
 }
 
 /// The keys that a permission covers in etcd. Older versions have stored permissions that cover none.
 fn covered_by(permission: &Permission) -> Option<Span> {
-    Some(Span::new(&permission.key, &permission.range_end)).filter(|span| !span.start.is_empty() && !span.is_empty())
+    Some(Span::new(&permission.key, &permission.range_end))
+        .filter(|span| !span.start.is_empty() && !span.is_empty())
 }
 
 /// Replaces the permission for the same keys, if there is one.
 pub fn grant(role: &mut AccessRole, permission: &Permission) -> Result<(), Refusal> {
-    let (span, kind) = (covered_by(permission).ok_or(Refusal::INVALID_AUTH_MANAGEMENT)?, permission.perm_type());
-    let (read, write, range) = (kind != Type::Write, kind != Type::Read, Some(range_of(&span)));
-    let grant = Grant { read, write, tree: KEYS.to_owned(), tree_is_prefix: false, range };
+    let (span, kind) = (
+        covered_by(permission).ok_or(Refusal::INVALID_AUTH_MANAGEMENT)?,
+        permission.perm_type(),
+    );
+    let (read, write, range) = (
+        kind != Type::Write,
+        kind != Type::Read,
+        Some(range_of(&span)),
+    );
+    let grant = Grant {
+        read,
+        write,
+        tree: KEYS.to_owned(),
+        tree_is_prefix: false,
+        range,
+    };
     let _ = revoke(role, &span);
     if Area::of(&grant).is_err() || role.grants.len() >= MAX_GRANTS {
         return Err(Refusal::INVALID_AUTH_MANAGEMENT);
@@ -105,8 +162,12 @@ pub fn grant(role: &mut AccessRole, permission: &Permission) -> Result<(), Refus
 
 /// Leaves alone a grant that covers other trees too.
 pub fn revoke(role: &mut AccessRole, span: &Span) -> Result<(), Refusal> {
-    let at = role.grants.iter().position(|grant| !grant.tree_is_prefix && span_of(grant).as_ref() == Some(span));
-    role.grants.remove(at.ok_or(Refusal::PERMISSION_NOT_GRANTED)?);
+    let at = role
+        .grants
+        .iter()
+        .position(|grant| !grant.tree_is_prefix && span_of(grant).as_ref() == Some(span));
+    role.grants
+        .remove(at.ok_or(Refusal::PERMISSION_NOT_GRANTED)?);
     Ok(())
 }
 
@@ -118,7 +179,11 @@ pub fn permissions(role: &AccessRole) -> Vec<Permission> {
             (true, false) => Type::Read,
             (false, _) => Type::Write,
         };
-        span_of(grant).map(|span| Permission { perm_type: kind.into(), range_end: span.range_end(), key: span.start })
+        span_of(grant).map(|span| Permission {
+            perm_type: kind.into(),
+            range_end: span.range_end(),
+            key: span.start,
+        })
     };
     let mut all: Vec<_> = role.grants.iter().filter_map(permission).collect();
     all.sort_by(|a, b| a.key.cmp(&b.key));
@@ -135,7 +200,10 @@ pub fn import(stored: &mut Stored, imported: &Accounts) -> Result<(), Status> {
         ))
     };
     for new in roles {
-        match stored.roles.binary_search_by(|role| role.name.cmp(&new.name)) {
+        match stored
+            .roles
+            .binary_search_by(|role| role.name.cmp(&new.name))
+        {
             Ok(at) if has_same_rights(&stored.roles[at], &new) => {}
             Ok(_) => return Err(taken("role", &new.name, "other rights")),
             Err(at) => stored.roles.insert(at, new),
@@ -154,22 +222,33 @@ pub fn import(stored: &mut Stored, imported: &Accounts) -> Result<(), Status> {
 
 fn has_same_rights(a: &AccessRole, b: &AccessRole) -> bool {
     let has_all = |a: &AccessRole, b: &AccessRole| {
-        b.grants.iter().all(|grant| a.grants.contains(grant)) && b.privileges.iter().all(|it| a.privileges.contains(it))
+        b.grants.iter().all(|grant| a.grants.contains(grant))
+            && b.privileges.iter().all(|it| a.privileges.contains(it))
     };
     has_all(a, b) && has_all(b, a)
 }
 
 /// An imported user gets a verifier at its first sign-in. Without a bcrypt hash, a verifier is another password.
 fn is_same_user(old: &StoredUser, imported: &StoredUser) -> bool {
-    old.roles == imported.roles && old.bcrypt == imported.bcrypt && (old.verifier.is_none() || !old.bcrypt.is_empty())
+    old.roles == imported.roles
+        && old.bcrypt == imported.bcrypt
+        && (old.verifier.is_none() || !old.bcrypt.is_empty())
 }
 
 /// The users and roles of etcd alone.
 fn translate(imported: &Accounts) -> Result<Stored, Status> {
     let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
-    let role_name = |name: String| if name == ADMIN { IMPORTED_ADMIN.to_owned() } else { name };
+    let role_name = |name: String| {
+        if name == ADMIN {
+            IMPORTED_ADMIN.to_owned()
+        } else {
+            name
+        }
+    };
     let refused = |kind: &str, name: &str, why: &str| {
-        Status::invalid_argument(format!("etcd's {kind} {name:?} cannot be imported: {why}; change it in etcd"))
+        Status::invalid_argument(format!(
+            "etcd's {kind} {name:?} cannot be imported: {why}; change it in etcd"
+        ))
     };
     let mut stored = Stored::default();
     for one in &imported.roles {
@@ -178,19 +257,36 @@ fn translate(imported: &Accounts) -> Result<Stored, Status> {
         let role = role(&mut stored, &name)?;
         for permission in joined(&one.key_permission).filter(|_| name != ROOT) {
             grant(role, &permission).map_err(|_| {
-                refused("role", &name, &format!("it has over {MAX_GRANTS} permissions, or a key that is too long"))
+                refused(
+                    "role",
+                    &name,
+                    &format!("it has over {MAX_GRANTS} permissions, or a key that is too long"),
+                )
             })?;
         }
     }
     for one in &imported.users {
         let name = text(&one.name);
         let has_password = one.options.is_none_or(|options| !options.no_password);
-        let bcrypt = if has_password { one.password.to_vec() } else { Vec::new() };
-        add_user(&mut stored, StoredUser { name: name.clone(), bcrypt, ..StoredUser::default() })
-            .and_then(|()| {
-                one.roles.iter().try_for_each(|role| give_role(&mut stored, &name, &role_name(role.clone())))
-            })
-            .map_err(|status| refused("user", &name, status.message()))?;
+        let bcrypt = if has_password {
+            one.password.to_vec()
+        } else {
+            Vec::new()
+        };
+        add_user(
+            &mut stored,
+            StoredUser {
+                name: name.clone(),
+                bcrypt,
+                ..StoredUser::default()
+            },
+        )
+        .and_then(|()| {
+            one.roles
+                .iter()
+                .try_for_each(|role| give_role(&mut stored, &name, &role_name(role.clone())))
+        })
+        .map_err(|status| refused("user", &name, status.message()))?;
     }
     Ok(stored)
 }
@@ -198,7 +294,10 @@ fn translate(imported: &Accounts) -> Result<Stored, Status> {
 /// One permission for each range. etcd may hold several, and applies them all.
 fn joined(permissions: &[Permission]) -> impl Iterator<Item = Permission> {
     let mut by_range = BTreeMap::new();
-    for (Span { start, end }, new) in permissions.iter().filter_map(|one| Some((covered_by(one)?, one))) {
+    for (Span { start, end }, new) in permissions
+        .iter()
+        .filter_map(|one| Some((covered_by(one)?, one)))
+    {
         let first = by_range.entry((start, end)).or_insert_with(|| new.clone());
         if first.perm_type != new.perm_type {
             first.set_perm_type(Type::Readwrite);
@@ -210,24 +309,48 @@ fn joined(permissions: &[Permission]) -> impl Iterator<Item = Permission> {
 /// Auth is on in the result only if `root` could sign in there.
 pub fn export(policy: &Policy) -> Accounts {
     let user = |user: &StoredUser| {
-        let mut roles: Vec<_> =
-            user.roles.iter().map(|role| if role == ADMIN { ROOT.to_owned() } else { role.clone() }).collect();
+        let mut roles: Vec<_> = user
+            .roles
+            .iter()
+            .map(|role| {
+                if role == ADMIN {
+                    ROOT.to_owned()
+                } else {
+                    role.clone()
+                }
+            })
+            .collect();
         // In etcd the name alone gives every right.
         roles.retain(|role| {
-            role != ROOT || policy.user(&user.name).is_some_and(|(_, rights)| rights.has(Privilege::Users).is_ok())
+            role != ROOT
+                || policy
+                    .user(&user.name)
+                    .is_some_and(|(_, rights)| rights.has(Privilege::Users).is_ok())
         });
         roles.sort();
         roles.dedup();
-        let options = Some(UserAddOptions { no_password: user.bcrypt.is_empty() });
-        User { name: user.name.clone().into(), password: user.bcrypt.clone().into(), roles, options }
+        let options = Some(UserAddOptions {
+            no_password: user.bcrypt.is_empty(),
+        });
+        User {
+            name: user.name.clone().into(),
+            password: user.bcrypt.clone().into(),
+            roles,
+            options,
+        }
     };
     let role = |role: &AccessRole| Role {
         name: role.name.clone().into(),
-        key_permission: if role.name == ROOT { Vec::new() } else { permissions(role) },
+        key_permission: if role.name == ROOT {
+            Vec::new()
+        } else {
+            permissions(role)
+        },
     };
     let users: Vec<User> = policy.stored().users.iter().map(user).collect();
-    let is_root =
-        |user: &User| user.name == ROOT && !user.password.is_empty() && user.roles.iter().any(|role| role == ROOT);
+    let is_root = |user: &User| {
+        user.name == ROOT && !user.password.is_empty() && user.roles.iter().any(|role| role == ROOT)
+    };
     Accounts {
         enabled: policy.guards_etcd() && users.iter().any(is_root),
         users,

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use calamus_etcd::{Etcd, Refusal, Span, status_of, through_failover};
 use calamus_proto::etcd::etcdserverpb::auth_server::Auth;
 use calamus_proto::etcd::etcdserverpb::{
-    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
-    AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
-    AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
-    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse,
-    AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
-    AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest,
-    AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use calamus_proto::v1::{Consistency, Privilege, SignInRequest};
@@ -64,7 +66,11 @@ fn split<T>(request: Request<T>) -> (Arc<Visit>, T) {
 }
 
 /// Passes a manager of users, and any user for whom `is_own` holds.
-fn check(visit: &Visit, policy: &Policy, is_own: impl FnOnce(&StoredUser) -> bool) -> Result<(), Status> {
+fn check(
+    visit: &Visit,
+    policy: &Policy,
+    is_own: impl FnOnce(&StoredUser) -> bool,
+) -> Result<(), Status> {
     match visit.user(policy)? {
         Some((user, rights)) if rights.has(Privilege::Users).is_err() && !is_own(user) => {
             Err(visit.refuse(reason::PERMISSION_DENIED, Refusal::DENIED))
@@ -75,7 +81,11 @@ fn check(visit: &Visit, policy: &Policy, is_own: impl FnOnce(&StoredUser) -> boo
 
 /// While auth is on, etcd keeps its root.
 fn spare_root(stored: &Stored, concerns_root: bool) -> Result<(), Refusal> {
-    if stored.etcd_enabled && concerns_root { Err(Refusal::INVALID_AUTH_MANAGEMENT) } else { Ok(()) }
+    if stored.etcd_enabled && concerns_root {
+        Err(Refusal::INVALID_AUTH_MANAGEMENT)
+    } else {
+        Ok(())
+    }
 }
 
 impl EtcdAuth {
@@ -87,23 +97,46 @@ impl EtcdAuth {
         edit: impl Fn(&mut Stored) -> Result<(), Status>,
     ) -> Result<Option<ResponseHeader>, Status> {
         visit.caller.about(|| what);
-        change(&self.users, |policy, stored| check(visit, policy, |_| false).and_then(|()| edit(stored))).await?;
+        change(&self.users, |policy, stored| {
+            check(visit, policy, |_| false).and_then(|()| edit(stored))
+        })
+        .await?;
         self.etcd.local_header()
     }
 
-    async fn read(&self, visit: &Visit, is_own: impl FnOnce(&StoredUser) -> bool) -> Result<Stored, Status> {
+    async fn read(
+        &self,
+        visit: &Visit,
+        is_own: impl FnOnce(&StoredUser) -> bool,
+    ) -> Result<Stored, Status> {
         let policy = newest_policy(&self.users).await?;
         check(visit, &policy, is_own).map(|()| policy.stored().clone())
     }
 
     /// A user with this password. Only a manager may make the node hash one.
-    async fn with_password(&self, visit: &Visit, password: String, hashed: &str) -> Result<StoredUser, Status> {
+    async fn with_password(
+        &self,
+        visit: &Visit,
+        password: String,
+        hashed: &str,
+    ) -> Result<StoredUser, Status> {
         self.read(visit, |_| false).await?;
         if !hashed.is_empty() {
-            return Err(Status::invalid_argument("hashedPassword is not supported; send the password itself"));
+            return Err(Status::invalid_argument(
+                "hashedPassword is not supported; send the password itself",
+            ));
         }
-        let (verifier, bcrypt) = self.users.access.hashes_of(password, visit.from).await.map_err(status_of)?;
-        Ok(StoredUser { verifier: Some(verifier), bcrypt, ..StoredUser::default() })
+        let (verifier, bcrypt) = self
+            .users
+            .access
+            .hashes_of(password, visit.from)
+            .await
+            .map_err(status_of)?;
+        Ok(StoredUser {
+            verifier: Some(verifier),
+            bcrypt,
+            ..StoredUser::default()
+        })
     }
 }
 
@@ -112,11 +145,16 @@ impl Auth for EtcdAuth {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Answer<AuthEnableResponse> {
         let enable = |stored: &mut Stored| {
             let root = accounts::user(stored, ROOT).map_err(|_| Refusal::NO_ROOT_USER)?;
-            root.roles.iter().find(|role| *role == ROOT).ok_or(Refusal::NO_ROOT_ROLE)?;
+            root.roles
+                .iter()
+                .find(|role| *role == ROOT)
+                .ok_or(Refusal::NO_ROOT_ROLE)?;
             stored.etcd_enabled = true;
             Ok(())
         };
-        let header = self.manage(&split(request).0, String::new(), enable).await?;
+        let header = self
+            .manage(&split(request).0, String::new(), enable)
+            .await?;
         if self.users.access.allows_plain() {
             tracing::warn!(
                 "etcd's auth is on, but without TLS it does not guard this node's own API; see docs/operations/etcd.md"
@@ -125,14 +163,28 @@ impl Auth for EtcdAuth {
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
-    async fn auth_disable(&self, request: Request<AuthDisableRequest>) -> Answer<AuthDisableResponse> {
+    async fn auth_disable(
+        &self,
+        request: Request<AuthDisableRequest>,
+    ) -> Answer<AuthDisableResponse> {
         let disable = |stored: &mut Stored| {
             stored.etcd_enabled = false;
-            let still_on =
-                || Status::failed_precondition("Calamus' access control is on; use `calamus auth disable` first");
-            if stored.enabled { Err(still_on()) } else { Ok(()) }
+            let still_on = || {
+                Status::failed_precondition(
+                    "Calamus' access control is on; use `calamus auth disable` first",
+                )
+            };
+            if stored.enabled {
+                Err(still_on())
+            } else {
+                Ok(())
+            }
         };
-        Ok(Response::new(AuthDisableResponse { header: self.manage(&split(request).0, String::new(), disable).await? }))
+        Ok(Response::new(AuthDisableResponse {
+            header: self
+                .manage(&split(request).0, String::new(), disable)
+                .await?,
+        }))
     }
 
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Answer<AuthStatusResponse> {
@@ -144,58 +196,119 @@ impl Auth for EtcdAuth {
         }))
     }
 
-    async fn authenticate(&self, request: Request<AuthenticateRequest>) -> Answer<AuthenticateResponse> {
+    async fn authenticate(
+        &self,
+        request: Request<AuthenticateRequest>,
+    ) -> Answer<AuthenticateResponse> {
         self.etcd.check_leader(request.metadata()).await?;
         let (visit, AuthenticateRequest { name, password }) = split(request);
         let (access, policy) = (&self.users.access, newest_policy(&self.users).await?);
         if !policy.guards_etcd()
-            && (visit.caller.is_trusted_by_port() || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
+            && (visit.caller.is_trusted_by_port()
+                || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
         {
             return Err(Refusal::AUTH_NOT_ENABLED.into());
         }
         visit.caller.claims_to_be(&name);
         let failed = |error| status_of(visit.caller.refuse(error));
-        let request = SignInRequest { user: name, password };
+        let request = SignInRequest {
+            user: name,
+            password,
+        };
         // An imported user has only etcd's hash. The first sign-in derives the key that signs tokens.
-        if let Some((user, _)) =
-            policy.user(&request.user).filter(|(user, _)| user.verifier.is_none() && !user.bcrypt.is_empty())
-            && let Some(verifier) = access.adopt(&request, user.bcrypt.clone(), visit.from).await.map_err(failed)?
+        if let Some((user, _)) = policy
+            .user(&request.user)
+            .filter(|(user, _)| user.verifier.is_none() && !user.bcrypt.is_empty())
+            && let Some(verifier) = access
+                .adopt(&request, user.bcrypt.clone(), visit.from)
+                .await
+                .map_err(failed)?
         {
             let store = |_: &Policy, stored: &mut Stored| {
-                let same = accounts::user(stored, &user.name).ok().filter(|now| now.bcrypt == user.bcrypt);
-                same.ok_or(Refusal::AUTH_FAILED)?.verifier.get_or_insert_with(|| verifier.clone());
+                let same = accounts::user(stored, &user.name)
+                    .ok()
+                    .filter(|now| now.bcrypt == user.bcrypt);
+                same.ok_or(Refusal::AUTH_FAILED)?
+                    .verifier
+                    .get_or_insert_with(|| verifier.clone());
                 Ok(())
             };
             change(&self.users, store).await?;
             newest_policy(&self.users).await?;
         }
-        let token = access.sign_in(request, visit.from).await.map_err(failed)?.token;
-        Ok(Response::new(AuthenticateResponse { header: self.etcd.local_header()?, token }))
+        let token = access
+            .sign_in(request, visit.from)
+            .await
+            .map_err(failed)?
+            .token;
+        Ok(Response::new(AuthenticateResponse {
+            header: self.etcd.local_header()?,
+            token,
+        }))
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Answer<AuthUserAddResponse> {
-        let (visit, AuthUserAddRequest { name, password, options, hashed_password }) = split(request);
+        let (
+            visit,
+            AuthUserAddRequest {
+                name,
+                password,
+                options,
+                hashed_password,
+            },
+        ) = split(request);
         let user = match options.is_some_and(|options| options.no_password) {
             true => StoredUser::default(),
-            false => self.with_password(&visit, password, &hashed_password).await?,
+            false => {
+                self.with_password(&visit, password, &hashed_password)
+                    .await?
+            }
         };
-        let add = |stored: &mut Stored| accounts::add_user(stored, StoredUser { name: name.clone(), ..user.clone() });
-        Ok(Response::new(AuthUserAddResponse { header: self.manage(&visit, format!("{name:?}"), add).await? }))
+        let add = |stored: &mut Stored| {
+            accounts::add_user(
+                stored,
+                StoredUser {
+                    name: name.clone(),
+                    ..user.clone()
+                },
+            )
+        };
+        Ok(Response::new(AuthUserAddResponse {
+            header: self.manage(&visit, format!("{name:?}"), add).await?,
+        }))
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Answer<AuthUserGetResponse> {
         let (visit, AuthUserGetRequest { name }) = split(request);
         let mut stored = self.read(&visit, |user| user.name == name).await?;
         let roles = accounts::user(&mut stored, &name)?.roles.clone();
-        Ok(Response::new(AuthUserGetResponse { header: self.etcd.local_header()?, roles }))
+        Ok(Response::new(AuthUserGetResponse {
+            header: self.etcd.local_header()?,
+            roles,
+        }))
     }
 
-    async fn user_list(&self, request: Request<AuthUserListRequest>) -> Answer<AuthUserListResponse> {
-        let users = self.read(&split(request).0, |_| false).await?.users.into_iter().map(|user| user.name).collect();
-        Ok(Response::new(AuthUserListResponse { header: self.etcd.local_header()?, users }))
+    async fn user_list(
+        &self,
+        request: Request<AuthUserListRequest>,
+    ) -> Answer<AuthUserListResponse> {
+        let users = self
+            .read(&split(request).0, |_| false)
+            .await?
+            .users
+            .into_iter()
+            .map(|user| user.name)
+            .collect();
+        Ok(Response::new(AuthUserListResponse {
+            header: self.etcd.local_header()?,
+            users,
+        }))
     }
 
-    async fn user_delete(&self, request: Request<AuthUserDeleteRequest>) -> Answer<AuthUserDeleteResponse> {
+    async fn user_delete(
+        &self,
+        request: Request<AuthUserDeleteRequest>,
+    ) -> Answer<AuthUserDeleteResponse> {
         let (visit, AuthUserDeleteRequest { name }) = split(request);
         let delete = |stored: &mut Stored| {
             spare_root(stored, name == ROOT)?;
@@ -203,15 +316,26 @@ impl Auth for EtcdAuth {
             stored.users.retain(|user| user.name != name);
             Ok(())
         };
-        Ok(Response::new(AuthUserDeleteResponse { header: self.manage(&visit, format!("{name:?}"), delete).await? }))
+        Ok(Response::new(AuthUserDeleteResponse {
+            header: self.manage(&visit, format!("{name:?}"), delete).await?,
+        }))
     }
 
     async fn user_change_password(
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Answer<AuthUserChangePasswordResponse> {
-        let (visit, AuthUserChangePasswordRequest { name, password, hashed_password }) = split(request);
-        let new = self.with_password(&visit, password, &hashed_password).await?;
+        let (
+            visit,
+            AuthUserChangePasswordRequest {
+                name,
+                password,
+                hashed_password,
+            },
+        ) = split(request);
+        let new = self
+            .with_password(&visit, password, &hashed_password)
+            .await?;
         let set = |stored: &mut Stored| {
             let user = accounts::user(stored, &name)?;
             (user.verifier, user.bcrypt) = (new.verifier.clone(), new.bcrypt.clone());
@@ -222,11 +346,17 @@ impl Auth for EtcdAuth {
         }))
     }
 
-    async fn user_grant_role(&self, request: Request<AuthUserGrantRoleRequest>) -> Answer<AuthUserGrantRoleResponse> {
+    async fn user_grant_role(
+        &self,
+        request: Request<AuthUserGrantRoleRequest>,
+    ) -> Answer<AuthUserGrantRoleResponse> {
         let (visit, AuthUserGrantRoleRequest { user, role }) = split(request);
-        let header =
-            self.manage(&visit, format!("{user:?} {role:?}"), |stored| accounts::give_role(stored, &user, &role));
-        Ok(Response::new(AuthUserGrantRoleResponse { header: header.await? }))
+        let header = self.manage(&visit, format!("{user:?} {role:?}"), |stored| {
+            accounts::give_role(stored, &user, &role)
+        });
+        Ok(Response::new(AuthUserGrantRoleResponse {
+            header: header.await?,
+        }))
     }
 
     async fn user_revoke_role(
@@ -237,42 +367,84 @@ impl Auth for EtcdAuth {
         let revoke = |stored: &mut Stored| {
             spare_root(stored, name == ROOT && role == ROOT)?;
             let roles = &mut accounts::user(stored, &name)?.roles;
-            roles.remove(roles.iter().position(|given| *given == role).ok_or(Refusal::ROLE_NOT_GRANTED)?);
+            roles.remove(
+                roles
+                    .iter()
+                    .position(|given| *given == role)
+                    .ok_or(Refusal::ROLE_NOT_GRANTED)?,
+            );
             Ok(())
         };
         Ok(Response::new(AuthUserRevokeRoleResponse {
-            header: self.manage(&visit, format!("{name:?} {role:?}"), revoke).await?,
+            header: self
+                .manage(&visit, format!("{name:?} {role:?}"), revoke)
+                .await?,
         }))
     }
 
     async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Answer<AuthRoleAddResponse> {
         let (visit, AuthRoleAddRequest { name }) = split(request);
-        let header = self.manage(&visit, format!("{name:?}"), |stored| accounts::add_role(stored, &name));
-        Ok(Response::new(AuthRoleAddResponse { header: header.await? }))
+        let header = self.manage(&visit, format!("{name:?}"), |stored| {
+            accounts::add_role(stored, &name)
+        });
+        Ok(Response::new(AuthRoleAddResponse {
+            header: header.await?,
+        }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Answer<AuthRoleGetResponse> {
         let (visit, AuthRoleGetRequest { role: name }) = split(request);
-        let roles = self.read(&visit, |user| user.roles.contains(&name)).await?.all_roles();
-        let perm = accounts::permissions(roles.iter().find(|role| role.name == name).ok_or(Refusal::ROLE_NOT_FOUND)?);
-        Ok(Response::new(AuthRoleGetResponse { header: self.etcd.local_header()?, perm }))
+        let roles = self
+            .read(&visit, |user| user.roles.contains(&name))
+            .await?
+            .all_roles();
+        let perm = accounts::permissions(
+            roles
+                .iter()
+                .find(|role| role.name == name)
+                .ok_or(Refusal::ROLE_NOT_FOUND)?,
+        );
+        Ok(Response::new(AuthRoleGetResponse {
+            header: self.etcd.local_header()?,
+            perm,
+        }))
     }
 
-    async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Answer<AuthRoleListResponse> {
-        let roles = self.read(&split(request).0, |_| false).await?.roles.into_iter().map(|role| role.name).collect();
-        Ok(Response::new(AuthRoleListResponse { header: self.etcd.local_header()?, roles }))
+    async fn role_list(
+        &self,
+        request: Request<AuthRoleListRequest>,
+    ) -> Answer<AuthRoleListResponse> {
+        let roles = self
+            .read(&split(request).0, |_| false)
+            .await?
+            .roles
+            .into_iter()
+            .map(|role| role.name)
+            .collect();
+        Ok(Response::new(AuthRoleListResponse {
+            header: self.etcd.local_header()?,
+            roles,
+        }))
     }
 
-    async fn role_delete(&self, request: Request<AuthRoleDeleteRequest>) -> Answer<AuthRoleDeleteResponse> {
+    async fn role_delete(
+        &self,
+        request: Request<AuthRoleDeleteRequest>,
+    ) -> Answer<AuthRoleDeleteResponse> {
         let (visit, AuthRoleDeleteRequest { role: name }) = split(request);
         let delete = |stored: &mut Stored| {
             spare_root(stored, name == ROOT)?;
             accounts::role(stored, &name)?;
             stored.roles.retain(|role| role.name != name);
-            stored.users.iter_mut().for_each(|user| user.roles.retain(|role| *role != name));
+            stored
+                .users
+                .iter_mut()
+                .for_each(|user| user.roles.retain(|role| *role != name));
             Ok(())
         };
-        Ok(Response::new(AuthRoleDeleteResponse { header: self.manage(&visit, format!("{name:?}"), delete).await? }))
+        Ok(Response::new(AuthRoleDeleteResponse {
+            header: self.manage(&visit, format!("{name:?}"), delete).await?,
+        }))
     }
 
     async fn role_grant_permission(
@@ -281,19 +453,44 @@ impl Auth for EtcdAuth {
     ) -> Answer<AuthRoleGrantPermissionResponse> {
         let (visit, AuthRoleGrantPermissionRequest { name, perm }) = split(request);
         let permission = perm.ok_or(Refusal::PERMISSION_NOT_GIVEN)?;
-        let grant = |stored: &mut Stored| Ok(accounts::grant(accounts::role(stored, &name)?, &permission)?);
-        let what = format!("{name:?} {:?} {:?} {:?}", permission.perm_type(), permission.key, permission.range_end);
-        Ok(Response::new(AuthRoleGrantPermissionResponse { header: self.manage(&visit, what, grant).await? }))
+        let grant = |stored: &mut Stored| {
+            Ok(accounts::grant(
+                accounts::role(stored, &name)?,
+                &permission,
+            )?)
+        };
+        let what = format!(
+            "{name:?} {:?} {:?} {:?}",
+            permission.perm_type(),
+            permission.key,
+            permission.range_end
+        );
+        Ok(Response::new(AuthRoleGrantPermissionResponse {
+            header: self.manage(&visit, what, grant).await?,
+        }))
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Answer<AuthRoleRevokePermissionResponse> {
-        let (visit, AuthRoleRevokePermissionRequest { role, key, range_end }) = split(request);
-        let revoke =
-            |stored: &mut Stored| Ok(accounts::revoke(accounts::role(stored, &role)?, &Span::new(&key, &range_end))?);
-        let header = self.manage(&visit, format!("{role:?} {key:?} {range_end:?}"), revoke).await?;
+        let (
+            visit,
+            AuthRoleRevokePermissionRequest {
+                role,
+                key,
+                range_end,
+            },
+        ) = split(request);
+        let revoke = |stored: &mut Stored| {
+            Ok(accounts::revoke(
+                accounts::role(stored, &role)?,
+                &Span::new(&key, &range_end),
+            )?)
+        };
+        let header = self
+            .manage(&visit, format!("{role:?} {key:?} {range_end:?}"), revoke)
+            .await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -19,18 +19,31 @@ const PAUSE: Duration = Duration::from_millis(30);
 
 pub async fn add(cluster: &ClusterService, member: Member) -> Result<(), Status> {
     let request = entry_of(member);
-    patiently(|| cluster.add(Request::new(request.clone()))).await.map(drop)
+    patiently(|| cluster.add(Request::new(request.clone())))
+        .await
+        .map(drop)
 }
 
 /// A member that runs takes its new address from the membership: see `peer::address`.
 pub async fn change_address(cluster: &ClusterService, member: Member) -> Result<(), Status> {
-    let request = ReplaceRequest { old: member.name.clone(), new: Some(entry_of(member)), old_may_be_alive: true };
-    patiently(|| cluster.replace(Request::new(request.clone()))).await.map(drop)
+    let request = ReplaceRequest {
+        old: member.name.clone(),
+        new: Some(entry_of(member)),
+        old_may_be_alive: true,
+    };
+    patiently(|| cluster.replace(Request::new(request.clone())))
+        .await
+        .map(drop)
 }
 
 pub async fn remove(cluster: &ClusterService, name: String) -> Result<(), Status> {
-    let request = RemoveRequest { name, ..RemoveRequest::default() };
-    patiently(|| cluster.remove(Request::new(request.clone()))).await.map(drop)
+    let request = RemoveRequest {
+        name,
+        ..RemoveRequest::default()
+    };
+    patiently(|| cluster.remove(Request::new(request.clone())))
+        .await
+        .map(drop)
 }
 
 /// Calamus remembers a promotion until the learner has caught up. etcd's tools repeat a refused one, and fail if it has
@@ -41,10 +54,15 @@ pub async fn promote(cluster: &ClusterService, name: String) -> Result<(), Statu
             tokio::time::sleep(PAUSE).await;
         }
     };
-    tokio::time::timeout(CATCH_UP_LIMIT, caught_up).await.map_err(|_| Refusal::LEARNER_BEHIND)?;
+    tokio::time::timeout(CATCH_UP_LIMIT, caught_up)
+        .await
+        .map_err(|_| Refusal::LEARNER_BEHIND)?;
     let request = PromoteRequest { name };
     let deadline = Instant::now() + PATIENCE;
-    while !patiently(|| cluster.promote(Request::new(request.clone()))).await?.done {
+    while !patiently(|| cluster.promote(Request::new(request.clone())))
+        .await?
+        .done
+    {
         if Instant::now() >= deadline {
             return Err(Refusal::TIMEOUT.into());
         }
@@ -55,20 +73,45 @@ pub async fn promote(cluster: &ClusterService, name: String) -> Result<(), Statu
 
 async fn has_caught_up(cluster: &ClusterService, name: &str) -> bool {
     let node = &cluster.node;
-    let Some(learner) = node.members().into_iter().find(|member| member.name == name && !member.voter) else {
+    let Some(learner) = node
+        .members()
+        .into_iter()
+        .find(|member| member.name == name && !member.voter)
+    else {
         // The leader knows what has become of it.
         return true;
     };
-    let needed = node.status().committed.map_or(0, |committed| committed.index);
-    let Ok(answer) = peer::status(&node.way_to(&learner), false, CATCH_UP_LIMIT).await else { return false };
+    let needed = node
+        .status()
+        .committed
+        .map_or(0, |committed| committed.index);
+    let Ok(answer) = peer::status(&node.way_to(&learner), false, CATCH_UP_LIMIT).await else {
+        return false;
+    };
     let status = answer.node.unwrap_or_default();
     let allowed_lag = NodeConfig::default().promotion_lag_entries;
-    let is_close = status.last_log.is_some_and(|last| last.index + allowed_lag >= needed);
+    let is_close = status
+        .last_log
+        .is_some_and(|last| last.index + allowed_lag >= needed);
     status.raft_id == learner.raft_id && status.working != Some(false) && is_close
 }
 
-fn entry_of(Member { name, raft_id, address, aim, .. }: Member) -> AddRequest {
-    AddRequest { name, raft_id, address, aim, ..AddRequest::default() }
+fn entry_of(
+    Member {
+        name,
+        raft_id,
+        address,
+        aim,
+        ..
+    }: Member,
+) -> AddRequest {
+    AddRequest {
+        name,
+        raft_id,
+        address,
+        aim,
+        ..AddRequest::default()
+    }
 }
 
 /// Repeats a call while it has changed nothing and may pass later.
@@ -79,7 +122,10 @@ where
     let deadline = Instant::now() + PATIENCE;
     loop {
         match call().await {
-            Err(status) if matches!(status.code(), Code::Aborted | Code::Unavailable) && Instant::now() < deadline => {
+            Err(status)
+                if matches!(status.code(), Code::Aborted | Code::Unavailable)
+                    && Instant::now() < deadline =>
+            {
                 tokio::time::sleep(PAUSE).await;
             }
             answer => return answer.map(Response::into_inner),

@@ -49,7 +49,10 @@ pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
 
 /// Every node has the layer, so that leases expire and other nodes' clients are served whichever node leads.
 pub fn layers(config: &ServeConfig) -> Layers {
-    Layers::default().with(EtcdLayer::new(config.etcd.etcd_retention, (policy::TREE, policy::KEY)))
+    Layers::default().with(EtcdLayer::new(
+        config.etcd.etcd_retention,
+        (policy::TREE, policy::KEY),
+    ))
 }
 
 /// Adds etcd's services if the flags ask for them, and tells the monitor.
@@ -60,7 +63,15 @@ pub fn add_services(
     config: &ServeConfig,
     sockets: &[listeners::Listener],
 ) -> Routes {
-    let (Monitor { node, access, targets, .. }, flags) = (monitor, &config.etcd);
+    let (
+        Monitor {
+            node,
+            access,
+            targets,
+            ..
+        },
+        flags,
+    ) = (monitor, &config.etcd);
     if !flags.is_on() {
         return routes;
     }
@@ -75,21 +86,52 @@ pub fn add_services(
     let own_address = node.engine().identity().advertise;
     let urls = listeners::advertised(config, sockets, &own_address, access.ports().own_scheme());
     options.url = (!urls.is_empty()).then(|| urls.join(","));
-    let bound: Vec<String> = sockets.iter().map(|socket| socket.bound.to_string()).collect();
+    let bound: Vec<String> = sockets
+        .iter()
+        .map(|socket| socket.bound.to_string())
+        .collect();
     tracing::info!(
         also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
         "serving etcd's API"
     );
-    if sockets.iter().any(|socket| socket.port.allows_plain && !socket.is_loopback()) {
-        tracing::warn!("etcd's port is beyond loopback and takes connections without TLS; see docs/operations/etcd.md");
+    if sockets
+        .iter()
+        .any(|socket| socket.port.allows_plain && !socket.is_loopback())
+    {
+        tracing::warn!(
+            "etcd's port is beyond loopback and takes connections without TLS; see docs/operations/etcd.md"
+        );
     }
 
-    let users = || AuthService { node: node.clone(), access: access.clone() };
-    let cluster = ClusterService { node: node.clone(), wishes, access: access.clone(), targets: targets.clone() };
-    let etcd = monitor.etcd.get_or_init(|| Etcd::new(node, Arc::new(NodeHost { users: users(), cluster }), options));
+    let users = || AuthService {
+        node: node.clone(),
+        access: access.clone(),
+    };
+    let cluster = ClusterService {
+        node: node.clone(),
+        wishes,
+        access: access.clone(),
+        targets: targets.clone(),
+    };
+    let etcd = monitor.etcd.get_or_init(|| {
+        Etcd::new(
+            node,
+            Arc::new(NodeHost {
+                users: users(),
+                cluster,
+            }),
+            options,
+        )
+    });
     monitor.calls.has_etcd.store(true, Ordering::Relaxed);
-    monitor.has_etcd_probes.store(flags.etcd_probes, Ordering::Relaxed);
-    etcd.add_to(routes).add_service(AuthServer::new(auth::EtcdAuth { etcd: etcd.clone(), users: users() }))
+    monitor
+        .has_etcd_probes
+        .store(flags.etcd_probes, Ordering::Relaxed);
+    etcd.add_to(routes)
+        .add_service(AuthServer::new(auth::EtcdAuth {
+            etcd: etcd.clone(),
+            users: users(),
+        }))
 }
 
 /// The background task of etcd's API, if the node serves it.
@@ -124,26 +166,39 @@ impl Pages {
     ) -> Option<Arc<Pages>> {
         let grpc = Grpc::new(grpc.map_response(|response: Response<_>| response.map(Body::new)));
         let http = Http::new(monitor.etcd.get()?.clone(), grpc, config.etcd.etcd_v2);
-        Some(Arc::new(Pages { http, limits, allows_plain: monitor.access.allows_plain() }))
+        Some(Arc::new(Pages {
+            http,
+            limits,
+            allows_plain: monitor.access.allows_plain(),
+        }))
     }
 
     /// The body counts against the limits of its address while it is read.
-    pub fn answer(&self, mut request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
+    pub fn answer(
+        &self,
+        mut request: Request<Body>,
+    ) -> impl Future<Output = Response<Body>> + use<> {
         let (origin, caller, http) = (origin_of(&request).1, Caller::default(), self.http.clone());
         let is_probe = matches!(request.uri().path(), "/health" | "/version");
         let ticket = match origin.proof {
-            Proof::Plain if !self.allows_plain && !is_probe => {
-                Err(Status::unauthenticated("this node requires TLS: use https://"))
-            }
+            Proof::Plain if !self.allows_plain && !is_probe => Err(Status::unauthenticated(
+                "this node requires TLS: use https://",
+            )),
             _ => self.limits.admit(origin, &caller, false).map_err(status_of),
         };
-        let account = Account::translated(self.limits.memory_client(origin, None), origin_of(&request).0.clone());
+        let account = Account::translated(
+            self.limits.memory_client(origin, None),
+            origin_of(&request).0.clone(),
+        );
         request.extensions_mut().insert(account.clone());
         async move {
             match ticket {
                 Ok(ticket) => {
-                    let request = request.map(|body| Body::new(RequestBody::of_json(body, ticket, account.clone())));
-                    http.answer(request).await.map(|body| Body::new(ResponseBody::of_json(body, account)))
+                    let request = request
+                        .map(|body| Body::new(RequestBody::of_json(body, ticket, account.clone())));
+                    http.answer(request)
+                        .await
+                        .map(|body| Body::new(ResponseBody::of_json(body, account)))
                 }
                 Err(status) => calamus_etcd::http::error_page(&status),
             }
@@ -159,13 +214,23 @@ struct NodeHost {
 #[tonic::async_trait]
 impl Host for NodeHost {
     fn accounts(&self) -> Result<Accounts, Status> {
-        Ok(accounts::export(&*self.users.access.policy().map_err(status_of)?))
+        Ok(accounts::export(
+            &*self.users.access.policy().map_err(status_of)?,
+        ))
     }
 
     fn check_accounts(&self, imported: &Accounts) -> Result<(), Status> {
-        let mut stored = self.users.access.policy().map_err(status_of)?.stored().clone();
+        let mut stored = self
+            .users
+            .access
+            .policy()
+            .map_err(status_of)?
+            .stored()
+            .clone();
         accounts::import(&mut stored, imported)?;
-        change::checked(stored).map(drop).map_err(|error| of_node_error(&error))
+        change::checked(stored)
+            .map(drop)
+            .map_err(|error| of_node_error(&error))
     }
 
     async fn import_accounts(&self, imported: Accounts) -> Result<(), Status> {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::histogram::Distribution;
 use calamus_engine::journal::FrameKind;
-use calamus_proto::v1::{Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position};
+use calamus_proto::v1::{
+    Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position,
+};
 use calamus_replication::node::measures::PeerLag;
 use calamus_replication::timings::FrameTrace;
 
@@ -16,8 +18,12 @@ use super::{Monitor, process};
 const SAMPLES: usize = 3;
 const FRAMES_SHOWN: usize = 12;
 /// The calls of both APIs that are shown as transactions, and as gets.
-const TXN_CALLS: &[&str] =
-    &["/calamus.v1.Kv/Txn", "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange"];
+const TXN_CALLS: &[&str] = &[
+    "/calamus.v1.Kv/Txn",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/DeleteRange",
+];
 const GET_CALLS: &[&str] = &["/calamus.v1.Kv/Get", "/etcdserverpb.KV/Range"];
 
 pub(super) type Samples = VecDeque<Sample>;
@@ -38,7 +44,8 @@ impl Monitor {
         let mut failures = 0;
         for (_, figures) in self.calls.all().filter(|(call, _)| call.is_data()) {
             let results = figures.results();
-            failures += results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
+            failures +=
+                results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
         }
         Sample {
             at: Instant::now(),
@@ -53,7 +60,11 @@ impl Monitor {
     /// The times of all calls with these paths.
     fn times_of(&self, paths: &[&str]) -> Distribution {
         let mut all = Distribution::default();
-        for (_, figures) in self.calls.all().filter(|(call, _)| paths.contains(&call.path)) {
+        for (_, figures) in self
+            .calls
+            .all()
+            .filter(|(call, _)| paths.contains(&call.path))
+        {
             let times = figures.times.read();
             all.sum += times.sum;
             for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
@@ -73,17 +84,33 @@ impl Monitor {
     /// May wait for the disk: call it through [`Self::read`].
     pub fn activity(&self) -> NodeActivity {
         let now = self.sample();
-        let then = self.samples.lock().back().cloned().unwrap_or_else(|| now.clone());
+        let then = self
+            .samples
+            .lock()
+            .back()
+            .cloned()
+            .unwrap_or_else(|| now.clone());
         let rate = |now_count: u64, then_count| {
-            now_count.saturating_sub(then_count) as f64 / (now.at - then.at).max(Duration::from_millis(1)).as_secs_f64()
+            now_count.saturating_sub(then_count) as f64
+                / (now.at - then.at)
+                    .max(Duration::from_millis(1))
+                    .as_secs_f64()
         };
         let latency = |now: &Distribution, then: &Distribution| {
             let [p50_seconds, p99_seconds] =
                 [0.5, 0.99].map(|share| now.since(then).quantile(share).unwrap_or(0.0) / 1e6);
-            Some(Latency { per_second: rate(now.count(), then.count()), p50_seconds, p99_seconds })
+            Some(Latency {
+                per_second: rate(now.count(), then.count()),
+                p50_seconds,
+                p99_seconds,
+            })
         };
         let (members, frames) = (self.node.members(), self.node.recent_frames());
-        let followers = if self.node.leads() { self.node.peer_lags() } else { Vec::new() };
+        let followers = if self.node.leads() {
+            self.node.peer_lags()
+        } else {
+            Vec::new()
+        };
         NodeActivity {
             name: self.node.engine().identity().name,
             not_ready: self.not_ready.lock().clone().unwrap_or_default(),
@@ -100,20 +127,43 @@ impl Monitor {
             memory_bytes: process::memory()[1],
             followers: followers.into_iter().map(follower).collect(),
             long_calls: self.calls.long(),
-            frames: frames[frames.len().saturating_sub(FRAMES_SHOWN)..].iter().map(|one| way(one, &members)).collect(),
+            frames: frames[frames.len().saturating_sub(FRAMES_SHOWN)..]
+                .iter()
+                .map(|one| way(one, &members))
+                .collect(),
             backup: self.runs.now(),
         }
     }
 }
 
-fn follower(PeerLag { name, entries, bytes, age, .. }: PeerLag) -> FollowerLag {
-    FollowerLag { name, entries, bytes, seconds: age.as_secs_f64() }
+fn follower(
+    PeerLag {
+        name,
+        entries,
+        bytes,
+        age,
+        ..
+    }: PeerLag,
+) -> FollowerLag {
+    FollowerLag {
+        name,
+        entries,
+        bytes,
+        seconds: age.as_secs_f64(),
+    }
 }
 
 fn way(frame: &FrameTrace, members: &[Member]) -> FrameWay {
     let acknowledged = frame.acknowledged.iter().filter_map(|(peer, after)| {
-        let name = members.iter().find(|member| member.raft_id == peer.0)?.name.clone();
-        Some(Acknowledgement { name, seconds: after.as_secs_f64() })
+        let name = members
+            .iter()
+            .find(|member| member.raft_id == peer.0)?
+            .name
+            .clone();
+        Some(Acknowledgement {
+            name,
+            seconds: after.as_secs_f64(),
+        })
     });
     let kind = match frame.kind {
         FrameKind::Blank => "blank",
@@ -121,7 +171,10 @@ fn way(frame: &FrameTrace, members: &[Member]) -> FrameWay {
         FrameKind::Record => "record",
     };
     FrameWay {
-        position: Some(Position { term: frame.log_id.term.0, index: frame.log_id.index.0 }),
+        position: Some(Position {
+            term: frame.log_id.term.0,
+            index: frame.log_id.index.0,
+        }),
         kind: kind.to_owned(),
         bytes: frame.bytes as u64,
         age_seconds: frame.appended.elapsed().as_secs_f64(),

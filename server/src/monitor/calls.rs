@@ -38,7 +38,9 @@ impl Ending {
         match self.0 {
             Code::Ok => CallResult::Ok,
             Code::InvalidArgument | Code::NotFound | Code::AlreadyExists => CallResult::Invalid,
-            Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => CallResult::Invalid,
+            Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
+                CallResult::Invalid
+            }
             Code::Unauthenticated | Code::PermissionDenied => CallResult::Denied,
             Code::ResourceExhausted => CallResult::Limited,
             Code::Unavailable | Code::Aborted | Code::DeadlineExceeded => CallResult::Failed,
@@ -143,7 +145,10 @@ impl Default for Calls {
 impl Calls {
     pub fn all(&self) -> impl Iterator<Item = (&'static Call, &Figures)> + Clone {
         let has_etcd = self.has_etcd.load(Relaxed);
-        CALLS.iter().zip(&self.figures).take_while(move |(call, _)| has_etcd || call.need != Need::Etcd)
+        CALLS
+            .iter()
+            .zip(&self.figures)
+            .take_while(move |(call, _)| has_etcd || call.need != Need::Etcd)
     }
 
     pub fn of(&self, call: &Call) -> &Figures {
@@ -151,8 +156,18 @@ impl Calls {
     }
 
     /// Starts to measure a call, unless metrics are off.
-    pub fn begin(self: &Arc<Self>, call: &'static Call, who: &Who, from: SocketAddr) -> Option<CallTimer> {
-        let running = Running { call, who: who.clone(), from, began: self.now()? };
+    pub fn begin(
+        self: &Arc<Self>,
+        call: &'static Call,
+        who: &Who,
+        from: SocketAddr,
+    ) -> Option<CallTimer> {
+        let running = Running {
+            call,
+            who: who.clone(),
+            from,
+            began: self.now()?,
+        };
         self.of(call).begun.fetch_add(1, Relaxed);
         let key = self.running.lock().insert(running);
         Some(CallTimer {
@@ -168,7 +183,9 @@ impl Calls {
         let calls = self.clone();
         Body::new(body.map_frame(move |frame| {
             if let Some(data) = frame.data_ref() {
-                calls.etcd_received_bytes.fetch_add(data.len() as u64, Relaxed);
+                calls
+                    .etcd_received_bytes
+                    .fetch_add(data.len() as u64, Relaxed);
             }
             frame
         }))
@@ -186,7 +203,13 @@ impl Calls {
     }
 
     /// Counts and times a call that has just ended.
-    pub fn end(&self, call: &Call, (who, from): (&Who, SocketAddr), began: Instant, ending: Ending) {
+    pub fn end(
+        &self,
+        call: &Call,
+        (who, from): (&Who, SocketAddr),
+        began: Instant,
+        ending: Ending,
+    ) {
         self.of(call).count(ending);
         if call.is_stream {
             return;
@@ -195,8 +218,10 @@ impl Calls {
         self.of(call).times.record_time(took);
         // The other calls wait by design, for elections or for members.
         if let Some(left_out) = call.is_data().then(|| self.slow.admit(took)).flatten() {
-            let (user, result) =
-                (Some(who.describe().0).filter(|name| !name.is_empty()), CallResult::LABELS[ending.result() as usize]);
+            let (user, result) = (
+                Some(who.describe().0).filter(|name| !name.is_empty()),
+                CallResult::LABELS[ending.result() as usize],
+            );
             tracing::warn!(call = call.name(), took_ms = millis(took), result, user, %from, left_out, "slow call");
         }
     }
@@ -204,7 +229,10 @@ impl Calls {
     /// The number of running calls of each method, in the order of [`Self::all`].
     pub fn count_running(&self) -> Vec<u64> {
         let mut counts = vec![0; CALLS.len()];
-        self.running.lock().iter().for_each(|(_, running)| counts[running.call.number()] += 1);
+        self.running
+            .lock()
+            .iter()
+            .for_each(|(_, running)| counts[running.call.number()] += 1);
         counts
     }
 
@@ -212,16 +240,30 @@ impl Calls {
     pub fn long(&self) -> Vec<LongCall> {
         let now = Instant::now();
         let is_long = |running: &&Running| !running.call.stays_open && now - running.began >= LONG;
-        let mut long: Vec<_> =
-            self.running.lock().iter().map(|(_, running)| running).filter(is_long).cloned().collect();
+        let mut long: Vec<_> = self
+            .running
+            .lock()
+            .iter()
+            .map(|(_, running)| running)
+            .filter(is_long)
+            .cloned()
+            .collect();
         long.sort_by_key(|running| running.began);
-        let describe = |Running { call, who, from, began }| LongCall {
+        let describe = |Running {
+                            call,
+                            who,
+                            from,
+                            began,
+                        }| LongCall {
             call: call.name(),
             who: who.describe().0.to_owned(),
             from: from.to_string(),
             seconds: (now - began).as_secs_f64(),
         };
-        long.into_iter().take(LONG_CALLS_LISTED).map(describe).collect()
+        long.into_iter()
+            .take(LONG_CALLS_LISTED)
+            .map(describe)
+            .collect()
     }
 }
 
@@ -244,7 +286,12 @@ impl CallTimer {
 
 impl Drop for CallTimer {
     fn drop(&mut self) {
-        let Running { call, who, from, began } = self.calls.running.lock().remove(self.key);
+        let Running {
+            call,
+            who,
+            from,
+            began,
+        } = self.calls.running.lock().remove(self.key);
         self.calls.end(call, (&who, from), began, self.ending);
     }
 }
@@ -263,16 +310,37 @@ mod tests {
     #[test]
     fn a_call_is_running_until_its_timer_is_dropped_and_a_watch_is_never_long() {
         let (calls, from) = (Arc::<Calls>::default(), "127.0.0.1:1".parse().unwrap());
-        let [get, watch] = ["Kv/Get", "Watch/Watch"].map(|name| Call::find(&format!("/calamus.v1.{name}")).unwrap());
-        let mut timers =
-            [get, get, watch].map(|call| calls.begin(call, &Who::Certificate("ann".into()), from).unwrap());
-        assert_eq!((calls.count_running()[get.number()], calls.long()), (2, vec![]));
-        calls.running.lock().iter_mut().for_each(|(_, running)| running.began -= LONG);
-        let long: Vec<_> = calls.long().into_iter().map(|long| format!("{} {}", long.who, long.call)).collect();
+        let [get, watch] = ["Kv/Get", "Watch/Watch"]
+            .map(|name| Call::find(&format!("/calamus.v1.{name}")).unwrap());
+        let mut timers = [get, get, watch].map(|call| {
+            calls
+                .begin(call, &Who::Certificate("ann".into()), from)
+                .unwrap()
+        });
+        assert_eq!(
+            (calls.count_running()[get.number()], calls.long()),
+            (2, vec![])
+        );
+        calls
+            .running
+            .lock()
+            .iter_mut()
+            .for_each(|(_, running)| running.began -= LONG);
+        let long: Vec<_> = calls
+            .long()
+            .into_iter()
+            .map(|long| format!("{} {}", long.who, long.call))
+            .collect();
         assert_eq!(long, ["ann Kv.Get"; 2]);
         timers[0].ending = Ending::of(Code::NotFound);
         drop(timers);
-        assert_eq!((calls.of(get).results(), calls.count_running()[get.number()]), ([0, 1, 0, 0, 0, 1], 0));
-        assert_eq!([get, watch].map(|call| calls.of(call).times.read().count()), [2, 0]);
+        assert_eq!(
+            (calls.of(get).results(), calls.count_running()[get.number()]),
+            ([0, 1, 0, 0, 0, 1], 0)
+        );
+        assert_eq!(
+            [get, watch].map(|call| calls.of(call).times.read().count()),
+            [2, 0]
+        );
     }
 }

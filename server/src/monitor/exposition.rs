@@ -18,15 +18,25 @@ impl Format {
     /// The format for a request with this `Accept` header: the one with the higher weight, or else Prometheus's.
     pub fn accepted_by(accept: &str) -> Format {
         let weight_of = |wanted: &str| {
-            let ranges = accept.split(',').map(|range| range.split(';').map(str::trim));
+            let ranges = accept
+                .split(',')
+                .map(|range| range.split(';').map(str::trim));
             let weights = ranges.filter_map(|mut parts| {
                 let is_wanted = parts.next()?.eq_ignore_ascii_case(wanted);
-                is_wanted.then(|| parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0))
+                is_wanted.then(|| {
+                    parts
+                        .find_map(|part| part.strip_prefix("q=")?.parse().ok())
+                        .unwrap_or(1.0)
+                })
             });
             weights.fold(0.0, f64::max)
         };
         let prefers_open = weight_of("application/openmetrics-text") > weight_of("text/plain");
-        if prefers_open { Format::OpenMetrics } else { Format::Prometheus }
+        if prefers_open {
+            Format::OpenMetrics
+        } else {
+            Format::Prometheus
+        }
     }
 
     pub fn content_type(self) -> &'static str {
@@ -70,8 +80,17 @@ numbers! {
 
 /// Formats the labels of a series.
 pub fn labels(pairs: &[(&str, &str)]) -> String {
-    let escape = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escape(value))).collect::<Vec<_>>().join(",")
+    let escape = |value: &str| {
+        value
+            .replace('\\', r"\\")
+            .replace('"', "\\\"")
+            .replace('\n', r"\n")
+    };
+    pairs
+        .iter()
+        .map(|(name, value)| format!("{name}=\"{}\"", escape(value)))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// The answer to one scrape. A metric whose name ends with `_total` is a counter; any other number is a gauge.
@@ -82,7 +101,10 @@ pub struct Page {
 
 impl Page {
     pub fn new(format: Format) -> Page {
-        Page { format, text: String::with_capacity(128 << 10) }
+        Page {
+            format,
+            text: String::with_capacity(128 << 10),
+        }
     }
 
     /// Adds a metric without labels.
@@ -97,8 +119,21 @@ impl Page {
     }
 
     /// Adds a metric with a series for each set of [`labels`].
-    pub fn each(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (impl AsRef<str>, impl Number)>) {
-        self.describe(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
+    pub fn each(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = (impl AsRef<str>, impl Number)>,
+    ) {
+        self.describe(
+            name,
+            if name.ends_with("_total") {
+                "counter"
+            } else {
+                "gauge"
+            },
+            help,
+        );
         for (labels, value) in series {
             self.sample([name, ""], labels.as_ref(), value.value());
         }
@@ -116,42 +151,69 @@ impl Page {
         series: impl IntoIterator<Item = (impl AsRef<str>, Distribution)>,
     ) {
         self.describe(name, "histogram", help);
-        let bounds: Vec<_> = buckets.map(|bucket| (bucket, decimal((1u64 << bucket) as f64 / unit))).collect();
+        let bounds: Vec<_> = buckets
+            .map(|bucket| (bucket, decimal((1u64 << bucket) as f64 / unit)))
+            .collect();
         for (labels, counts) in series {
             let labels = labels.as_ref();
             let comma = if labels.is_empty() { "" } else { "," };
             for (bucket, bound) in &bounds {
                 let up_to: u64 = counts.buckets[..=*bucket].iter().sum();
-                let _ = writeln!(self.text, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {up_to}");
+                let _ = writeln!(
+                    self.text,
+                    "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {up_to}"
+                );
             }
-            let _ = writeln!(self.text, "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {}", counts.count());
+            let _ = writeln!(
+                self.text,
+                "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {}",
+                counts.count()
+            );
             self.sample([name, "_sum"], labels, counts.sum as f64 / unit);
             self.sample([name, "_count"], labels, counts.count() as f64);
         }
     }
 
     pub fn finish(self) -> String {
-        self.text + if self.format == Format::OpenMetrics { "# EOF\n" } else { "" }
+        self.text
+            + if self.format == Format::OpenMetrics {
+                "# EOF\n"
+            } else {
+                ""
+            }
     }
 
     fn describe(&mut self, name: &str, kind: &str, help: &str) {
         let is_open = self.format == Format::OpenMetrics;
-        let family = if is_open && kind == "counter" { name.trim_end_matches("_total") } else { name };
+        let family = if is_open && kind == "counter" {
+            name.trim_end_matches("_total")
+        } else {
+            name
+        };
         let _ = writeln!(self.text, "# HELP {family} {help}\n# TYPE {family} {kind}");
-        if let Some((_, unit @ ("seconds" | "bytes"))) = family.rsplit_once('_').filter(|_| is_open) {
+        if let Some((_, unit @ ("seconds" | "bytes"))) = family.rsplit_once('_').filter(|_| is_open)
+        {
             let _ = writeln!(self.text, "# UNIT {family} {unit}");
         }
     }
 
     fn sample(&mut self, [name, suffix]: [&str; 2], labels: &str, value: f64) {
-        let (open, close) = if labels.is_empty() { ("", "") } else { ("{", "}") };
+        let (open, close) = if labels.is_empty() {
+            ("", "")
+        } else {
+            ("{", "}")
+        };
         let _ = writeln!(self.text, "{name}{suffix}{open}{labels}{close} {value}");
     }
 }
 
 /// A bound is a label, so both formats must spell it alike: always with a decimal point.
 fn decimal(bound: f64) -> String {
-    if bound.fract() == 0.0 { format!("{bound}.0") } else { bound.to_string() }
+    if bound.fract() == 0.0 {
+        format!("{bound}.0")
+    } else {
+        bound.to_string()
+    }
 }
 
 #[cfg(test)]
@@ -162,8 +224,14 @@ mod tests {
 
     fn page(format: Format) -> String {
         let (mut page, histogram) = (Page::new(format), Histogram::default());
-        [1, 4, 5].into_iter().for_each(|value| histogram.record(value));
-        page.each("sent_bytes_total", "Sent.", [(labels(&[("to", "a\"\\\nb")]), 7u64)]);
+        [1, 4, 5]
+            .into_iter()
+            .for_each(|value| histogram.record(value));
+        page.each(
+            "sent_bytes_total",
+            "Sent.",
+            [(labels(&[("to", "a\"\\\nb")]), 7u64)],
+        );
         page.histogram("size", "Sizes.", Scale(1..=2, 1.0), histogram.read());
         page.finish()
     }
@@ -188,10 +256,22 @@ size_count 3
     #[test]
     fn the_weights_of_the_accept_header_decide() {
         let open = "application/openmetrics-text;version=1.0.0";
-        for accept in [open.to_owned(), format!("{open};q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2")] {
-            assert_eq!(Format::accepted_by(&accept), Format::OpenMetrics, "{accept}");
+        for accept in [
+            open.to_owned(),
+            format!("{open};q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2"),
+        ] {
+            assert_eq!(
+                Format::accepted_by(&accept),
+                Format::OpenMetrics,
+                "{accept}"
+            );
         }
-        for accept in [String::new(), "*/*".to_owned(), format!("{open}; q=0.2, text/plain"), format!("{open};q=0")] {
+        for accept in [
+            String::new(),
+            "*/*".to_owned(),
+            format!("{open}; q=0.2, text/plain"),
+            format!("{open};q=0"),
+        ] {
             assert_eq!(Format::accepted_by(&accept), Format::Prometheus, "{accept}");
         }
     }

@@ -26,24 +26,41 @@ macro_rules! metrics {
 impl Monitor {
     /// May wait for the disk: call it through [`Self::read`].
     pub fn metrics(&self, format: Format) -> String {
-        let (mut page, status, engine) = (Page::new(format), self.node.status(), self.node.engine().status());
+        let (mut page, status, engine) = (
+            Page::new(format),
+            self.node.status(),
+            self.node.engine().status(),
+        );
         self.node_metrics(&mut page, &status);
         self.log_metrics(&mut page, &status);
         self.write_metrics(&mut page);
-        let disk_bytes = self.dir.get().and_then(|dir| process::file_system_bytes(dir));
+        let disk_bytes = self
+            .dir
+            .get()
+            .and_then(|dir| process::file_system_bytes(dir));
         storage_metrics(&mut page, &status, &engine, disk_bytes);
         repair_metrics(&mut page, &status);
         self.backup_metrics(&mut page);
         self.client_metrics(&mut page);
-        self.memory.get().inspect(|memory| memory.add_metrics(&mut page));
+        self.memory
+            .get()
+            .inspect(|memory| memory.add_metrics(&mut page));
         self.process_metrics(&mut page);
         self.etcd_metrics(&mut page, &status, &engine);
         page.finish()
     }
 
     fn node_metrics(&self, page: &mut Page, status: &NodeStatus) {
-        let identity = [("node", &*status.name), ("cluster_id", &status.cluster_id), ("version", &status.version)];
-        page.each("calamus_node_info", "The node's name, cluster and version. Always 1.", [(labels(&identity), true)]);
+        let identity = [
+            ("node", &*status.name),
+            ("cluster_id", &status.cluster_id),
+            ("version", &status.version),
+        ];
+        page.each(
+            "calamus_node_info",
+            "The node's name, cluster and version. Always 1.",
+            [(labels(&identity), true)],
+        );
         let (members, security) = (self.node.members(), self.access.status());
         metrics! { page;
             "calamus_ready" = self.not_ready.lock().is_none(), "1 if the node reaches a leader with a quorum, as /readyz reports.";
@@ -75,9 +92,14 @@ impl Monitor {
             ("checkpointed", status.checkpointed),
             ("purged", status.purged),
         ];
-        let index =
-            |(name, at): (&str, Option<Position>)| (labels(&[("position", name)]), at.unwrap_or_default().index);
-        page.each("calamus_log_index", "The positions in this node's log.", positions.map(index));
+        let index = |(name, at): (&str, Option<Position>)| {
+            (labels(&[("position", name)]), at.unwrap_or_default().index)
+        };
+        page.each(
+            "calamus_log_index",
+            "The positions in this node's log.",
+            positions.map(index),
+        );
         page.one(
             "calamus_applied_txn",
             "The id of the newest applied transaction. Ids have no gaps.",
@@ -93,16 +115,38 @@ impl Monitor {
         let lags = self.node.peer_lags();
         let peers = || lags.iter().map(|lag| (labels(&[("peer", &lag.name)]), lag));
         let help = "1 if this node leads, and the peer answers it.";
-        page.each("calamus_peer_up", help, peers().map(|(peer, lag)| (peer, lag.answers)));
+        page.each(
+            "calamus_peer_up",
+            help,
+            peers().map(|(peer, lag)| (peer, lag.answers)),
+        );
         let help = "The entries that the peer has not acknowledged; 0 unless this node leads.";
-        page.each("calamus_peer_lag_entries", help, peers().map(|(peer, lag)| (peer, lag.entries)));
+        page.each(
+            "calamus_peer_lag_entries",
+            help,
+            peers().map(|(peer, lag)| (peer, lag.entries)),
+        );
         let help = "The size of the entries that the peer has not acknowledged.";
-        page.each("calamus_peer_lag_bytes", help, peers().map(|(peer, lag)| (peer, lag.bytes)));
+        page.each(
+            "calamus_peer_lag_bytes",
+            help,
+            peers().map(|(peer, lag)| (peer, lag.bytes)),
+        );
         let help = "The age of the oldest entry that the peer has not acknowledged, up to an hour of writes.";
-        page.each("calamus_peer_lag_seconds", help, peers().map(|(peer, lag)| (peer, lag.age)));
-        let help = "The time from sending frames to the peer until it has synced and acknowledged them.";
+        page.each(
+            "calamus_peer_lag_seconds",
+            help,
+            peers().map(|(peer, lag)| (peer, lag.age)),
+        );
+        let help =
+            "The time from sending frames to the peer until it has synced and acknowledged them.";
         let round_trips = peers().map(|(peer, lag)| (peer, lag.round_trips));
-        page.histograms("calamus_peer_append_duration_seconds", help, SECONDS, round_trips);
+        page.histograms(
+            "calamus_peer_append_duration_seconds",
+            help,
+            SECONDS,
+            round_trips,
+        );
     }
 
     fn write_metrics(&self, page: &mut Page) {
@@ -121,13 +165,34 @@ impl Monitor {
             "calamus_broken_chains_total" = merger.broken_chains, "How often the leader dropped its staged batches.";
             "calamus_sessions_expired_total" = merger.expired_sessions, "The sessions that this node has expired as leader.";
         }
-        let lost =
-            [("refused", merger.refused_batches), ("void", merger.void_batches), ("unknown", merger.unknown_batches)];
+        let lost = [
+            ("refused", merger.refused_batches),
+            ("void", merger.void_batches),
+            ("unknown", merger.unknown_batches),
+        ];
         let lost = lost.map(|(outcome, count)| (labels(&[("outcome", outcome)]), count));
-        page.each("calamus_batches_failed_total", "The batches that were not applied as proposed.", lost);
-        page.histogram("calamus_batch_txns", "The transactions in a batch.", COUNTS, batches.txns.read());
-        page.histogram("calamus_batch_size_bytes", "The size of a batch's record.", BYTES, batches.bytes.read());
-        let parts = [("waited", &batches.waited), ("ran", &batches.ran), ("replicated", &batches.replicated)];
+        page.each(
+            "calamus_batches_failed_total",
+            "The batches that were not applied as proposed.",
+            lost,
+        );
+        page.histogram(
+            "calamus_batch_txns",
+            "The transactions in a batch.",
+            COUNTS,
+            batches.txns.read(),
+        );
+        page.histogram(
+            "calamus_batch_size_bytes",
+            "The size of a batch's record.",
+            BYTES,
+            batches.bytes.read(),
+        );
+        let parts = [
+            ("waited", &batches.waited),
+            ("ran", &batches.ran),
+            ("replicated", &batches.replicated),
+        ];
         let parts = parts.map(|(part, times)| (labels(&[("part", part)]), times.read()));
         let help = "How long a batch's oldest transaction waited, the batch ran, and a quorum took to commit it.";
         page.histograms("calamus_batch_duration_seconds", help, SECONDS, parts);
@@ -136,7 +201,12 @@ impl Monitor {
     fn backup_metrics(&self, page: &mut Page) {
         let (engine, targets) = (self.node.engine(), self.targets.borrow().clone());
         let scheduled = targets.scheduled().map(|(name, plan)| {
-            (labels(&[("target", name)]), plan, record::local(engine, name), care::local(engine, name, &plan.care))
+            (
+                labels(&[("target", name)]),
+                plan,
+                record::local(engine, name),
+                care::local(engine, name, &plan.care),
+            )
         });
         let scheduled: Vec<_> = scheduled.collect();
         macro_rules! by_target {
@@ -157,7 +227,11 @@ impl Monitor {
             "calamus_restore_test_timestamp_seconds" = |_, _, care| unix(care.tested_micros.unwrap_or(0)), "When the last test restore ended; 0 before the first.";
             "calamus_restore_test_failing" = |_, _, care| !care.test_error.is_empty(), "1 if the last test restore failed.";
         }
-        page.one("calamus_backup_running", "1 if this node is running a backup.", self.runs.now().is_some());
+        page.one(
+            "calamus_backup_running",
+            "1 if this node is running a backup.",
+            self.runs.now().is_some(),
+        );
     }
 
     fn client_metrics(&self, page: &mut Page) {
@@ -167,26 +241,46 @@ impl Monitor {
             "calamus_watchers" = self.count_watchers(), "The watches that this node serves, including etcd's watchers.";
             "calamus_watcher_lag_txns" = self.watches.largest_lag(), "The transactions that the slowest watch has yet to be sent.";
         }
-        let methods: Vec<_> = self.calls.all().map(|(call, figures)| (call.label(), call, figures)).collect();
+        let methods: Vec<_> = self
+            .calls
+            .all()
+            .map(|(call, figures)| (call.label(), call, figures))
+            .collect();
         let method = |name: &str| labels(&[("method", name)]);
         let endings = methods.iter().flat_map(|(name, _, figures)| {
             let series = |result| format!("method=\"{name}\",result=\"{result}\"");
-            CallResult::LABELS.map(series).into_iter().zip(figures.results())
+            CallResult::LABELS
+                .map(series)
+                .into_iter()
+                .zip(figures.results())
         });
         page.each(
             "calamus_calls_total",
             "The gRPC calls that have ended, including those inside a TxnStream.",
             endings,
         );
-        let running = methods.iter().map(|(name, ..)| method(name)).zip(self.calls.count_running());
-        page.each("calamus_calls_running", "The gRPC calls and streams that have not ended.", running);
+        let running = methods
+            .iter()
+            .map(|(name, ..)| method(name))
+            .zip(self.calls.count_running());
+        page.each(
+            "calamus_calls_running",
+            "The gRPC calls and streams that have not ended.",
+            running,
+        );
         let unary = methods.iter().filter(|(_, call, _)| !call.is_stream);
         let times = unary.map(|(name, _, figures)| (method(name), figures.times.read()));
-        page.histograms("calamus_call_duration_seconds", "The time to answer a gRPC call.", SECONDS, times);
+        page.histograms(
+            "calamus_call_duration_seconds",
+            "The time to answer a gRPC call.",
+            SECONDS,
+            times,
+        );
     }
 
     fn process_metrics(&self, page: &mut Page) {
-        let ([resident, anonymous], (open_files, max_files)) = (process::memory(), process::files());
+        let ([resident, anonymous], (open_files, max_files)) =
+            (process::memory(), process::files());
         metrics! { page;
             "process_cpu_seconds_total" = process::cpu_time(), "The user and system time of the process.";
             "process_start_time_seconds" = unix(self.began_micros), "When the node started.";
@@ -198,9 +292,18 @@ impl Monitor {
     }
 }
 
-fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus, disk_bytes: Option<u64>) {
+fn storage_metrics(
+    page: &mut Page,
+    status: &NodeStatus,
+    engine: &EngineStatus,
+    disk_bytes: Option<u64>,
+) {
     let (space, oldest) = (&engine.space, engine.oldest_reader.as_ref());
-    let levels = [SpaceLevel::NoGrowth, SpaceLevel::DeletesOnly, SpaceLevel::Full];
+    let levels = [
+        SpaceLevel::NoGrowth,
+        SpaceLevel::DeletesOnly,
+        SpaceLevel::Full,
+    ];
     metrics! { page;
         "calamus_data_bytes" = status.page_count * PAGE_BYTES as u64, "The length of the data file.";
         "calamus_data_free_bytes" = status.free_pages * PAGE_BYTES as u64, "The free pages in the data file.";
@@ -223,7 +326,12 @@ fn storage_metrics(page: &mut Page, status: &NodeStatus, engine: &EngineStatus, 
         "calamus_disk_space_level" = levels.iter().filter(|level| space.level >= **level).count(), "0 is normal, 1 admits no growth, 2 only deletes, 3 is full.";
     }
     let help = "The time to write and sync a group of frames.";
-    page.histogram("calamus_journal_sync_duration_seconds", help, SECONDS, engine.sync_times);
+    page.histogram(
+        "calamus_journal_sync_duration_seconds",
+        help,
+        SECONDS,
+        engine.sync_times,
+    );
 }
 
 fn repair_metrics(page: &mut Page, status: &NodeStatus) {

@@ -107,7 +107,9 @@ impl Monitor {
         read: impl FnOnce(&Monitor) -> T + Send + 'static,
     ) -> Option<T> {
         let (monitor, turn) = (self.clone(), self.reader.clone().acquire_owned().await);
-        tokio::task::spawn_blocking(move || (read(&monitor), drop(turn)).0).await.ok()
+        tokio::task::spawn_blocking(move || (read(&monitor), drop(turn)).0)
+            .await
+            .ok()
     }
 
     /// The background task that counts leaders, takes the samples for the rates, and pings the peers for etcd's metrics.
@@ -131,12 +133,15 @@ impl Monitor {
         loop {
             let (term, leads) = match &*leadership.borrow_and_update() {
                 Leadership::Leading { term } => (Some(*term), true),
-                Leadership::Following { leader, .. } => (leader.as_ref().map(|leader| leader.term), false),
+                Leadership::Following { leader, .. } => {
+                    (leader.as_ref().map(|leader| leader.term), false)
+                }
                 Leadership::Stopped { .. } => (None, false),
             };
             if term > known {
                 self.leaders_seen.fetch_add(1, Ordering::Relaxed);
-                self.elections_won.fetch_add(leads.into(), Ordering::Relaxed);
+                self.elections_won
+                    .fetch_add(leads.into(), Ordering::Relaxed);
                 known = term;
             }
             if leadership.changed().await.is_err() {
@@ -153,7 +158,9 @@ impl Monitor {
     /// Changes the entry of one setting, and returns its previous value.
     pub fn note_setting(&self, name: &str, value: &str, source: &str) -> String {
         let mut settings = self.settings.lock();
-        let Some(setting) = settings.iter_mut().find(|setting| setting.name == name) else { return String::new() };
+        let Some(setting) = settings.iter_mut().find(|setting| setting.name == name) else {
+            return String::new();
+        };
         source.clone_into(&mut setting.source);
         std::mem::replace(&mut setting.value, value.to_owned())
     }

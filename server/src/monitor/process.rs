@@ -12,16 +12,31 @@ const TICK: Duration = Duration::from_millis(10);
 pub fn cpu_time() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The name in parentheses may hold spaces. The user and system times are the 12th and 13th fields after it.
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let ticks: u64 = fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
+    let fields = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace();
+    let ticks: u64 = fields
+        .skip(11)
+        .take(2)
+        .filter_map(|field| field.parse::<u64>().ok())
+        .sum();
     TICK.mul_f64(ticks as f64)
 }
 
 /// Resident memory in bytes: all of it, and the part that is not a mapped file.
 pub fn memory() -> [u64; 2] {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib =
-        |name| status.lines().find_map(|line| line.strip_prefix(name)?.trim_end_matches("kB").trim().parse().ok());
+    let kib = |name| {
+        status.lines().find_map(|line| {
+            line.strip_prefix(name)?
+                .trim_end_matches("kB")
+                .trim()
+                .parse()
+                .ok()
+        })
+    };
     ["VmRSS:", "RssAnon:"].map(|name| kib(name).unwrap_or(0u64) << 10)
 }
 
@@ -37,7 +52,9 @@ pub fn files() -> (u64, u64) {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let open = match fs::read_dir("/proc/self/fd") {
         Ok(listing) => listing.count() as u64,
-        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => limit,
+        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => {
+            limit
+        }
         Err(_) => 0,
     };
     (open, limit)

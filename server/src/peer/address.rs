@@ -36,7 +36,12 @@ const WARN_EVERY: u32 = 40;
 /// The background task that announces this node's address whenever the membership is out of date.
 pub async fn keep_known(node: &Node) -> Infallible {
     let was_current = AtomicBool::new(false);
-    tokio::join!(announce_changes(node, &was_current), note_current(node, &was_current), check_own_address(node)).0
+    tokio::join!(
+        announce_changes(node, &was_current),
+        note_current(node, &was_current),
+        check_own_address(node)
+    )
+    .0
 }
 
 /// Warns once if this node cannot reach itself at its advertised address, since its peers may fail too. This detects a
@@ -45,18 +50,33 @@ async fn check_own_address(node: &Node) {
     let identity = node.engine().identity();
     let address = identity.advertise;
     let next = "if its peers cannot reach it either, start it with --advertise HOST:PORT (or CALAMUS_ADVERTISE)";
-    match peer::status(&address, false, CALL_TIMEOUT).await.map(|answer| answer.node.unwrap_or_default()) {
+    match peer::status(&address, false, CALL_TIMEOUT)
+        .await
+        .map(|answer| answer.node.unwrap_or_default())
+    {
         Ok(found) if found.raft_id == identity.raft_id.0 => {}
-        Ok(found) => warn!(address, "another node answers at this node's advertised address: {}; {next}", found.name),
-        Err(error) => warn!(address, why = error.message(), "this node cannot reach its advertised address; {next}"),
+        Ok(found) => warn!(
+            address,
+            "another node answers at this node's advertised address: {}; {next}", found.name
+        ),
+        Err(error) => warn!(
+            address,
+            why = error.message(),
+            "this node cannot reach its advertised address; {next}"
+        ),
     }
 }
 
 async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
     let mut rounds = 0;
     loop {
-        let other = node.own_entry().filter(|entry| entry.address != node.engine().identity().advertise);
-        if let Some(entry) = other.clone().filter(|_| was_current.load(Ordering::Relaxed)) {
+        let other = node
+            .own_entry()
+            .filter(|entry| entry.address != node.engine().identity().advertise);
+        if let Some(entry) = other
+            .clone()
+            .filter(|_| was_current.load(Ordering::Relaxed))
+        {
             was_current.store(take_over(node, entry.address).await, Ordering::Relaxed);
         } else if other.is_some() {
             // An unspecified aim keeps the member's current role.
@@ -64,11 +84,18 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
             if let Err(why) = announce(node, &request).await
                 && rounds % WARN_EVERY == WARN_FIRST
             {
-                warn!(why, address = request.address, "cannot announce the new address yet; retrying");
+                warn!(
+                    why,
+                    address = request.address,
+                    "cannot announce the new address yet; retrying"
+                );
             }
             rounds += 1;
         } else if std::mem::take(&mut rounds) > 0 && node.own_entry().is_some() {
-            info!(address = node.engine().identity().advertise, "announced the new address to the cluster");
+            info!(
+                address = node.engine().identity().advertise,
+                "announced the new address to the cluster"
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -78,7 +105,11 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
 async fn note_current(node: &Node, was_current: &AtomicBool) {
     loop {
         let is_ready = node.wait_ready(CALL_TIMEOUT).await.is_ok();
-        if is_ready && node.own_entry().is_some_and(|entry| entry.address == node.engine().identity().advertise) {
+        if is_ready
+            && node
+                .own_entry()
+                .is_some_and(|entry| entry.address == node.engine().identity().advertise)
+        {
             was_current.store(true, Ordering::Relaxed);
             return;
         }
@@ -88,9 +119,15 @@ async fn note_current(node: &Node, was_current: &AtomicBool) {
 
 /// Stores the address that an operator has given this member. Returns whether that has worked.
 async fn take_over(node: &Node, address: String) -> bool {
-    warn!(address, "this member's address was changed; if the node does not answer there, restart it there");
+    warn!(
+        address,
+        "this member's address was changed; if the node does not answer there, restart it there"
+    );
     let engine = node.engine().clone();
-    let stored = tokio::task::spawn_blocking(move || engine.set_addresses(&engine.identity().listen, &address)).await;
+    let stored = tokio::task::spawn_blocking(move || {
+        engine.set_addresses(&engine.identity().listen, &address)
+    })
+    .await;
     matches!(stored, Ok(Ok(())))
 }
 
@@ -102,7 +139,11 @@ async fn announce(node: &Node, request: &AddRequest) -> Result<(), String> {
     };
     let mut others = node.members();
     others.retain(|member| member.raft_id != request.raft_id);
-    others.sort_by_key(|member| leader.as_ref().is_none_or(|leader| leader.raft_id.0 != member.raft_id));
+    others.sort_by_key(|member| {
+        leader
+            .as_ref()
+            .is_none_or(|leader| leader.raft_id.0 != member.raft_id)
+    });
     for member in &others {
         match peer::add(&node.way_to(member), request.clone(), CALL_TIMEOUT).await {
             Ok(_) => return Ok(()),

@@ -48,7 +48,10 @@ struct Reading {
 
 impl Reading {
     fn new(micros: u64) -> Self {
-        Self { micros, at: Instant::now() }
+        Self {
+            micros,
+            at: Instant::now(),
+        }
     }
 
     /// The current value of the clock, assuming it has not been set since.
@@ -62,7 +65,11 @@ fn micros(time: Duration) -> u64 {
 }
 
 fn machine_micros() -> u64 {
-    micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    micros(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default(),
+    )
 }
 
 fn agree(one: u64, other: u64) -> bool {
@@ -72,7 +79,11 @@ fn agree(one: u64, other: u64) -> bool {
 /// The current time, in microseconds since 1970.
 pub(crate) fn now_micros() -> u64 {
     let own = machine_micros();
-    AGREED.lock().map(Reading::now).filter(|agreed| !agree(own, *agreed)).unwrap_or(own)
+    AGREED
+        .lock()
+        .map(Reading::now)
+        .filter(|agreed| !agree(own, *agreed))
+        .unwrap_or(own)
 }
 
 /// The time from `then` to `now`, both in microseconds; `None` if `then` is in the future.
@@ -82,7 +93,10 @@ pub(crate) fn age(then: u64, now: u64) -> Option<Duration> {
 
 /// The first of `clocks` that more than half of `members` agree with.
 pub(crate) fn majority(clocks: &[u64], members: usize) -> Option<u64> {
-    clocks.iter().copied().find(|one| clocks.iter().filter(|other| agree(*one, **other)).count() > members / 2)
+    clocks
+        .iter()
+        .copied()
+        .find(|one| clocks.iter().filter(|other| agree(*one, **other)).count() > members / 2)
 }
 
 /// Describes the offset of `shown` from `right`, such as "1m 5s ahead"; `None` if they agree.
@@ -92,7 +106,8 @@ pub(crate) fn describe_offset(shown: u64, right: u64) -> Option<String> {
         0..=2 => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         days => format!("{days} days"),
     };
-    (!agree(shown, right)).then(|| format!("{far} {}", if shown > right { "ahead" } else { "behind" }))
+    (!agree(shown, right))
+        .then(|| format!("{far} {}", if shown > right { "ahead" } else { "behind" }))
 }
 
 /// The background task that keeps [`now_micros`] in line with the majority.
@@ -103,21 +118,35 @@ pub(crate) async fn follow_majority(node: &Node) -> Infallible {
     loop {
         let members = ask_members(node, raft_id, &mut others).await;
         let own = Reading::new(machine_micros());
-        let clocks: Vec<u64> = [own].iter().chain(others.values()).map(|reading| reading.now()).collect();
+        let clocks: Vec<u64> = [own]
+            .iter()
+            .chain(others.values())
+            .map(|reading| reading.now())
+            .collect();
         let agreed = majority(&clocks, members).filter(|_| members > 1);
         *AGREED.lock() = agreed.map(Reading::new);
         let error = agreed.and_then(|agreed| describe_offset(own.micros, agreed));
         match (&error, was_wrong) {
             (Some(error), false) => {
-                warn!("this machine's clock is {error}; the node uses the time of the other members")
+                warn!(
+                    "this machine's clock is {error}; the node uses the time of the other members"
+                )
             }
             (None, true) => info!("the node uses this machine's clock again"),
             _ => {}
         }
         was_wrong = error.is_some();
-        let settled = clocks.len() == members && clocks.iter().all(|clock| agree(*clock, own.micros));
-        let pause = if settled { SETTLED_INTERVAL } else { UNSETTLED_INTERVAL };
-        while own.at.elapsed() < pause && agree(own.now(), machine_micros()) && node.members().len() == members {
+        let settled =
+            clocks.len() == members && clocks.iter().all(|clock| agree(*clock, own.micros));
+        let pause = if settled {
+            SETTLED_INTERVAL
+        } else {
+            UNSETTLED_INTERVAL
+        };
+        while own.at.elapsed() < pause
+            && agree(own.now(), machine_micros())
+            && node.members().len() == members
+        {
             mark_steps(node, &mut seen).await;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -128,13 +157,19 @@ pub(crate) async fn follow_majority(node: &Node) -> Infallible {
 async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>) -> usize {
     let members = node.members();
     others.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
-    let asked = members.iter().filter(|member| member.raft_id != own).map(|member| async {
-        let asked_at = Instant::now();
-        let status = peer::status(&node.way_to(member), false, RESPONSE_TIMEOUT).await.ok()?.node?;
-        // If this process was suspended, a stale response can arrive despite the timeout.
-        let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= RESPONSE_TIMEOUT;
-        valid.then_some((member.raft_id, Reading::new(status.clock_micros?)))
-    });
+    let asked = members
+        .iter()
+        .filter(|member| member.raft_id != own)
+        .map(|member| async {
+            let asked_at = Instant::now();
+            let status = peer::status(&node.way_to(member), false, RESPONSE_TIMEOUT)
+                .await
+                .ok()?
+                .node?;
+            // If this process was suspended, a stale response can arrive despite the timeout.
+            let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= RESPONSE_TIMEOUT;
+            valid.then_some((member.raft_id, Reading::new(status.clock_micros?)))
+        });
     others.extend(futures::future::join_all(asked).await.into_iter().flatten());
     members.len()
 }
@@ -149,25 +184,46 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
         return;
     }
     let commit = |kind| {
-        node.system_txn(TxnRequest { operations: vec![Operation { kind: Some(kind) }], ..TxnRequest::default() })
+        node.system_txn(TxnRequest {
+            operations: vec![Operation { kind: Some(kind) }],
+            ..TxnRequest::default()
+        })
     };
     let (tree, key) = (TREE.to_owned(), KEY.into());
     if let Some(error) = describe_offset(before, now).filter(|_| before > now) {
-        let put = Put { tree, key, value: before.to_string().into(), tree_must_exist: false };
+        let put = Put {
+            tree,
+            key,
+            value: before.to_string().into(),
+            tree_must_exist: false,
+        };
         *seen = before;
         if let Ok(answer) = commit(Kind::Put(put)).await {
             *seen = now;
-            warn!(txn = answer.txn_id, "a clock was set back: transactions before this one are dated {error} of it");
+            warn!(
+                txn = answer.txn_id,
+                "a clock was set back: transactions before this one are dated {error} of it"
+            );
         }
     } else if set_back_from(node).is_some_and(|from| from <= now)
         && let Ok(answer) = commit(Kind::Delete(Delete { tree, key })).await
     {
-        info!(txn = answer.txn_id, "the clock has reached the time that it was set back from");
+        info!(
+            txn = answer.txn_id,
+            "the clock has reached the time that it was set back from"
+        );
     }
 }
 
 fn set_back_from(node: &Node) -> Option<u64> {
-    let value = node.engine().read().get(TREE, KEY.as_bytes()).ok()??.value.to_vec().ok()?;
+    let value = node
+        .engine()
+        .read()
+        .get(TREE, KEY.as_bytes())
+        .ok()??
+        .value
+        .to_vec()
+        .ok()?;
     String::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -208,6 +264,9 @@ mod tests {
         assert_eq!(majority(&[wrong, right, near], 4), None);
         assert_eq!(describe_offset(wrong, right).as_deref(), Some("1m ahead"));
         assert_eq!(describe_offset(near, right), None);
-        assert_eq!([age(wrong, right), age(near, right)], [None, Some(Duration::ZERO)]);
+        assert_eq!(
+            [age(wrong, right), age(near, right)],
+            [None, Some(Duration::ZERO)]
+        );
     }
 }

@@ -10,8 +10,8 @@ use calamus_client::Credentials;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::monitor_client::MonitorClient;
 use calamus_proto::v1::{
-    ActivityRequest, ActivityResponse, AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest,
-    SeedFromResponse, StatusRequest, StatusResponse,
+    ActivityRequest, ActivityResponse, AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse,
+    SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
 };
 use calamus_replication::Node;
 use calamus_tls::Rejected;
@@ -53,8 +53,15 @@ pub async fn channel(address: &str, within: Duration) -> Result<Channel, Status>
     let connecting = credentials().dialer().connect(endpoint).await;
     connecting.map_err(|error| {
         let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-        let code = if causes.any(|cause| cause.is::<Rejected>()) { Code::Unauthenticated } else { Code::Unavailable };
-        Status::new(code, format!("no connection to {address}: {}", innermost(&error)))
+        let code = if causes.any(|cause| cause.is::<Rejected>()) {
+            Code::Unauthenticated
+        } else {
+            Code::Unavailable
+        };
+        Status::new(
+            code,
+            format!("no connection to {address}: {}", innermost(&error)),
+        )
     })
 }
 
@@ -70,7 +77,10 @@ pub fn innermost(error: &dyn Error) -> String {
 /// Whether an error from [`connect`] or from a call may be transient.
 #[must_use]
 pub fn may_pass(error: &Status) -> bool {
-    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
+    matches!(
+        error.code(),
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
+    )
 }
 
 /// Whether a node has refused this process's credentials, or its own certificate was refused.
@@ -96,7 +106,10 @@ where
     // Boxed, so that the large connect future is not embedded in the future of every caller.
     match tokio::time::timeout(limit, Box::pin(call)).await {
         Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded(format!("{address} did not answer within {} ms", limit.as_millis()))),
+        Err(_) => Err(Status::deadline_exceeded(format!(
+            "{address} did not answer within {} ms",
+            limit.as_millis()
+        ))),
     }
 }
 
@@ -110,47 +123,97 @@ async fn call<M, T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let client = |channel| ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
-    call_on(address, limit, message, |channel, request| send(client(channel), request)).await
+    let client = |channel| {
+        ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES)
+    };
+    call_on(address, limit, message, |channel, request| {
+        send(client(channel), request)
+    })
+    .await
 }
 
 /// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that answers it.
-pub(crate) async fn activity(address: &str, all_nodes: bool, limit: Duration) -> Result<ActivityResponse, Status> {
-    let send = |channel, request| async move { MonitorClient::new(channel).activity(request).await };
+pub(crate) async fn activity(
+    address: &str,
+    all_nodes: bool,
+    limit: Duration,
+) -> Result<ActivityResponse, Status> {
+    let send =
+        |channel, request| async move { MonitorClient::new(channel).activity(request).await };
     call_on(address, limit, ActivityRequest { all_nodes }, send).await
 }
 
 /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
-pub async fn status(address: &str, all_nodes: bool, limit: Duration) -> Result<StatusResponse, Status> {
-    call(address, limit, StatusRequest { all_nodes }, |mut client, request| async move { client.status(request).await })
-        .await
+pub async fn status(
+    address: &str,
+    all_nodes: bool,
+    limit: Duration,
+) -> Result<StatusResponse, Status> {
+    call(
+        address,
+        limit,
+        StatusRequest { all_nodes },
+        |mut client, request| async move { client.status(request).await },
+    )
+    .await
 }
 
 /// Adds a node to the cluster of the node at `address`.
-pub async fn add(address: &str, request: AddRequest, limit: Duration) -> Result<AddResponse, Status> {
-    call(address, limit, request, |mut client, request| async move { client.add(request).await }).await
+pub async fn add(
+    address: &str,
+    request: AddRequest,
+    limit: Duration,
+) -> Result<AddResponse, Status> {
+    call(address, limit, request, |mut client, request| async move {
+        client.add(request).await
+    })
+    .await
 }
 
 /// Stops or resumes the admission of transactions on the node at `address`.
-pub async fn freeze(address: &str, request: FreezeRequest, limit: Duration) -> Result<FreezeResponse, Status> {
-    call(address, limit, request, |mut client, request| async move { client.freeze(request).await }).await
+pub async fn freeze(
+    address: &str,
+    request: FreezeRequest,
+    limit: Duration,
+) -> Result<FreezeResponse, Status> {
+    call(address, limit, request, |mut client, request| async move {
+        client.freeze(request).await
+    })
+    .await
 }
 
 /// Sets the preferred seeding source of the node at `address`.
-pub async fn seed_from(address: &str, request: SeedFromRequest, limit: Duration) -> Result<SeedFromResponse, Status> {
-    call(address, limit, request, |mut client, request| async move { client.seed_from(request).await }).await
+pub async fn seed_from(
+    address: &str,
+    request: SeedFromRequest,
+    limit: Duration,
+) -> Result<SeedFromResponse, Status> {
+    call(address, limit, request, |mut client, request| async move {
+        client.seed_from(request).await
+    })
+    .await
 }
 
 /// The request that adds `node` to its cluster or updates its address.
 pub(crate) fn add_request(node: &Node, aim: Aim, replace: bool) -> AddRequest {
     let identity = node.engine().identity();
     let (raft_id, cluster_id) = (identity.raft_id.0, identity.cluster_id.to_string());
-    AddRequest { name: identity.name, raft_id, address: identity.advertise, aim: aim.into(), replace, cluster_id }
+    AddRequest {
+        name: identity.name,
+        raft_id,
+        address: identity.advertise,
+        aim: aim.into(),
+        replace,
+        cluster_id,
+    }
 }
 
 /// Wraps `message` in a request that is marked with [`FORWARDED_METADATA`].
 pub fn mark_forwarded<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(FORWARDED_METADATA, tonic::metadata::MetadataValue::from_static("1"));
+    request.metadata_mut().insert(
+        FORWARDED_METADATA,
+        tonic::metadata::MetadataValue::from_static("1"),
+    );
     request
 }

@@ -23,7 +23,11 @@ fn turn_off() -> std::io::Result<()> {
     const UNUSED: libc::c_ulong = 0;
     // SAFETY: this operation takes only numbers, and touches no memory of the process.
     let result = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, ON, UNUSED, UNUSED, UNUSED) };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(std::io::Error::last_os_error())
+    }
 }
 
 #[cfg(not(target_os = "linux"))]

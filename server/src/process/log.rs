@@ -30,20 +30,34 @@ pub enum LogFormat {
 pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     let filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
     let quiet = !text.contains("openraft") && filter.max_level_hint() > Some(LevelFilter::ERROR);
-    let added = ["audit=info"].into_iter().chain(quiet.then_some("openraft=error"));
-    Ok(added.fold(filter, |filter, directive| filter.add_directive(directive.parse().expect("the directive is valid"))))
+    let added = ["audit=info"]
+        .into_iter()
+        .chain(quiet.then_some("openraft=error"));
+    Ok(added.fold(filter, |filter, directive| {
+        filter.add_directive(directive.parse().expect("the directive is valid"))
+    }))
 }
 
 /// As [`parse_filter`], for levels and `MODULE=LEVEL` only. A mistyped level would pass as a module and silence the log,
 /// and a condition on fields would outrank the audit log's directive.
 pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
     let is_level = |level: &str| !level.is_empty() && level.parse::<LevelFilter>().is_ok();
-    let is_module = |module: &str| module.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));
+    let is_module = |module: &str| {
+        module
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'))
+    };
     let is_valid = |part: &str| {
-        part.split_once('=').map_or(is_level(part), |(module, level)| is_module(module) && is_level(level))
+        part.split_once('=')
+            .map_or(is_level(part), |(module, level)| {
+                is_module(module) && is_level(level)
+            })
     };
     match text.split(',').find(|part| !is_valid(part)) {
-        Some(part) => Err(format!("`{}` is neither a level nor MODULE=LEVEL; {EXAMPLES}", part.escape_debug())),
+        Some(part) => Err(format!(
+            "`{}` is neither a level nor MODULE=LEVEL; {EXAMPLES}",
+            part.escape_debug()
+        )),
         None => parse_filter(text).map_err(|why| format!("{why}; {EXAMPLES}")),
     }
 }
@@ -53,33 +67,45 @@ pub fn start(filter: EnvFilter, format: LogFormat) {
     let (filter, handle) = reload::Layer::new(filter);
     let _ = FILTER.set(handle);
     let is_journal = goes_to_journal();
-    let lines = fmt::layer().with_writer(Lines { is_journal }).with_ansi(io::stderr().is_terminal());
+    let lines = fmt::layer()
+        .with_writer(Lines { is_journal })
+        .with_ansi(io::stderr().is_terminal());
     let lines = match format {
         LogFormat::Json => lines.with_ansi(false).json().flatten_event(true).boxed(),
         LogFormat::Plain if is_journal => lines.without_time().boxed(),
         LogFormat::Plain => lines.boxed(),
     };
     // At the finest level, the HTTP/2 library logs header values, and so tokens.
-    let no_headers = filter_fn(|event| *event.level() != Level::TRACE || !event.target().starts_with("h2::hpack"));
-    tracing_subscriber::registry().with(filter).with(no_headers).with(lines).init();
+    let no_headers = filter_fn(|event| {
+        *event.level() != Level::TRACE || !event.target().starts_with("h2::hpack")
+    });
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(no_headers)
+        .with(lines)
+        .init();
 }
 
 /// Replaces the filter. Returns `false` if the program that runs this node has a log of its own.
 pub fn replace_filter(filter: EnvFilter) -> bool {
-    FILTER.get().is_some_and(|handle| handle.reload(filter).is_ok())
+    FILTER
+        .get()
+        .is_some_and(|handle| handle.reload(filter).is_ok())
 }
 
 /// Keeps openraft from reporting, as errors, each task that an orderly shutdown interrupts.
 pub fn expect_shutdown() {
     let silence = |filter: &mut EnvFilter| {
-        *filter = std::mem::take(filter).add_directive("openraft=off".parse().expect("the directive is valid"));
+        *filter = std::mem::take(filter)
+            .add_directive("openraft=off".parse().expect("the directive is valid"));
     };
     let _ = FILTER.get().map(|handle| handle.modify(silence));
 }
 
 /// Whether stderr is connected to journald. Children inherit the variable, so it names the stream: see systemd.exec(5).
 fn goes_to_journal() -> bool {
-    let stream = rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+    let stream =
+        rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
 }
 
@@ -111,7 +137,9 @@ impl MakeWriter<'_> for Lines {
 
 impl Write for Line {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        output::Log.write_all(&[self.0.as_bytes(), event].concat()).map(|()| event.len())
+        output::Log
+            .write_all(&[self.0.as_bytes(), event].concat())
+            .map(|()| event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

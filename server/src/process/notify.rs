@@ -11,7 +11,9 @@ use tracing::warn;
 
 /// Does nothing unless a service manager has asked for it.
 pub fn ready() {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else { return };
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
+        return;
+    };
     if let Err(error) = send(&socket, "READY=1") {
         warn!(%error, "cannot tell the service manager at NOTIFY_SOCKET that this node is ready");
     }

@@ -77,7 +77,11 @@ pub fn say(line: &str) {
 
 /// Writes a line to stderr and ignores errors.
 pub fn complain(line: &str) {
-    let line = if IS_JSON.load(Ordering::Relaxed) { &log_line("ERROR", line) } else { line };
+    let line = if IS_JSON.load(Ordering::Relaxed) {
+        &log_line("ERROR", line)
+    } else {
+        line
+    };
     let _ = Log.write_all(format!("{line}\n").as_bytes());
 }
 
@@ -111,7 +115,10 @@ pub(crate) fn use_json() {
 }
 
 fn log_notice(lost: u64, why: &str) -> String {
-    log_line("WARN", &format!("{lost} lines of this log are lost here: {why}"))
+    log_line(
+        "WARN",
+        &format!("{lost} lines of this log are lost here: {why}"),
+    )
 }
 
 /// A line in the form of the log, for what cannot pass through `tracing`.
@@ -132,7 +139,9 @@ struct Unlocked<T>(T);
 impl<T: AsFd> Write for Unlocked<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if would_stop(&self.0) {
-            return Err(io::Error::other("the terminal rejects output from background jobs (`stty tostop`)"));
+            return Err(io::Error::other(
+                "the terminal rejects output from background jobs (`stty tostop`)",
+            ));
         }
         Ok(rustix::io::write(&self.0, bytes)?)
     }
@@ -179,10 +188,16 @@ struct LostLines {
 }
 
 impl LineWriter {
-    fn start(name: &str, to: impl Write + Send + 'static, notice: Notice) -> io::Result<Arc<LineWriter>> {
+    fn start(
+        name: &str,
+        to: impl Write + Send + 'static,
+        notice: Notice,
+    ) -> io::Result<Arc<LineWriter>> {
         let lines = Arc::<LineWriter>::default();
         let shared = Arc::clone(&lines);
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || shared.run(to, notice))?;
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || shared.run(to, notice))?;
         Ok(lines)
     }
 
@@ -202,9 +217,12 @@ impl LineWriter {
     fn finish(&self, stuck: Duration, limit: Duration) {
         let until = Instant::now() + limit;
         let mut queue = self.queue.lock();
-        while (queue.writing || !queue.text.is_empty() || queue.dropped > 0) && Instant::now() < until {
+        while (queue.writing || !queue.text.is_empty() || queue.dropped > 0)
+            && Instant::now() < until
+        {
             let progress = queue.progress;
-            if self.progressed.wait_for(&mut queue, stuck).timed_out() && queue.progress == progress {
+            if self.progressed.wait_for(&mut queue, stuck).timed_out() && queue.progress == progress
+            {
                 return;
             }
         }
@@ -217,7 +235,10 @@ impl LineWriter {
             let (text, dropped) = self.take(lost.lines > 0);
             if lost.lines > 0 {
                 let end = if lost.torn { "\n" } else { "" };
-                match self.write(&mut to, format!("{end}{}\n", notice(lost.lines, &lost.why)).as_bytes()) {
+                match self.write(
+                    &mut to,
+                    format!("{end}{}\n", notice(lost.lines, &lost.why)).as_bytes(),
+                ) {
                     Ok(()) => lost = LostLines::default(),
                     Err((written, _)) => lost.torn |= written > 0,
                 }
@@ -226,7 +247,11 @@ impl LineWriter {
                 lost.lines += count(&text);
             } else if let Err((written, error)) = self.write(&mut to, &text) {
                 let torn = written > 0 && text[written - 1] != b'\n';
-                lost = LostLines { lines: count(&text[written..]), why: error.to_string(), torn };
+                lost = LostLines {
+                    lines: count(&text[written..]),
+                    why: error.to_string(),
+                    torn,
+                };
             }
             if dropped > 0 {
                 lost.lines += dropped;
@@ -253,7 +278,10 @@ impl LineWriter {
             }
         }
         queue.writing = true;
-        (std::mem::take(&mut queue.text), std::mem::take(&mut queue.dropped))
+        (
+            std::mem::take(&mut queue.text),
+            std::mem::take(&mut queue.dropped),
+        )
     }
 
     /// Writes all of `text`. On failure, returns the number of bytes written and the error.
@@ -280,7 +308,10 @@ impl LineWriter {
 /// The prefix of `text` for the next write: whole lines, or part of a line longer than [`PIECE_BYTES`].
 fn piece(text: &[u8]) -> &[u8] {
     let most = &text[..text.len().min(PIECE_BYTES)];
-    let end = most.iter().rposition(|byte| *byte == b'\n').map_or(most.len(), |at| at + 1);
+    let end = most
+        .iter()
+        .rposition(|byte| *byte == b'\n')
+        .map_or(most.len(), |at| at + 1);
     &most[..end]
 }
 
@@ -319,7 +350,10 @@ mod tests {
                 if got.contains(wanted) {
                     return got;
                 }
-                assert!(!self.0.1.wait_for(&mut state, LONG).timed_out(), "no {wanted:?} in {got:?}");
+                assert!(
+                    !self.0.1.wait_for(&mut state, LONG).timed_out(),
+                    "no {wanted:?} in {got:?}"
+                );
             }
         }
     }
@@ -367,7 +401,15 @@ mod tests {
         lines.finish(Duration::from_millis(1), LONG);
         sink.set(|state| state.blocked = false);
         let got = sink.has(" lost\n");
-        let lost: u64 = got.lines().last().unwrap().split(' ').next().unwrap().parse().unwrap();
+        let lost: u64 = got
+            .lines()
+            .last()
+            .unwrap()
+            .split(' ')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap();
         assert_eq!(got.lines().count() as u64 - 1 + lost, sent);
         lines.push(b"after\n");
         assert!(sink.has("after\n").ends_with("lost\nafter\n"));
@@ -383,6 +425,10 @@ mod tests {
         lines.push(b"third\n");
         lines.finish(LONG, LONG);
         sink.set(|state| state.space = None);
-        assert_eq!(sink.has("lost\n"), "first\nse\n2 lost\n", "the notice appears without further output");
+        assert_eq!(
+            sink.has("lost\n"),
+            "first\nse\n2 lost\n",
+            "the notice appears without further output"
+        );
     }
 }

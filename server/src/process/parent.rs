@@ -12,7 +12,10 @@ pub const VARIABLE: &str = "CALAMUS_PARENT";
 
 /// Ties this process to the parent named in the environment, if any. Exits if that parent is already dead.
 pub fn tie() {
-    let Some(parent) = std::env::var(VARIABLE).ok().and_then(|text| text.parse::<i32>().ok()).and_then(Pid::from_raw)
+    let Some(parent) = std::env::var(VARIABLE)
+        .ok()
+        .and_then(|text| text.parse::<i32>().ok())
+        .and_then(Pid::from_raw)
     else {
         return;
     };
@@ -21,7 +24,9 @@ pub fn tie() {
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
     // The parent may have died before the request above.
     if getppid() != Some(parent) {
-        output::complain(&format!("calamus: the process {parent:?} that started this one is gone; exiting"));
+        output::complain(&format!(
+            "calamus: the process {parent:?} that started this one is gone; exiting"
+        ));
         output::finish();
         std::process::exit(1);
     }

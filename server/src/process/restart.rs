@@ -60,12 +60,18 @@ struct Restarts {
 
 impl Restarts {
     fn of_this_process() -> Restarts {
-        std::env::var(VARIABLE).ok().and_then(|text| Restarts::parse(&text)).unwrap_or_default()
+        std::env::var(VARIABLE)
+            .ok()
+            .and_then(|text| Restarts::parse(&text))
+            .unwrap_or_default()
     }
 
     fn parse(text: &str) -> Option<Restarts> {
         let (times, failed) = text.split_once(' ')?;
-        Some(Restarts { times: times.parse().ok()?, failed: failed.parse().ok()? })
+        Some(Restarts {
+            times: times.parse().ok()?,
+            failed: failed.parse().ok()?,
+        })
     }
 }
 
@@ -82,7 +88,9 @@ pub(crate) fn is_first_process() -> bool {
 
 /// Whether the program was called through a link named `etcd`. A restart keeps that name.
 pub(crate) fn is_called_etcd() -> bool {
-    std::env::args_os().next().is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
+    std::env::args_os()
+        .next()
+        .is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
 }
 
 /// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus stopped.
@@ -92,7 +100,11 @@ pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<Stri
         return Some(why.to_owned());
     }
     // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that would repair it.
-    let damage = engine.damaged().into_iter().next().filter(|_| is_restart() && began.elapsed() <= STABLE_UPTIME)?;
+    let damage = engine
+        .damaged()
+        .into_iter()
+        .next()
+        .filter(|_| is_restart() && began.elapsed() <= STABLE_UPTIME)?;
     Some(format!("{} is damaged: {}", damage.part, damage.what))
 }
 
@@ -104,12 +116,17 @@ fn names_damage(why: &str) -> bool {
 /// The result of [`lasting_damage`] before the restart.
 #[must_use]
 pub fn damage_before() -> Option<String> {
-    std::env::var(DAMAGE_VARIABLE).ok().filter(|damage| is_restart() && !damage.is_empty())
+    std::env::var(DAMAGE_VARIABLE)
+        .ok()
+        .filter(|damage| is_restart() && !damage.is_empty())
 }
 
 /// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
 pub fn keep_name() {
-    let _ = std::fs::write("/proc/self/comm", if is_called_etcd() { "etcd" } else { "calamus" });
+    let _ = std::fs::write(
+        "/proc/self/comm",
+        if is_called_etcd() { "etcd" } else { "calamus" },
+    );
 }
 
 /// Clears the flags that apply to a single start. The directory records the listen address, which port 0 would change.
@@ -121,14 +138,25 @@ pub fn clear_one_time_flags(config: &mut NodeConfig) {
 }
 
 fn pause(times: u32) -> Duration {
-    MIN_BACKOFF.saturating_mul(1 << times.min(16)).min(MAX_BACKOFF)
+    MIN_BACKOFF
+        .saturating_mul(1 << times.min(16))
+        .min(MAX_BACKOFF)
 }
 
 /// Restarts this process as soon as its directory is usable. Returns only if `exec` fails.
 ///
 /// `began` is the start time of this process. `damage` is passed to the new process.
-pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instant, damage: Option<&str>) -> Failure {
-    let times = if began.elapsed() > STABLE_UPTIME { 0 } else { Restarts::of_this_process().times };
+pub async fn when_possible(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    began: Instant,
+    damage: Option<&str>,
+) -> Failure {
+    let times = if began.elapsed() > STABLE_UPTIME {
+        0
+    } else {
+        Restarts::of_this_process().times
+    };
     let mut next = pause(times);
     let mut last_logged = String::new();
     loop {
@@ -137,11 +165,22 @@ pub async fn when_possible(disk: &Arc<dyn Disk>, directory: &Path, began: Instan
         // No timeout: if the disk hangs, the restart waits for it.
         let probed = tokio::task::spawn_blocking(move || probe_directory(&*disk, &directory)).await;
         match probed {
-            Ok(Ok(())) => return start(Restarts { times: times + 1, failed: 0 }, damage),
+            Ok(Ok(())) => {
+                return start(
+                    Restarts {
+                        times: times + 1,
+                        failed: 0,
+                    },
+                    damage,
+                );
+            }
             Ok(Err(error)) if error.to_string() == last_logged => {}
             Ok(Err(error)) => {
                 last_logged = error.to_string();
-                warn!(why = last_logged, "this node cannot start again yet; it retries every few seconds");
+                warn!(
+                    why = last_logged,
+                    "this node cannot start again yet; it retries every few seconds"
+                );
             }
             Err(error) => warn!(%error, "this node could not probe its disk"),
         }
@@ -160,19 +199,32 @@ pub fn pause_after_failure() -> Option<Duration> {
 #[must_use]
 pub fn retry() -> Failure {
     let before = Restarts::of_this_process();
-    start(Restarts { times: before.times + 1, failed: before.failed + 1 }, None)
+    start(
+        Restarts {
+            times: before.times + 1,
+            failed: before.failed + 1,
+        },
+        None,
+    )
 }
 
 /// Checks that the database exists and that files can be opened, written and synced.
 ///
 /// If only this process is out of descriptors, the probe succeeds, because a restart frees them.
 fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-    if std::fs::File::open("/dev/null").is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error())) {
+    if std::fs::File::open("/dev/null")
+        .is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error()))
+    {
         return Ok(());
     }
     if !Engine::exists(disk, directory)? {
         let why = "the database is missing; if it is on a separate disk, is that disk mounted?";
-        return Err(StorageError::io(directory, 0, "inspect", &io::Error::new(ErrorKind::NotFound, why)));
+        return Err(StorageError::io(
+            directory,
+            0,
+            "inspect",
+            &io::Error::new(ErrorKind::NotFound, why),
+        ));
     }
     let file = directory.join(PROBE_FILE);
     if disk.exists(&file)? {
@@ -180,7 +232,9 @@ fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError
     }
     let probed = (|| {
         let first = disk.open(&file, OpenMode::CreateNew)?;
-        let _more = (0..PROBE_DESCRIPTORS).map(|_| disk.open(&file, OpenMode::Read)).collect::<Result<Vec<_>, _>>()?;
+        let _more = (0..PROBE_DESCRIPTORS)
+            .map(|_| disk.open(&file, OpenMode::Read))
+            .collect::<Result<Vec<_>, _>>()?;
         first.write_at(&[IoSlice::new(&[1; PROBE_BYTES])], 0)?;
         first.sync_data()?;
         disk.sync_dir(directory)
@@ -193,7 +247,10 @@ fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError
 fn start(before: Restarts, damage: Option<&str>) -> Failure {
     info!(times = before.times, "this node restarts automatically");
     let history = format!("{} {}", before.times, before.failed);
-    replace_process(&[(DAMAGE_VARIABLE, damage.unwrap_or_default()), (VARIABLE, &history)])
+    replace_process(&[
+        (DAMAGE_VARIABLE, damage.unwrap_or_default()),
+        (VARIABLE, &history),
+    ])
 }
 
 /// Repeats the first start of a node that has given up its empty database. Returns only on failure.
@@ -208,14 +265,24 @@ fn replace_process(variables: &[(&str, &str)]) -> Failure {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
-    let error = command.args(arguments).envs(variables.iter().copied()).exec();
-    Failure::new("this node could not restart automatically", error, "restart it manually")
+    let error = command
+        .args(arguments)
+        .envs(variables.iter().copied())
+        .exec();
+    Failure::new(
+        "this node could not restart automatically",
+        error,
+        "restart it manually",
+    )
 }
 
 /// The running executable, even if its file was replaced or removed: only an operator may change the version.
 fn program() -> PathBuf {
     // The process name comes from this path, so prefer the real path while it is valid.
-    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+    std::env::current_exe()
+        .ok()
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| "/proc/self/exe".into())
 }
 
 #[cfg(test)]
@@ -229,8 +296,14 @@ mod tests {
         let disk = SimDisk::new(1);
         let directory = Path::new("/node");
         disk.create_dir_all(directory).unwrap();
-        assert!(probe_directory(&disk, directory).unwrap_err().to_string().contains("mounted"));
-        disk.open(&directory.join("node.meta"), OpenMode::CreateNew).unwrap();
+        assert!(
+            probe_directory(&disk, directory)
+                .unwrap_err()
+                .to_string()
+                .contains("mounted")
+        );
+        disk.open(&directory.join("node.meta"), OpenMode::CreateNew)
+            .unwrap();
         for fault in [Fault::FailWrite, Fault::FailSync] {
             disk.plan(Trouble::new(fault).of(PROBE_FILE).times(1));
             assert!(probe_directory(&disk, directory).is_err(), "{fault:?}");
@@ -241,7 +314,13 @@ mod tests {
 
     #[test]
     fn the_restart_history_is_parsed() {
-        assert_eq!(Restarts::parse("12 3"), Some(Restarts { times: 12, failed: 3 }));
+        assert_eq!(
+            Restarts::parse("12 3"),
+            Some(Restarts {
+                times: 12,
+                failed: 3
+            })
+        );
         assert_eq!(Restarts::parse("yes"), None);
     }
 
@@ -251,12 +330,31 @@ mod tests {
         let (page, log_id) = (PageNumber(3), LogId::new(1, 2));
         let errors: [ApplyError; 4] = [
             StorageError::corrupted("data", 0, "").into(),
-            StorageError::DamagedPage { file: "data".into(), offset: 0, page, what: String::new() }.into(),
-            StorageError::DamagedFrame { file: "1.seg".into(), offset: 0, log_id, what: String::new() }.into(),
-            ApplyError::PageDiffers { log_id, page, expected: 1, found: 2 },
+            StorageError::DamagedPage {
+                file: "data".into(),
+                offset: 0,
+                page,
+                what: String::new(),
+            }
+            .into(),
+            StorageError::DamagedFrame {
+                file: "1.seg".into(),
+                offset: 0,
+                log_id,
+                what: String::new(),
+            }
+            .into(),
+            ApplyError::PageDiffers {
+                log_id,
+                page,
+                expected: 1,
+                found: 2,
+            },
         ];
         assert!(errors.iter().all(|error| names_damage(&error.to_string())));
-        assert!(!names_damage(&StorageError::io("data", 0, "sync", &Errno::IO.into()).to_string()));
+        assert!(!names_damage(
+            &StorageError::io("data", 0, "sync", &Errno::IO.into()).to_string()
+        ));
     }
 
     #[test]

@@ -33,7 +33,10 @@ impl Harmless {
     pub fn new() -> Result<Harmless, Failure> {
         // The handler stays installed after its stream is dropped.
         drop(take(SignalKind::from_raw(Number::XFSZ.as_raw()))?);
-        Ok(Harmless { hangup: take(SignalKind::hangup())?, user2: take(SignalKind::user_defined2())? })
+        Ok(Harmless {
+            hangup: take(SignalKind::hangup())?,
+            user2: take(SignalKind::user_defined2())?,
+        })
     }
 
     /// Waits for the next ignored signal and returns its name.
@@ -60,7 +63,10 @@ pub struct ShutdownSignals {
 impl ShutdownSignals {
     /// Installs the handlers, including those for the ignored signals.
     pub fn new() -> Result<ShutdownSignals, Failure> {
-        let (terminate, interrupt) = (take(SignalKind::terminate())?, take(SignalKind::interrupt())?);
+        let (terminate, interrupt) = (
+            take(SignalKind::terminate())?,
+            take(SignalKind::interrupt())?,
+        );
         let no_hand_over = take(SignalKind::user_defined1())?;
         Ok(ShutdownSignals {
             terminate,

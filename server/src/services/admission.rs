@@ -80,25 +80,35 @@ impl<S> Admission<S> {
 
 impl Gate {
     fn admit(&self, request: &Request<Body>) -> Result<Admitted, Status> {
-        let call =
-            Call::find(request.uri().path()).ok_or_else(|| Status::unimplemented("this node has no such call"))?;
+        let call = Call::find(request.uri().path())
+            .ok_or_else(|| Status::unimplemented("this node has no such call"))?;
         match call.need {
             Need::Etcd if !self.calls.has_etcd.load(Ordering::Relaxed) => {
-                return Err(Status::unimplemented("this node of Calamus serves etcd's API only with --etcd"));
+                return Err(Status::unimplemented(
+                    "this node of Calamus serves etcd's API only with --etcd",
+                ));
             }
             Need::Etcd | Need::Nothing => {}
             _ if self.port == Port::Etcd => {
-                return Err(Status::unimplemented("this port serves only etcd's API; use the node's own"));
+                return Err(Status::unimplemented(
+                    "this port serves only etcd's API; use the node's own",
+                ));
             }
             _ => {}
         }
-        self.check(call, request).inspect_err(|rejection| self.calls.count(call, Ending::of(rejection.code())))
+        self.check(call, request)
+            .inspect_err(|rejection| self.calls.count(call, Ending::of(rejection.code())))
     }
 
     fn check(&self, call: &'static Call, request: &Request<Body>) -> Result<Admitted, Status> {
         let (connection, origin) = origin_of(request);
         let in_flight = InFlight::begin(connection);
-        let caller = Caller::admit(&self.access, (origin.address, &origin.proof), call, request.headers());
+        let caller = Caller::admit(
+            &self.access,
+            (origin.address, &origin.proof),
+            call,
+            request.headers(),
+        );
         let caller = caller.map_err(|error| {
             if call.need == Need::Node {
                 // A peer keeps its connection for ever, even after it has got the right files.
@@ -118,16 +128,28 @@ impl Gate {
         {
             return Err(rejection);
         }
-        let ticket = (!is_peer).then(|| self.limits.admit(origin, &caller, call.is_stream)).transpose();
+        let ticket = (!is_peer)
+            .then(|| self.limits.admit(origin, &caller, call.is_stream))
+            .transpose();
         let ticket = ticket.map_err(|error| of_txn_error(&caller.refuse(error)))?;
         let timer = self.calls.begin(call, caller.who(), origin.address);
         let account = match request.extensions().get::<Account>() {
             // The JSON gateway has made this call.
             Some(translated) => translated.clone(),
             None if call.need == Need::Node => Account::default(),
-            None => Account::new(self.limits.memory_client(origin, ticket.as_deref()), connection.clone()),
+            None => Account::new(
+                self.limits.memory_client(origin, ticket.as_deref()),
+                connection.clone(),
+            ),
         };
-        Ok(Admitted { call, caller, ticket, account, timer, _in_flight: in_flight })
+        Ok(Admitted {
+            call,
+            caller,
+            ticket,
+            account,
+            timer,
+            _in_flight: in_flight,
+        })
     }
 
     /// Gives the handler what it needs of the admission, and counts the bytes of the request.
@@ -144,7 +166,10 @@ impl Gate {
             } else {
                 request.extensions_mut().insert(Permit::new(visit));
             }
-            if ["/Watch", "/LeaseKeepAlive"].iter().any(|name| admitted.call.path.ends_with(name)) {
+            if ["/Watch", "/LeaseKeepAlive"]
+                .iter()
+                .any(|name| admitted.call.path.ends_with(name))
+            {
                 // Its requests never end. They are read one by one, and little of each is kept.
                 return request;
             }
@@ -155,7 +180,10 @@ impl Gate {
             request.extensions_mut().insert(CertifiedName(name.clone()));
         }
         if admitted.call.is_stream {
-            let meter = StreamMeter { calls: self.calls.clone(), from: origin_of(&request).1.address };
+            let meter = StreamMeter {
+                calls: self.calls.clone(),
+                from: origin_of(&request).1.address,
+            };
             request.extensions_mut().insert(meter);
         }
         if admitted.call.need == Need::Node {
@@ -170,21 +198,36 @@ impl Gate {
 
 /// The connection on which a request came.
 pub fn origin_of<B>(request: &Request<B>) -> (&Arc<Connection>, &Origin) {
-    let connection = request.extensions().get::<Arc<Connection>>().expect("the server adds the connection");
-    (connection, connection.origin.get().expect("the handshake is over"))
+    let connection = request
+        .extensions()
+        .get::<Arc<Connection>>()
+        .expect("the server adds the connection");
+    (
+        connection,
+        connection.origin.get().expect("the handshake is over"),
+    )
 }
 
 /// Returns the rejection for a call that names another cluster.
 fn check_cluster(ours: &[u8], headers: &HeaderMap) -> Option<Status> {
-    let mut named = headers.get_all(CLUSTER_METADATA).iter().map(HeaderValue::as_bytes);
+    let mut named = headers
+        .get_all(CLUSTER_METADATA)
+        .iter()
+        .map(HeaderValue::as_bytes);
     let other = named.find(|id| !id.is_empty() && !id.eq_ignore_ascii_case(ours))?;
     let message = format!(
         "this node belongs to cluster {}, and the call is for cluster {}: another cluster has taken over this \
          address; nothing was changed; use the addresses of your cluster, or restart your program to use this one",
         String::from_utf8_lossy(ours),
-        String::from_utf8_lossy(other).escape_debug().take(64).collect::<String>(),
+        String::from_utf8_lossy(other)
+            .escape_debug()
+            .take(64)
+            .collect::<String>(),
     );
-    Some(status::with_detail(Code::FailedPrecondition, TxnError::invalid(reason::OTHER_CLUSTER, message).to_detail()))
+    Some(status::with_detail(
+        Code::FailedPrecondition,
+        TxnError::invalid(reason::OTHER_CLUSTER, message).to_detail(),
+    ))
 }
 
 fn overloaded() -> Status {
@@ -206,8 +249,14 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let admitted = self.gate.admit(&request);
-        let work = admitted.as_ref().ok().map(|admitted| self.inner.call(self.gate.prepare(request, admitted)));
-        ResponseFuture { work, admitted: Some(admitted) }
+        let work = admitted
+            .as_ref()
+            .ok()
+            .map(|admitted| self.inner.call(self.gate.prepare(request, admitted)));
+        ResponseFuture {
+            work,
+            admitted: Some(admitted),
+        }
     }
 }
 
@@ -229,10 +278,16 @@ impl<F: Future<Output = Result<Response<Body>, E>>, E> Future for ResponseFuture
             Some(work) => ready!(work.poll(cx))?,
             None => Response::default(),
         };
-        Poll::Ready(Ok(match this.admitted.take().expect("a finished future is not polled again") {
-            Ok(admitted) => admitted.answer(response),
-            Err(rejection) => rejection.into_http(),
-        }))
+        Poll::Ready(Ok(
+            match this
+                .admitted
+                .take()
+                .expect("a finished future is not polled again")
+            {
+                Ok(admitted) => admitted.answer(response),
+                Err(rejection) => rejection.into_http(),
+            },
+        ))
     }
 }
 
@@ -252,16 +307,31 @@ mod tests {
             }
             check_cluster(ClusterId(0xabc).to_string().as_bytes(), &headers)
         };
-        let (ours, theirs) = ("00000000000000000000000000000abc", "00000000000000000000000000000abd");
-        for taken in [&[][..], &[""], &[ours], &["00000000000000000000000000000ABC"]] {
+        let (ours, theirs) = (
+            "00000000000000000000000000000abc",
+            "00000000000000000000000000000abd",
+        );
+        for taken in [
+            &[][..],
+            &[""],
+            &[ours],
+            &["00000000000000000000000000000ABC"],
+        ] {
             assert!(rejection(taken).is_none(), "{taken:?}");
         }
         for refused in [&[theirs][..], &["abc"], &[ours, theirs]] {
             let status = rejection(refused).expect("another cluster");
             assert_eq!(status.code(), Code::FailedPrecondition);
             let detail = status::detail_of(&status);
-            assert_eq!((detail.outcome(), detail.reason.as_str()), (OutcomeClass::NotCommitted, "other_cluster"));
-            assert!(detail.message.contains(ours) && !detail.retryable, "{}", detail.message);
+            assert_eq!(
+                (detail.outcome(), detail.reason.as_str()),
+                (OutcomeClass::NotCommitted, "other_cluster")
+            );
+            assert!(
+                detail.message.contains(ours) && !detail.retryable,
+                "{}",
+                detail.message
+            );
         }
     }
 }

@@ -6,8 +6,9 @@ use std::time::Duration;
 use calamus_proto::v1::auth_server::Auth;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{
-    ChangeAccessRequest, ChangeAccessResponse, Consistency, ListAccessRequest, ListAccessResponse, Member, NodeStatus,
-    SignInRequest, SignInResponse, User, WhoAmIRequest, WhoAmIResponse, security,
+    ChangeAccessRequest, ChangeAccessResponse, Consistency, ListAccessRequest, ListAccessResponse,
+    Member, NodeStatus, SignInRequest, SignInResponse, User, WhoAmIRequest, WhoAmIResponse,
+    security,
 };
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, NodeError};
@@ -35,20 +36,37 @@ fn failed(error: TxnError) -> Status {
 
 /// Fails for a program that mounts the services without admission.
 fn caller_of<T>(request: &Request<T>) -> Result<Caller, Status> {
-    let plain = || failed(TxnError::invalid(reason::TLS_REQUIRED, "users and roles need a node with TLS"));
-    Some(Caller::of(request)).filter(Caller::is_active).ok_or_else(plain)
+    let plain = || {
+        failed(TxnError::invalid(
+            reason::TLS_REQUIRED,
+            "users and roles need a node with TLS",
+        ))
+    };
+    Some(Caller::of(request))
+        .filter(Caller::is_active)
+        .ok_or_else(plain)
 }
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    async fn sign_in(&self, request: Request<SignInRequest>) -> Result<Response<SignInResponse>, Status> {
+    async fn sign_in(
+        &self,
+        request: Request<SignInRequest>,
+    ) -> Result<Response<SignInResponse>, Status> {
         let caller = caller_of(&request)?;
         caller.claims_to_be(&request.get_ref().user);
         let from = caller.address().expect("the caller is active");
-        self.access.sign_in(request.into_inner(), from).await.map(Response::new).map_err(failed)
+        self.access
+            .sign_in(request.into_inner(), from)
+            .await
+            .map(Response::new)
+            .map_err(failed)
     }
 
-    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
+    async fn who_am_i(
+        &self,
+        request: Request<WhoAmIRequest>,
+    ) -> Result<Response<WhoAmIResponse>, Status> {
         let (caller, policy) = (caller_of(&request)?, self.access.policy().map_err(failed)?);
         let (name, by) = caller.who().describe();
         let user = policy.user(name).filter(|_| !caller.is_node());
@@ -62,7 +80,10 @@ impl Auth for AuthService {
         }))
     }
 
-    async fn list(&self, request: Request<ListAccessRequest>) -> Result<Response<ListAccessResponse>, Status> {
+    async fn list(
+        &self,
+        request: Request<ListAccessRequest>,
+    ) -> Result<Response<ListAccessResponse>, Status> {
         let policy = self.newest_policy(&caller_of(&request)?).await?;
         let stored = policy.stored();
         let user = |user: &StoredUser| User {
@@ -71,13 +92,23 @@ impl Auth for AuthService {
             has_password: user.verifier.is_some() || !user.bcrypt.is_empty(),
         };
         let users = stored.users.iter().map(user).collect();
-        Ok(Response::new(ListAccessResponse { enabled: self.access.is_on(&policy), users, roles: stored.all_roles() }))
+        Ok(Response::new(ListAccessResponse {
+            enabled: self.access.is_on(&policy),
+            users,
+            roles: stored.all_roles(),
+        }))
     }
 
-    async fn change(&self, request: Request<ChangeAccessRequest>) -> Result<Response<ChangeAccessResponse>, Status> {
+    async fn change(
+        &self,
+        request: Request<ChangeAccessRequest>,
+    ) -> Result<Response<ChangeAccessResponse>, Status> {
         let caller = caller_of(&request)?;
-        let empty =
-            || of_node_error(&NodeError::Invalid("the request has no change that this version knows".to_owned()));
+        let empty = || {
+            of_node_error(&NodeError::Invalid(
+                "the request has no change that this version knows".to_owned(),
+            ))
+        };
         let mut change = request.into_inner().change.ok_or_else(empty)?;
         if let Change::Enable(first) = &mut change
             && first.name.is_empty()
@@ -86,10 +117,14 @@ impl Auth for AuthService {
             first.name = caller.who().describe().0.to_owned();
         }
         caller.about(|| change::describe(&change));
-        let verifier = match change::user_change(&mut change).and_then(|user| user.password.take()) {
+        let verifier = match change::user_change(&mut change).and_then(|user| user.password.take())
+        {
             Some(password) => Some(
                 self.access
-                    .verifier_of(password.text, caller.address().expect("the caller is active"))
+                    .verifier_of(
+                        password.text,
+                        caller.address().expect("the caller is active"),
+                    )
                     .await
                     .map_err(failed)?,
             ),
@@ -100,12 +135,21 @@ impl Auth for AuthService {
             let next = change::apply(policy.stored().clone(), &change, verifier.clone());
             let next = next.map_err(|error| of_node_error(&error))?;
             if matches!(change, Change::Enable(_)) {
-                self.check_all_require_tls().await.map_err(|error| of_node_error(&error))?;
+                self.check_all_require_tls()
+                    .await
+                    .map_err(|error| of_node_error(&error))?;
             }
-            let done = self.node.system_txn(next.replace(policy.version())).await.map_err(failed)?;
+            let done = self
+                .node
+                .system_txn(next.replace(policy.version()))
+                .await
+                .map_err(failed)?;
             if done.guards_held {
                 let unconfirmed = self.wait_for_members(done.txn_id).await;
-                return Ok(Response::new(ChangeAccessResponse { txn_id: done.txn_id, unconfirmed }));
+                return Ok(Response::new(ChangeAccessResponse {
+                    txn_id: done.txn_id,
+                    unconfirmed,
+                }));
             }
         }
     }
@@ -114,22 +158,34 @@ impl Auth for AuthService {
 impl AuthService {
     /// The policy after a linearizable read. The caller is checked after it was read, so by it or by a later one.
     async fn newest_policy(&self, caller: &Caller) -> Result<Arc<Policy>, Status> {
-        self.node.read(Consistency::Linearizable).await.map_err(failed)?;
+        self.node
+            .read(Consistency::Linearizable)
+            .await
+            .map_err(failed)?;
         let policy = self.access.policy().map_err(failed)?;
         caller.require(|_| Ok(())).map(|()| policy).map_err(failed)
     }
 
     async fn status_of(&self, member: &Member) -> Option<NodeStatus> {
         let answer = peer::status(&self.node.way_to(member), false, CONFIRM_LIMIT).await;
-        answer.ok()?.node.filter(|status| status.raft_id == member.raft_id)
+        answer
+            .ok()?
+            .node
+            .filter(|status| status.raft_id == member.raft_id)
     }
 
     /// A member that takes plain connections would be cut off, or would let them past access control.
     async fn check_all_require_tls(&self) -> Result<(), NodeError> {
         for member in self.node.members() {
-            let why = match self.status_of(&member).await.map(|status| status.security.unwrap_or_default().tls()) {
+            let why = match self
+                .status_of(&member)
+                .await
+                .map(|status| status.security.unwrap_or_default().tls())
+            {
                 Some(security::Tls::Required) => continue,
-                Some(_) => "takes connections without TLS; restart it with --certs and without --allow-plain",
+                Some(_) => {
+                    "takes connections without TLS; restart it with --certs and without --allow-plain"
+                }
                 None => "does not answer; start it with --certs, or remove it",
             };
             return Err(NodeError::Refused(format!(
@@ -149,8 +205,12 @@ impl AuthService {
             Some(())
         };
         let members = self.node.members();
-        let confirmed =
-            join_all(members.iter().map(|member| tokio::time::timeout(CONFIRM_LIMIT, confirm(member)))).await;
+        let confirmed = join_all(
+            members
+                .iter()
+                .map(|member| tokio::time::timeout(CONFIRM_LIMIT, confirm(member))),
+        )
+        .await;
         members
             .iter()
             .zip(confirmed)

@@ -47,16 +47,27 @@ impl Mender {
         if continues_held {
             self.held.extend_from_slice(received);
         }
-        let mut rest = if continues_held { &self.held[..] } else { received };
+        let mut rest = if continues_held {
+            &self.held[..]
+        } else {
+            received
+        };
         let mut in_place = 0;
         while !rest.is_empty() {
             let step = self.frames.next(rest).map_err(|Malformed| {
-                io::Error::new(io::ErrorKind::InvalidData, "a header block is malformed or too large")
+                io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "a header block is malformed or too large",
+                )
             })?;
-            let Some(Step { bytes, replacement }) = step else { break };
+            let Some(Step { bytes, replacement }) = step else {
+                break;
+            };
             match replacement {
                 Some(frame) => self.ready.extend(&frame),
-                None if continues_held || !self.ready.is_empty() => self.ready.extend(&rest[..bytes]),
+                None if continues_held || !self.ready.is_empty() => {
+                    self.ready.extend(&rest[..bytes])
+                }
                 None => in_place += bytes,
             }
             rest = &rest[bytes..];
@@ -92,7 +103,10 @@ struct Step {
 
 impl Step {
     fn pass(bytes: usize) -> Option<Step> {
-        Some(Step { bytes, replacement: None })
+        Some(Step {
+            bytes,
+            replacement: None,
+        })
     }
 }
 
@@ -135,13 +149,24 @@ impl Frames {
 
     /// `bytes` begin with the frame of `first`.
     fn header_block(&mut self, first: &Head, bytes: &[u8]) -> Result<Option<Step>, Malformed> {
-        let Some(length) = length_of_block_frames(first, bytes)? else { return Ok(None) };
+        let Some(length) = length_of_block_frames(first, bytes)? else {
+            return Ok(None);
+        };
         let block = block_in(first, &bytes[..length])?;
         let replacement = self.blocks.read(&block)?.map(|block| {
             let flags = first.flags & END_STREAM | END_HEADERS;
-            Head { payload_bytes: block.len(), kind: HEADERS, flags, stream: first.stream }.frame_with(&block)
+            Head {
+                payload_bytes: block.len(),
+                kind: HEADERS,
+                flags,
+                stream: first.stream,
+            }
+            .frame_with(&block)
         });
-        Ok(Some(Step { bytes: length, replacement }))
+        Ok(Some(Step {
+            bytes: length,
+            replacement,
+        }))
     }
 }
 
@@ -149,7 +174,9 @@ impl Frames {
 fn length_of_block_frames(first: &Head, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
     let mut length = 0;
     for number in 0..MAX_BLOCK_FRAMES {
-        let Some(head) = Head::parse(&bytes[length..]) else { return Ok(None) };
+        let Some(head) = Head::parse(&bytes[length..]) else {
+            return Ok(None);
+        };
         let belongs = number == 0 || head.kind == CONTINUATION && head.stream == first.stream;
         length += FRAME_HEADER_BYTES + head.payload_bytes;
         if !belongs || length > MAX_BLOCK_BYTES {
@@ -170,7 +197,10 @@ fn block_in<'a>(first: &Head, frames: &'a [u8]) -> Result<Cow<'a, [u8]>, Malform
     let (mut payload, mut rest) = frames[FRAME_HEADER_BYTES..].split_at(first.payload_bytes);
     if first.flags & PADDED != 0 {
         let padding_bytes = *payload.split_off_first().ok_or(Malformed)?;
-        let end = payload.len().checked_sub(padding_bytes.into()).ok_or(Malformed)?;
+        let end = payload
+            .len()
+            .checked_sub(padding_bytes.into())
+            .ok_or(Malformed)?;
         payload = &payload[..end];
     }
     if first.flags & PRIORITY != 0 {
@@ -194,16 +224,28 @@ struct Head {
 
 impl Head {
     fn parse(bytes: &[u8]) -> Option<Head> {
-        let &[high, middle, low, kind, flags, stream @ ..] = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let &[high, middle, low, kind, flags, stream @ ..] =
+            bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
         let payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
         // The highest bit is reserved.
         let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
-        Some(Head { payload_bytes, kind, flags, stream })
+        Some(Head {
+            payload_bytes,
+            kind,
+            flags,
+            stream,
+        })
     }
 
     fn frame_with(&self, payload: &[u8]) -> Vec<u8> {
         let length = (self.payload_bytes as u32).to_be_bytes();
-        [&length[1..], &[self.kind, self.flags], &self.stream.to_be_bytes(), payload].concat()
+        [
+            &length[1..],
+            &[self.kind, self.flags],
+            &self.stream.to_be_bytes(),
+            payload,
+        ]
+        .concat()
     }
 }
 

@@ -10,11 +10,24 @@ use super::*;
 const SETTINGS: u8 = 0x4;
 /// `:method: POST`, `:scheme: http` and `:path: /`, from the static table.
 const START: &[u8] = &[0x83, 0x86, 0x84];
-const UNUSABLE: [&[u8]; 7] =
-    [b"", b"http://a:1", b"#initially=[a:1;b:2]", b"a:1,b:2", b"a%2Cb", b"/run/etcd.sock", b"\xff \0"];
+const UNUSABLE: [&[u8]; 7] = [
+    b"",
+    b"http://a:1",
+    b"#initially=[a:1;b:2]",
+    b"a:1,b:2",
+    b"a%2Cb",
+    b"/run/etcd.sock",
+    b"\xff \0",
+];
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    Head { payload_bytes: payload.len(), kind, flags, stream }.frame_with(payload)
+    Head {
+        payload_bytes: payload.len(),
+        kind,
+        flags,
+        stream,
+    }
+    .frame_with(payload)
 }
 
 fn string(text: &[u8], is_coded: bool) -> Vec<u8> {
@@ -31,14 +44,24 @@ fn string(text: &[u8], is_coded: bool) -> Vec<u8> {
 
 /// A field with a new name, which the table stores.
 fn stored(name: &str, value: &[u8], is_coded: bool) -> Vec<u8> {
-    [vec![0x40], string(name.as_bytes(), is_coded), string(value, is_coded)].concat()
+    [
+        vec![0x40],
+        string(name.as_bytes(), is_coded),
+        string(value, is_coded),
+    ]
+    .concat()
 }
 
 /// A connection with one request for each of these lists of further fields.
 fn connection(requests: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
     for (stream, fields) in (1..).step_by(2).zip(requests) {
-        bytes.extend(frame(HEADERS, END_HEADERS | END_STREAM, stream, &[START, fields].concat()));
+        bytes.extend(frame(
+            HEADERS,
+            END_HEADERS | END_STREAM,
+            stream,
+            &[START, fields].concat(),
+        ));
     }
     bytes
 }
@@ -63,7 +86,11 @@ fn filtered(bytes: &[u8], read_bytes: usize) -> io::Result<Vec<u8>> {
 async fn accepted(bytes: &[u8], count: usize) -> Vec<String> {
     let output = filtered(bytes, bytes.len()).unwrap();
     for read_bytes in [1, 7, 40] {
-        assert_eq!(filtered(bytes, read_bytes).unwrap(), output, "in reads of {read_bytes} bytes");
+        assert_eq!(
+            filtered(bytes, read_bytes).unwrap(),
+            output,
+            "in reads of {read_bytes} bytes"
+        );
     }
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(&output).await.unwrap();
@@ -72,8 +99,14 @@ async fn accepted(bytes: &[u8], count: usize) -> Vec<String> {
     while seen.len() < count {
         let next = tokio::time::timeout(Duration::from_secs(30), server.accept()).await;
         let (request, _) = next.expect("the request is not reset").unwrap().unwrap();
-        let authority = request.uri().authority().map_or("-", |authority| authority.as_str());
-        let mark = request.headers().get("mark").map_or("-", |mark| mark.to_str().unwrap());
+        let authority = request
+            .uri()
+            .authority()
+            .map_or("-", |authority| authority.as_str());
+        let mark = request
+            .headers()
+            .get("mark")
+            .map_or("-", |mark| mark.to_str().unwrap());
         seen.push(format!("{authority} {mark}"));
     }
     seen
@@ -84,12 +117,25 @@ async fn an_unusable_authority_is_left_out_in_every_encoding() {
     for value in UNUSABLE {
         for is_coded in [false, true] {
             // Stored, not stored and never stored, each with the name from the static table and spelled out.
-            let names = [0x40, 0x00, 0x10]
-                .into_iter()
-                .flat_map(|kind| [vec![kind | 1], [vec![kind], string(b":authority", is_coded)].concat()]);
+            let names = [0x40, 0x00, 0x10].into_iter().flat_map(|kind| {
+                [
+                    vec![kind | 1],
+                    [vec![kind], string(b":authority", is_coded)].concat(),
+                ]
+            });
             for name in names {
-                let fields = [name, string(value, is_coded), stored("mark", b"m", is_coded)].concat();
-                assert_eq!(accepted(&connection(&[fields]), 1).await, ["- m"], "{}", value.escape_ascii());
+                let fields = [
+                    name,
+                    string(value, is_coded),
+                    stored("mark", b"m", is_coded),
+                ]
+                .concat();
+                assert_eq!(
+                    accepted(&connection(&[fields]), 1).await,
+                    ["- m"],
+                    "{}",
+                    value.escape_ascii()
+                );
             }
         }
     }
@@ -101,16 +147,31 @@ async fn later_requests_still_find_the_fields_in_the_table() {
     let from_table = |place: u8| INDEXED_FIRST + place;
     const INDEXED_FIRST: u8 = 0x80 + 62;
     let requests = [
-        [stored(":authority", b"good:1", true), stored("mark", b"first", true)].concat(),
+        [
+            stored(":authority", b"good:1", true),
+            stored("mark", b"first", true),
+        ]
+        .concat(),
         // Its name is that of the second entry.
         [vec![0x7F, 0], string(b"a:1,b:2", true), vec![from_table(1)]].concat(),
         vec![from_table(2), from_table(1)],
         [vec![from_table(0)], stored("mark", b"second", false)].concat(),
         // It is larger than the table, and so empties it.
-        [stored(":authority", &[b'/'; 5000], true), stored("mark", b"third", true)].concat(),
+        [
+            stored(":authority", &[b'/'; 5000], true),
+            stored("mark", b"third", true),
+        ]
+        .concat(),
         vec![from_table(0)],
     ];
-    let expected = ["good:1 first", "- first", "good:1 first", "- second", "- third", "- third"];
+    let expected = [
+        "good:1 first",
+        "- first",
+        "good:1 first",
+        "- second",
+        "- third",
+        "- third",
+    ];
     assert_eq!(accepted(&connection(&requests), 6).await, expected);
     let evicted = [&requests[..], &[vec![from_table(1)]]].concat();
     assert!(filtered(&connection(&evicted), 100).is_err());
@@ -118,12 +179,22 @@ async fn later_requests_still_find_the_fields_in_the_table() {
 
 #[tokio::test]
 async fn a_block_may_have_padding_a_priority_and_continuations() {
-    let block = [START, &stored(":authority", b"http://a:1", true), &stored("mark", b"m", true)].concat();
+    let block = [
+        START,
+        &stored(":authority", b"http://a:1", true),
+        &stored("mark", b"m", true),
+    ]
+    .concat();
     let (first, second) = block.split_at(8);
     let payload = [&[3][..], &[0; PRIORITY_BYTES], first, &[0; 3]].concat();
-    let frames =
-        [frame(HEADERS, PADDED | PRIORITY | END_STREAM, 1, &payload), frame(CONTINUATION, END_HEADERS, 1, second)];
-    assert_eq!(accepted(&[connection(&[]), frames.concat()].concat(), 1).await, ["- m"]);
+    let frames = [
+        frame(HEADERS, PADDED | PRIORITY | END_STREAM, 1, &payload),
+        frame(CONTINUATION, END_HEADERS, 1, second),
+    ];
+    assert_eq!(
+        accepted(&[connection(&[]), frames.concat()].concat(), 1).await,
+        ["- m"]
+    );
 }
 
 #[test]
@@ -131,7 +202,10 @@ fn other_connections_pass_unchanged() {
     let mut usual = connection(&[stored(":authority", b"[::1]:2379", true), vec![0x80 + 62]]);
     // Data that looks like a frame.
     usual.extend(frame(0, 0, 1, &frame(HEADERS, END_HEADERS, 1, &[0x81])));
-    for bytes in [&usual[..], b"POST /v3/kv/put HTTP/1.1\r\nhost: a:1,b:2\r\n\r\n"] {
+    for bytes in [
+        &usual[..],
+        b"POST /v3/kv/put HTTP/1.1\r\nhost: a:1,b:2\r\n\r\n",
+    ] {
         for read_bytes in [1, 10, 1000] {
             assert_eq!(filtered(bytes, read_bytes).unwrap(), bytes);
         }
@@ -143,17 +217,35 @@ fn every_pair_of_bytes_is_decoded_from_the_huffman_code() {
     for pair in (0..=u16::MAX).map(u16::to_be_bytes) {
         let block = [vec![0x41], string(&pair, true)].concat();
         let is_left_out = Blocks::default().read(&block).unwrap().is_some();
-        assert_eq!(is_left_out, hyper::http::uri::Authority::try_from(&pair[..]).is_err(), "{pair:?}");
+        assert_eq!(
+            is_left_out,
+            hyper::http::uri::Authority::try_from(&pair[..]).is_err(),
+            "{pair:?}"
+        );
     }
 }
 
 #[test]
 fn memory_is_bounded() {
-    let announced = Head { payload_bytes: MAX_BLOCK_BYTES, kind: HEADERS, flags: 0, stream: 1 }.frame_with(&[]);
+    let announced = Head {
+        payload_bytes: MAX_BLOCK_BYTES,
+        kind: HEADERS,
+        flags: 0,
+        stream: 1,
+    }
+    .frame_with(&[]);
     assert!(filtered(&[connection(&[]), announced].concat(), 100).is_err());
-    let endless = [frame(HEADERS, 0, 1, START), frame(CONTINUATION, 0, 1, &[]).repeat(MAX_BLOCK_FRAMES)];
+    let endless = [
+        frame(HEADERS, 0, 1, START),
+        frame(CONTINUATION, 0, 1, &[]).repeat(MAX_BLOCK_FRAMES),
+    ];
     assert!(filtered(&[connection(&[]), endless.concat()].concat(), 100).is_err());
-    let inflating = [vec![0x81], stored("mark", &[b'x'; 4000], false), vec![0x80 + 62; 100]].concat();
+    let inflating = [
+        vec![0x81],
+        stored("mark", &[b'x'; 4000], false),
+        vec![0x80 + 62; 100],
+    ]
+    .concat();
     assert!(filtered(&connection(&[inflating]), 100).is_err());
 }
 

@@ -10,8 +10,8 @@ use calamus_engine::replica::Engine;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::backup_server::Backup;
 use calamus_proto::v1::{
-    BackupEvent, BackupStatusRequest, BackupStatusResponse, BackupStreamRequest, BackupTarget, ListBackupsRequest,
-    ListBackupsResponse, RunBackupRequest,
+    BackupEvent, BackupStatusRequest, BackupStatusResponse, BackupStreamRequest, BackupTarget,
+    ListBackupsRequest, ListBackupsResponse, RunBackupRequest,
 };
 use calamus_replication::Node;
 use tokio::sync::mpsc;
@@ -48,16 +48,32 @@ pub struct BackupService {
 impl BackupService {
     /// Creates the service for `node`.
     pub fn new(node: Node, targets: CurrentTargets, runs: Runs) -> BackupService {
-        BackupService { node, targets, runs, listings: Listings::default() }
+        BackupService {
+            node,
+            targets,
+            runs,
+            listings: Listings::default(),
+        }
     }
 
     async fn status_of(&self, targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
-        let mut target = BackupTarget { name: name.to_owned(), url: place.to_string(), ..BackupTarget::default() };
-        match self.listings.list_unless_silent(targets, name, STATUS_PATIENCE).await {
+        let mut target = BackupTarget {
+            name: name.to_owned(),
+            url: place.to_string(),
+            ..BackupTarget::default()
+        };
+        match self
+            .listings
+            .list_unless_silent(targets, name, STATUS_PATIENCE)
+            .await
+        {
             Some(Ok(catalog)) => {
                 target.newest = describe::newest(&catalog);
                 let age = |as_of| clock::age(as_of, clock::now_micros()).map(|age| age.as_secs());
-                target.age_seconds = target.newest.as_ref().and_then(|newest| age(newest.as_of_micros));
+                target.age_seconds = target
+                    .newest
+                    .as_ref()
+                    .and_then(|newest| age(newest.as_of_micros));
                 target.problems = catalog.problems.len() as u64;
             }
             Some(Err(error)) => target.error = error.to_string(),
@@ -77,35 +93,70 @@ impl Backup for BackupService {
     type RunStream = ReceiverStream<Result<BackupEvent, Status>>;
     type StreamStream = SeedStream;
 
-    async fn run(&self, request: Request<RunBackupRequest>) -> Result<Response<Self::RunStream>, Status> {
-        Caller::of(&request).about(|| format!("{:?} to {:?}", request.get_ref().kind(), request.get_ref().target));
+    async fn run(
+        &self,
+        request: Request<RunBackupRequest>,
+    ) -> Result<Response<Self::RunStream>, Status> {
+        Caller::of(&request).about(|| {
+            format!(
+                "{:?} to {:?}",
+                request.get_ref().kind(),
+                request.get_ref().target
+            )
+        });
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
         let (engine, targets) = (self.node.engine().clone(), self.targets.borrow().clone());
-        let place = targets.place(&request.target).map_err(|error| of_run_error(&error))?;
+        let place = targets
+            .place(&request.target)
+            .map_err(|error| of_run_error(&error))?;
         let client = sender.clone();
-        let begun = self.runs.begin_in(&request.target, place, request.kind(), move || client.is_closed());
+        let begun = self
+            .runs
+            .begin_in(&request.target, place, request.kind(), move || {
+                client.is_closed()
+            });
         let run = begun.map_err(|error| of_run_error(&error))?;
         tokio::task::spawn_blocking(move || serve_run(run, &engine, &targets, &request, &sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
-    async fn list(&self, request: Request<ListBackupsRequest>) -> Result<Response<ListBackupsResponse>, Status> {
+    async fn list(
+        &self,
+        request: Request<ListBackupsRequest>,
+    ) -> Result<Response<ListBackupsResponse>, Status> {
         Caller::of(&request).about(|| request.get_ref().target.clone());
         let (targets, target) = (self.targets.borrow().clone(), request.into_inner().target);
-        let catalog = self.listings.list(&targets, &target).await.map_err(|error| of_run_error(&error))?;
+        let catalog = self
+            .listings
+            .list(&targets, &target)
+            .await
+            .map_err(|error| of_run_error(&error))?;
         Ok(Response::new(describe::catalog(&catalog)))
     }
 
-    async fn status(&self, _: Request<BackupStatusRequest>) -> Result<Response<BackupStatusResponse>, Status> {
+    async fn status(
+        &self,
+        _: Request<BackupStatusRequest>,
+    ) -> Result<Response<BackupStatusResponse>, Status> {
         let targets = self.targets.borrow().clone();
-        let statuses = targets.iter().map(|(name, place)| self.status_of(&targets, name, place));
+        let statuses = targets
+            .iter()
+            .map(|(name, place)| self.status_of(&targets, name, place));
         let targets = futures::future::join_all(statuses).await;
         let (running, last) = (self.runs.now(), self.runs.last());
-        Ok(Response::new(BackupStatusResponse { node: self.node.engine().identity().name, targets, running, last }))
+        Ok(Response::new(BackupStatusResponse {
+            node: self.node.engine().identity().name,
+            targets,
+            running,
+            last,
+        }))
     }
 
-    async fn stream(&self, request: Request<BackupStreamRequest>) -> Result<Response<SeedStream>, Status> {
+    async fn stream(
+        &self,
+        request: Request<BackupStreamRequest>,
+    ) -> Result<Response<SeedStream>, Status> {
         let stream = seed_stream::start(self.node.engine().clone(), request.into_inner());
         Ok(Response::new(stream.map_err(|error| of_run_error(&error))?))
     }
@@ -125,7 +176,11 @@ fn serve_run(
         0 => FOLLOW_EVERY,
         millis => Duration::from_millis(millis.into()),
     };
-    info!(backup_target = target, kind = kind.as_str_name(), "backup started");
+    info!(
+        backup_target = target,
+        kind = kind.as_str_name(),
+        "backup started"
+    );
     let mut last_progress: Option<Instant> = None;
     let mut notify = |event: Event| {
         let droppable = matches!(event, Event::Progress(_) | Event::Saved(_));
@@ -137,10 +192,15 @@ fn serve_run(
         }
         let event = Ok(BackupEvent { event: Some(event) });
         // The run itself notices a disconnected client.
-        let _ = if droppable { sender.try_send(event).is_ok() } else { sender.blocking_send(event).is_ok() };
+        let _ = if droppable {
+            sender.try_send(event).is_ok()
+        } else {
+            sender.blocking_send(event).is_ok()
+        };
     };
-    let ended =
-        targets.open(target, limit).and_then(|backups| work(&mut run, engine, &backups, kind, every, &mut notify));
+    let ended = targets
+        .open(target, limit)
+        .and_then(|backups| work(&mut run, engine, &backups, kind, every, &mut notify));
     match ended {
         Ok(()) => info!(backup_target = target, "backup finished"),
         Err(error) => {

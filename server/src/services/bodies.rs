@@ -56,8 +56,17 @@ impl Admitted {
         }
         let account = std::mem::take(&mut self.account);
         // The answer to a call of the JSON gateway is counted when it leaves the node, as JSON.
-        let outflow = if is_counted && !account.is_translated() { Outflow::new(account) } else { Outflow::default() };
-        response.map(|body| ResponseBody { body, outflow, admitted: Some(self), changed: None })
+        let outflow = if is_counted && !account.is_translated() {
+            Outflow::new(account)
+        } else {
+            Outflow::default()
+        };
+        response.map(|body| ResponseBody {
+            body,
+            outflow,
+            admitted: Some(self),
+            changed: None,
+        })
     }
 
     /// Tells the timer how the call has ended, if these headers or trailers say so.
@@ -70,28 +79,39 @@ impl Admitted {
     }
 
     fn finish(&self, status: Option<Status>) {
-        self.caller
-            .finish(status.filter(|status| status.code() != Code::Ok).map(error_of).as_ref().map_or(Ok(()), Err));
+        self.caller.finish(
+            status
+                .filter(|status| status.code() != Code::Ok)
+                .map(error_of)
+                .as_ref()
+                .map_or(Ok(()), Err),
+        );
     }
 
     /// Checks and counts a message that is about to be sent, and returns its first slice.
     fn pass(&self, message: Bytes, outflow: &mut Outflow) -> Result<Bytes, Status> {
         if self.call.is_read {
-            self.caller.check_again().map_err(|error| of_txn_error(&error))?;
+            self.caller
+                .check_again()
+                .map_err(|error| of_txn_error(&error))?;
         }
         if let Some(timer) = &self.timer {
             timer.count_sent(message.len());
         }
         // The answer to a write must not be lost, and a stream goes at its client's pace.
         let may_refuse = self.call.is_read && !self.call.is_stream;
-        outflow.begin(message, may_refuse).map_err(|shortage| refusal(shortage, Some(self.call), &self.caller))
+        outflow
+            .begin(message, may_refuse)
+            .map_err(|shortage| refusal(shortage, Some(self.call), &self.caller))
     }
 }
 
 /// The status for a call that gets no memory. `call` is `None` for a request of etcd's API over HTTP.
 fn refusal(shortage: Shortage, call: Option<&Call>, caller: &Caller) -> Status {
     match call {
-        Some(call) if call.need != Need::Etcd => of_txn_error(&caller.refuse(memory::error_of(shortage))),
+        Some(call) if call.need != Need::Etcd => {
+            of_txn_error(&caller.refuse(memory::error_of(shortage)))
+        }
         _ => calamus_etcd::status_of_shortage(shortage, call.is_some_and(|call| call.is_read)),
     }
 }
@@ -105,9 +125,15 @@ impl Drop for Admitted {
 }
 
 fn error_of(status: Status) -> TxnError {
-    let encoded = status.metadata().get_bin(ERROR_DETAIL_METADATA).and_then(|value| value.to_bytes().ok());
+    let encoded = status
+        .metadata()
+        .get_bin(ERROR_DETAIL_METADATA)
+        .and_then(|value| value.to_bytes().ok());
     let detail = encoded.and_then(|bytes| ErrorDetail::decode(bytes).ok());
-    detail.map_or_else(|| TxnError::invalid(reason::OTHER, ""), TxnError::from_detail)
+    detail.map_or_else(
+        || TxnError::invalid(reason::OTHER, ""),
+        TxnError::from_detail,
+    )
 }
 
 /// Fails as soon as its client has too many bytes waiting, if the node has no memory for it, or if the caller has held it
@@ -123,14 +149,32 @@ pub struct RequestBody {
 
 impl RequestBody {
     pub fn of_call(body: Body, admitted: &Admitted) -> RequestBody {
-        let Admitted { call, caller, ticket, account, .. } = admitted;
+        let Admitted {
+            call,
+            caller,
+            ticket,
+            account,
+            ..
+        } = admitted;
         let incoming = Incoming::of_call(account.clone(), call.path);
-        RequestBody { body, call: Some(call), ticket: ticket.clone(), caller: caller.clone(), incoming }
+        RequestBody {
+            body,
+            call: Some(call),
+            ticket: ticket.clone(),
+            caller: caller.clone(),
+            incoming,
+        }
     }
 
     pub fn of_json(body: Body, ticket: Arc<Ticket>, account: Account) -> RequestBody {
         let incoming = Incoming::of_json(account);
-        RequestBody { body, call: None, ticket: Some(ticket), caller: Caller::default(), incoming }
+        RequestBody {
+            body,
+            call: None,
+            ticket: Some(ticket),
+            caller: Caller::default(),
+            incoming,
+        }
     }
 }
 
@@ -138,7 +182,10 @@ impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if !self.incoming.has_data() {
             let polled = Pin::new(&mut self.body).poll_frame(cx)?;
             self.incoming.set_starved(polled.is_pending());
@@ -146,15 +193,19 @@ impl HttpBody for RequestBody {
                 Some(Ok(data)) => self.incoming.push(data),
                 end => {
                     self.incoming.finish();
-                    self.caller.check_privilege().map_err(|error| of_txn_error(&error))?;
+                    self.caller
+                        .check_privilege()
+                        .map_err(|error| of_txn_error(&error))?;
                     return Poll::Ready(end.and_then(Result::err).map(Ok));
                 }
             }
         }
-        let data =
-            ready!(self.incoming.poll_data(cx)).map_err(|shortage| refusal(shortage, self.call, &self.caller))?;
+        let data = ready!(self.incoming.poll_data(cx))
+            .map_err(|shortage| refusal(shortage, self.call, &self.caller))?;
         if let Some(ticket) = &self.ticket {
-            ticket.receive(data.len()).map_err(|error| of_txn_error(&self.caller.refuse(error)))?;
+            ticket
+                .receive(data.len())
+                .map_err(|error| of_txn_error(&self.caller.refuse(error)))?;
         }
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
@@ -175,14 +226,21 @@ pub struct ResponseBody {
 
 impl From<Body> for ResponseBody {
     fn from(body: Body) -> ResponseBody {
-        ResponseBody { body, ..ResponseBody::default() }
+        ResponseBody {
+            body,
+            ..ResponseBody::default()
+        }
     }
 }
 
 impl ResponseBody {
     /// The body of an answer in JSON.
     pub fn of_json(body: Body, account: Account) -> ResponseBody {
-        ResponseBody { body, outflow: Outflow::new(account), ..ResponseBody::default() }
+        ResponseBody {
+            body,
+            outflow: Outflow::new(account),
+            ..ResponseBody::default()
+        }
     }
 }
 
@@ -190,8 +248,16 @@ impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { body, outflow, admitted, changed } = self.get_mut();
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self {
+            body,
+            outflow,
+            admitted,
+            changed,
+        } = self.get_mut();
         if let Some(slice) = outflow.next_slice() {
             return Poll::Ready(Some(Ok(Frame::data(slice))));
         }
@@ -203,9 +269,13 @@ impl HttpBody for ResponseBody {
         // Trailers may follow any data frame. Only those of etcd's watches hold parts of messages, and its clients resume.
         let passed = match polled {
             Poll::Ready(Some(frame)) => match frame.into_data() {
-                Ok(message) => admitted.pass(message, outflow).map(|slice| Poll::Ready(Some(Ok(Frame::data(slice))))),
+                Ok(message) => admitted
+                    .pass(message, outflow)
+                    .map(|slice| Poll::Ready(Some(Ok(Frame::data(slice))))),
                 Err(trailers) => {
-                    trailers.trailers_ref().inspect(|trailers| admitted.note_status(trailers));
+                    trailers
+                        .trailers_ref()
+                        .inspect(|trailers| admitted.note_status(trailers));
                     if admitted.call.is_audited {
                         admitted.finish(trailers.trailers_ref().and_then(Status::from_header_map));
                     }
@@ -215,7 +285,9 @@ impl HttpBody for ResponseBody {
             Poll::Ready(None) => Ok(Poll::Ready(None)),
             Poll::Pending if admitted.call.is_read && admitted.call.is_stream => {
                 let checked = admitted.caller.poll_again(changed, cx);
-                checked.map(|()| Poll::Pending).map_err(|error| of_txn_error(&error))
+                checked
+                    .map(|()| Poll::Pending)
+                    .map_err(|error| of_txn_error(&error))
             }
             Poll::Pending => Ok(Poll::Pending),
         };
@@ -234,6 +306,7 @@ impl HttpBody for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         let (hint, rest) = (self.body.size_hint(), self.outflow.rest_bytes() as u64);
-        hint.exact().map_or_else(SizeHint::new, |bytes| SizeHint::with_exact(bytes + rest))
+        hint.exact()
+            .map_or_else(SizeHint::new, |bytes| SizeHint::with_exact(bytes + rest))
     }
 }

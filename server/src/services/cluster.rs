@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use calamus_proto::v1::cluster_server::Cluster;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus, ObserveRequest,
-    Privilege, PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest,
-    SeedFromResponse, StatusRequest, StatusResponse, TransferRequest, TransferResponse,
+    AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus,
+    ObserveRequest, Privilege, PromoteRequest, Quorum, RemoveRequest, RemoveResponse,
+    ReplaceRequest, Role, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
+    TransferRequest, TransferResponse,
 };
 use calamus_proto::{CLUSTER_METADATA, ERROR_DETAIL_METADATA};
 use calamus_replication::cluster::membership::is_unstarted;
@@ -80,7 +81,10 @@ async fn replaced(node: &Node, leader: &calamus_replication::LeaderInfo) -> Stat
     const GRACE: Duration = Duration::from_secs(2);
     node.superseded(leader.term).await;
     tokio::time::sleep(GRACE).await;
-    let text = format!("{} has not answered, and another node leads now; the change may have been made", leader.name);
+    let text = format!(
+        "{} has not answered, and another node leads now; the change may have been made",
+        leader.name
+    );
     of_txn_error(&TxnError::unknown(reason::LEADER_LOST, text))
 }
 
@@ -95,9 +99,15 @@ fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
 fn check_own_name(request: &Request<AddRequest>) -> Result<(), Status> {
     let (caller, wanted) = (described(request), &request.get_ref().name);
     match caller.who() {
-        Who::Node(Some(name)) if **name != *wanted && !request.metadata().contains_key(FORWARDED_METADATA) => {
-            let text = format!("the certificate of the node {name:?} does not speak for the node {wanted:?}");
-            Err(of_txn_error(&caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text))))
+        Who::Node(Some(name))
+            if **name != *wanted && !request.metadata().contains_key(FORWARDED_METADATA) =>
+        {
+            let text = format!(
+                "the certificate of the node {name:?} does not speak for the node {wanted:?}"
+            );
+            Err(of_txn_error(
+                &caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text)),
+            ))
         }
         _ => Ok(()),
     }
@@ -105,7 +115,17 @@ fn check_own_name(request: &Request<AddRequest>) -> Result<(), Status> {
 
 /// The part of a status that a client needs to find a working node.
 fn for_routing(status: NodeStatus) -> NodeStatus {
-    let NodeStatus { name, raft_id, address, role, term, leader, leader_address, cluster_id, .. } = status;
+    let NodeStatus {
+        name,
+        raft_id,
+        address,
+        role,
+        term,
+        leader,
+        leader_address,
+        cluster_id,
+        ..
+    } = status;
     let (voter, unreachable, working) = (status.voter, status.unreachable, status.working);
     NodeStatus {
         name,
@@ -125,8 +145,14 @@ fn for_routing(status: NodeStatus) -> NodeStatus {
 
 /// The connection to the leader failed, so the call was never sent.
 fn leader_unreachable(leader: &str, error: &Status) -> Status {
-    let message = format!("the leader at {leader} cannot be reached: {}", error.message());
-    with_detail(Code::Unavailable, TxnError::not_committed(reason::UNREACHABLE, message).to_detail())
+    let message = format!(
+        "the leader at {leader} cannot be reached: {}",
+        error.message()
+    );
+    with_detail(
+        Code::Unavailable,
+        TxnError::not_committed(reason::UNREACHABLE, message).to_detail(),
+    )
 }
 
 /// Passes on the leader's own error. Any other error means that the response was lost and the outcome is unknown.
@@ -134,16 +160,33 @@ fn forward_failed(leader: &str, error: Status) -> Status {
     if error.metadata().get_bin(ERROR_DETAIL_METADATA).is_some() {
         return error;
     }
-    let message = format!("the leader at {leader} was asked, and its answer was lost: {}", error.message());
-    with_detail(Code::Unknown, TxnError::unknown(reason::LEADER_LOST, message).to_detail())
+    let message = format!(
+        "the leader at {leader} was asked, and its answer was lost: {}",
+        error.message()
+    );
+    with_detail(
+        Code::Unknown,
+        TxnError::unknown(reason::LEADER_LOST, message).to_detail(),
+    )
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let _survey = if request.get_ref().all_nodes { SURVEYS.acquire().await.ok() } else { None };
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        let _survey = if request.get_ref().all_nodes {
+            SURVEYS.acquire().await.ok()
+        } else {
+            None
+        };
         let backup_care = schedule::care::all(self.node.engine(), &self.targets.borrow());
-        let node = NodeStatus { security: Some(self.access.status()), backup_care, ..self.node.status() };
+        let node = NodeStatus {
+            security: Some(self.access.status()),
+            backup_care,
+            ..self.node.status()
+        };
         let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
         let members = match request.get_ref().all_nodes {
             false => Vec::new(),
@@ -154,13 +197,26 @@ impl Cluster for ClusterService {
         };
         let backups = schedule::record::all(&self.node).await;
         let quorum = quorum_of(&members);
-        let sees_all =
-            Caller::of(&request).with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()));
+        let sees_all = Caller::of(&request)
+            .with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()));
         if !sees_all.map_err(|error| of_txn_error(&error))? {
-            let (node, members) = (Some(for_routing(node)), members.into_iter().map(for_routing).collect());
-            return Ok(Response::new(StatusResponse { node, members, backups: Vec::new(), quorum }));
+            let (node, members) = (
+                Some(for_routing(node)),
+                members.into_iter().map(for_routing).collect(),
+            );
+            return Ok(Response::new(StatusResponse {
+                node,
+                members,
+                backups: Vec::new(),
+                quorum,
+            }));
         }
-        Ok(Response::new(StatusResponse { node: Some(node), members, backups, quorum }))
+        Ok(Response::new(StatusResponse {
+            node: Some(node),
+            members,
+            backups,
+            quorum,
+        }))
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
@@ -168,34 +224,61 @@ impl Cluster for ClusterService {
         on_leader!(self, request, add)
     }
 
-    async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
+    async fn remove(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> Result<Response<RemoveResponse>, Status> {
         on_leader!(self, request, remove)
     }
 
-    async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn promote(
+        &self,
+        request: Request<PromoteRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         on_leader!(self, request, promote)
     }
 
-    async fn observe(&self, request: Request<ObserveRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         on_leader!(self, request, observe)
     }
 
-    async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn replace(
+        &self,
+        request: Request<ReplaceRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         on_leader!(self, request, replace)
     }
 
-    async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<TransferResponse>, Status> {
+    async fn transfer(
+        &self,
+        request: Request<TransferRequest>,
+    ) -> Result<Response<TransferResponse>, Status> {
         on_leader!(self, request, transfer)
     }
 
-    async fn freeze(&self, request: Request<FreezeRequest>) -> Result<Response<FreezeResponse>, Status> {
+    async fn freeze(
+        &self,
+        request: Request<FreezeRequest>,
+    ) -> Result<Response<FreezeResponse>, Status> {
         described(&request);
-        Ok(Response::new(self.node.freeze(request.into_inner().frozen).await))
+        Ok(Response::new(
+            self.node.freeze(request.into_inner().frozen).await,
+        ))
     }
 
-    async fn seed_from(&self, request: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
+    async fn seed_from(
+        &self,
+        request: Request<SeedFromRequest>,
+    ) -> Result<Response<SeedFromResponse>, Status> {
         described(&request);
-        let wish: PreferredSource = request.into_inner().from.parse().map_err(Status::invalid_argument)?;
+        let wish: PreferredSource = request
+            .into_inner()
+            .from
+            .parse()
+            .map_err(Status::invalid_argument)?;
         if let PreferredSource::Place(place) = &wish {
             return Err(Status::invalid_argument(format!(
                 "{place} is a location: use backup:TARGET with a target from this node's configuration, or pass it to \
@@ -205,7 +288,9 @@ impl Cluster for ClusterService {
         let (node, wishes) = (self.node.clone(), self.wishes.clone());
         // This writes a file, so it must not run on a worker thread.
         let taken = tokio::task::spawn_blocking(move || wishes.take(&node, &wish)).await;
-        taken.map_err(|panic| Status::internal(panic.to_string()))?.map_err(Status::failed_precondition)?;
+        taken
+            .map_err(|panic| Status::internal(panic.to_string()))?
+            .map_err(Status::failed_precondition)?;
         Ok(Response::new(SeedFromResponse {}))
     }
 }
@@ -218,18 +303,33 @@ impl ClusterService {
             let host = host.clone();
             tokio::time::timeout(2 * STATUS_TIMEOUT, async move {
                 let request = peer::mark_forwarded(StatusRequest { all_nodes: true });
-                let answer = peer::connect(&host, STATUS_TIMEOUT).await.ok()?.status(request).await.ok()?.into_inner();
+                let answer = peer::connect(&host, STATUS_TIMEOUT)
+                    .await
+                    .ok()?
+                    .status(request)
+                    .await
+                    .ok()?
+                    .into_inner();
                 (answer.node?.cluster_id == own.cluster_id).then_some(answer.members)
             })
         };
         let answers = futures::future::join_all(self.node.members_at().iter().map(ask)).await;
-        answers.into_iter().flatten().flatten().max_by_key(Vec::len).unwrap_or_default()
+        answers
+            .into_iter()
+            .flatten()
+            .flatten()
+            .max_by_key(Vec::len)
+            .unwrap_or_default()
     }
 
     /// Fetches the status of every member, sorted by name. `own` is the status of this node.
     async fn all(&self, own: &NodeStatus) -> Vec<NodeStatus> {
         let asked = self.node.members().into_iter().map(|member| async {
-            if member.raft_id == own.raft_id { own.clone() } else { ask(&self.node, member).await }
+            if member.raft_id == own.raft_id {
+                own.clone()
+            } else {
+                ask(&self.node, member).await
+            }
         });
         let mut all = futures::future::join_all(asked).await;
         all.sort_by(|a, b| (&a.name, a.raft_id).cmp(&(&b.name, b.raft_id)));
@@ -239,7 +339,9 @@ impl ClusterService {
 
 /// Computes how many more failures the quorum tolerates; `None` if `members` contains no voter.
 fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
-    let led = members.iter().any(|node| node.role() == Role::Leader && !node.unreachable);
+    let led = members
+        .iter()
+        .any(|node| node.role() == Role::Leader && !node.unreachable);
     let voters: Vec<_> = members.iter().filter(|node| node.voter).collect();
     let count = |voters: usize| i32::try_from(voters).unwrap_or(i32::MAX);
     let answer = voters.iter().filter(|node| !node.unreachable).count();
@@ -256,7 +358,9 @@ fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
 fn works(node: &NodeStatus, led: bool) -> bool {
     const IDLE: [&str; 3] = ["stopped", "seeding", "waits"];
     // Version 0.1.0 reports this only in the state text.
-    let able = node.working.unwrap_or_else(|| !IDLE.iter().any(|word| node.state.starts_with(word)));
+    let able = node
+        .working
+        .unwrap_or_else(|| !IDLE.iter().any(|word| node.state.starts_with(word)));
     let cut_off = led && node.role() != Role::Leader && node.leader.is_empty();
     able && !node.unreachable && !cut_off
 }
@@ -269,10 +373,18 @@ async fn ask(node: &Node, member: Member) -> NodeStatus {
         peer::status(&node.way_to(&member), false, STATUS_TIMEOUT).await
     };
     let state = match answer {
-        Ok(StatusResponse { node: Some(node), .. }) if node.raft_id == member.raft_id => {
-            return NodeStatus { voter: member.voter, aim: member.aim, ..node };
+        Ok(StatusResponse {
+            node: Some(node), ..
+        }) if node.raft_id == member.raft_id => {
+            return NodeStatus {
+                voter: member.voter,
+                aim: member.aim,
+                ..node
+            };
         }
-        Ok(StatusResponse { node: Some(node), .. }) => format!("another node answers there: {}", node.name),
+        Ok(StatusResponse {
+            node: Some(node), ..
+        }) => format!("another node answers there: {}", node.name),
         Ok(_) => "an empty response".to_owned(),
         Err(error) => error.message().to_owned(),
     };
@@ -296,12 +408,22 @@ mod tests {
 
     #[test]
     fn the_quorum_is_counted_in_voters_that_answer() {
-        let node = |voter, unreachable| NodeStatus { voter, unreachable, ..NodeStatus::default() };
+        let node = |voter, unreachable| NodeStatus {
+            voter,
+            unreachable,
+            ..NodeStatus::default()
+        };
         let tolerates = |nodes: &[NodeStatus]| quorum_of(nodes).map(|quorum| quorum.tolerates);
         let (up, down, observer) = (node(true, false), node(true, true), node(false, false));
         assert_eq!(tolerates(&[]), None);
-        assert_eq!(tolerates(&[up.clone(), up.clone(), up.clone(), observer.clone()]), Some(1));
-        assert_eq!(tolerates(&[up.clone(), up.clone(), down.clone(), observer]), Some(0));
+        assert_eq!(
+            tolerates(&[up.clone(), up.clone(), up.clone(), observer.clone()]),
+            Some(1)
+        );
+        assert_eq!(
+            tolerates(&[up.clone(), up.clone(), down.clone(), observer]),
+            Some(0)
+        );
         assert_eq!(tolerates(&[up.clone(), down.clone(), down]), Some(-1));
         assert_eq!(tolerates(&[up]), Some(0));
     }
@@ -317,28 +439,60 @@ mod tests {
         };
         let (leader, follower) = (node(Role::Leader, "ready"), node(Role::Follower, "ready"));
         let with = |third: NodeStatus| {
-            let quorum = quorum_of(&[leader.clone(), follower.clone(), third]).expect("there are voters");
+            let quorum =
+                quorum_of(&[leader.clone(), follower.clone(), third]).expect("there are voters");
             (quorum.answer, quorum.tolerates)
         };
         assert_eq!(with(follower.clone()), (3, 1));
-        assert_eq!(with(NodeStatus { working: Some(false), ..follower.clone() }), (3, 0));
-        for old in ["stopped: File too large", "seeding from n1, 3 MiB received", "waits for space on its disk"] {
+        assert_eq!(
+            with(NodeStatus {
+                working: Some(false),
+                ..follower.clone()
+            }),
+            (3, 0)
+        );
+        for old in [
+            "stopped: File too large",
+            "seeding from n1, 3 MiB received",
+            "waits for space on its disk",
+        ] {
             assert_eq!(with(node(Role::Follower, old)), (3, 0), "{old}");
         }
-        assert_eq!(with(NodeStatus { leader: String::new(), ..follower.clone() }), (3, 0), "partitioned from n1");
-        let searching = NodeStatus { leader: String::new(), ..follower };
-        let tolerates = quorum_of(&[searching.clone(), searching.clone(), searching]).map(|quorum| quorum.tolerates);
+        assert_eq!(
+            with(NodeStatus {
+                leader: String::new(),
+                ..follower.clone()
+            }),
+            (3, 0),
+            "partitioned from n1"
+        );
+        let searching = NodeStatus {
+            leader: String::new(),
+            ..follower
+        };
+        let tolerates = quorum_of(&[searching.clone(), searching.clone(), searching])
+            .map(|quorum| quorum.tolerates);
         assert_eq!(tolerates, Some(1), "all voters work and can elect a leader");
     }
 
     #[test]
     fn a_lost_response_is_unknown_and_an_unsent_call_is_not_committed() {
         let lost = forward_failed("n1:1", Status::unavailable("broken pipe"));
-        assert_eq!((detail(&lost).outcome(), detail(&lost).retryable), (OutcomeClass::Unknown, false));
+        assert_eq!(
+            (detail(&lost).outcome(), detail(&lost).retryable),
+            (OutcomeClass::Unknown, false)
+        );
         let unreachable = leader_unreachable("n1:1", &Status::unavailable("refused"));
         let found = detail(&unreachable);
-        assert_eq!((found.outcome(), found.retryable), (OutcomeClass::NotCommitted, true));
+        assert_eq!(
+            (found.outcome(), found.retryable),
+            (OutcomeClass::NotCommitted, true)
+        );
         let refused = of_node_error(&NodeError::Refused("no".to_owned()));
-        assert_eq!(detail(&forward_failed("n1:1", refused)).reason, reason::REFUSED, "the leader's error is kept");
+        assert_eq!(
+            detail(&forward_failed("n1:1", refused)).reason,
+            reason::REFUSED,
+            "the leader's error is kept"
+        );
     }
 }

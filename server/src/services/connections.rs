@@ -53,7 +53,14 @@ pub fn raise_limit() -> u64 {
         let most = [limit.maximum, Some(10_240)];
         let _ = most.into_iter().find(|most| {
             most.is_none_or(|most| limit.current.is_some_and(|now| now < most))
-                && setrlimit(Resource::Nofile, Rlimit { current: *most, maximum: limit.maximum }).is_ok()
+                && setrlimit(
+                    Resource::Nofile,
+                    Rlimit {
+                        current: *most,
+                        maximum: limit.maximum,
+                    },
+                )
+                .is_ok()
         });
     }
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -121,11 +128,20 @@ impl Connections {
 
     fn within(reserved_from: u64, closed_from: u64) -> Arc<Connections> {
         let (open, failed_accepts) = Default::default();
-        Arc::new(Connections { began: Instant::now(), reserved_from, closed_from, open, failed_accepts })
+        Arc::new(Connections {
+            began: Instant::now(),
+            reserved_from,
+            closed_from,
+            open,
+            failed_accepts,
+        })
     }
 
     /// Returns the stream of admitted connections from `listener`.
-    pub fn accept(self: Arc<Self>, listener: TcpListener) -> impl Stream<Item = io::Result<Socket>> {
+    pub fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+    ) -> impl Stream<Item = io::Result<Socket>> {
         futures::stream::unfold((self, listener), async |(connections, listener)| {
             loop {
                 match listener.accept().await {
@@ -135,7 +151,11 @@ impl Connections {
                         }
                     }
                     // The client gave up while it was in the backlog.
-                    Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::ConnectionAborted | ErrorKind::Interrupted
+                        ) => {}
                     Err(error) => {
                         connections.failed_accepts.fetch_add(1, Ordering::Relaxed);
                         connections.close_idle(&error);
@@ -170,7 +190,10 @@ impl Connections {
             return None;
         }
         let _ = stream.set_nodelay(true);
-        Some(Socket { stream, connection: self.add(!has_capacity) })
+        Some(Socket {
+            stream,
+            connection: self.add(!has_capacity),
+        })
     }
 
     /// Duplicates `stream` onto a descriptor that a closing connection releases, waiting a few milliseconds at most.
@@ -180,7 +203,11 @@ impl Connections {
     async fn unreserved_copy(&self, stream: &TcpStream) -> Option<TcpStream> {
         tokio::task::yield_now().await;
         for _ in 0..5 {
-            let copy = stream.as_fd().try_clone_to_owned().ok().filter(|copy| descriptor(copy) < self.reserved_from);
+            let copy = stream
+                .as_fd()
+                .try_clone_to_owned()
+                .ok()
+                .filter(|copy| descriptor(copy) < self.reserved_from);
             if let Some(copy) = copy {
                 return TcpStream::from_std(copy.into()).ok();
             }
@@ -200,7 +227,10 @@ impl Connections {
             one.close();
         }
         let found = !idle.is_empty();
-        if open.warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL) {
+        if open
+            .warned_at
+            .is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL)
+        {
             open.warned_at = Some(Instant::now());
             tracing::warn!(
                 connections = open.capacity,
@@ -270,7 +300,11 @@ impl Connection {
 
     /// Writes check this too, because a connection whose client does not read may never read again itself.
     fn check_not_cut(&self) -> io::Result<()> {
-        if self.is_cut.load(Ordering::Acquire) { Err(ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+        if self.is_cut.load(Ordering::Acquire) {
+            Err(ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether this connection still exceeds the capacity, because too few others have closed since it arrived.
@@ -312,7 +346,11 @@ impl Connected for Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         self.connection.check_not_cut()?;
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_pending() {
@@ -326,7 +364,11 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.connection.check_not_cut()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -25,20 +25,37 @@ async fn a_shortage_closes_the_longest_idle_connection() {
         .collect();
     taken[1].is_peer.store(true, Ordering::Relaxed);
     let busy = InFlight::begin(&taken[3]);
-    let closed = || taken.iter().map(|one| one.closing.load(Ordering::Relaxed)).collect::<Vec<_>>();
+    let closed = || {
+        taken
+            .iter()
+            .map(|one| one.closing.load(Ordering::Relaxed))
+            .collect::<Vec<_>>()
+    };
 
     let (listener, address) = listener().await;
     let mut incoming = Box::pin(connections.clone().accept(listener));
     let _client = TcpStream::connect(address).await.unwrap();
     let mut socket = incoming.next().await.unwrap().unwrap();
-    assert_eq!(closed(), [true, false, false, false], "peer and busy connections stay open");
+    assert_eq!(
+        closed(),
+        [true, false, false, false],
+        "peer and busy connections stay open"
+    );
     drop(busy);
     taken[3].used.store(6, Ordering::Relaxed);
     socket.connect_info().used.store(5, Ordering::Relaxed);
     assert!(connections.close_idle(&"test") && connections.close_idle(&"test"));
-    assert_eq!(closed(), [true, false, true, false], "the new connection was idle longer than the fourth");
+    assert_eq!(
+        closed(),
+        [true, false, true, false],
+        "the new connection was idle longer than the fourth"
+    );
     assert!(connections.close_idle(&"test") && !connections.close_idle(&"test"));
-    assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "the reader sees the end of the stream");
+    assert_eq!(
+        socket.read(&mut [0]).await.unwrap(),
+        0,
+        "the reader sees the end of the stream"
+    );
 }
 
 #[tokio::test]
@@ -46,7 +63,10 @@ async fn a_connection_stays_over_capacity_until_another_closes() {
     let connections = Connections::within(0, u64::MAX);
     let (listener, address) = listener().await;
     let mut incoming = Box::pin(connections.clone().accept(listener));
-    let other = Socket { stream: TcpStream::connect(address).await.unwrap(), connection: connections.add(false) };
+    let other = Socket {
+        stream: TcpStream::connect(address).await.unwrap(),
+        connection: connections.add(false),
+    };
     let _busy = InFlight::begin(&other.connect_info());
     let socket = incoming.next().await.unwrap().unwrap();
     assert!(socket.connect_info().is_over_capacity());
@@ -71,7 +91,9 @@ fn the_reserved_range_leaves_descriptors_for_connections() {
     for limit in [64, 256, 1024, 65_536, u64::MAX] {
         let all = Connections::new(limit);
         assert!(
-            all.reserved_from >= limit / 2 && all.reserved_from < all.closed_from && all.closed_from < limit,
+            all.reserved_from >= limit / 2
+                && all.reserved_from < all.closed_from
+                && all.closed_from < limit,
             "{limit}"
         );
     }

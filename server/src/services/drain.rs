@@ -65,12 +65,18 @@ impl Drain {
         loop {
             let mut clients = connections.all();
             clients.retain(|connection| !connection.is_peer.load(Ordering::Relaxed));
-            let busy = clients.iter().filter(|connection| connection.has_calls()).count();
+            let busy = clients
+                .iter()
+                .filter(|connection| connection.has_calls())
+                .count();
             if clients.is_empty() || busy == 0 && began.elapsed() >= LATE_CALLS {
                 return;
             }
             if began.elapsed() >= DRAIN_LIMIT {
-                tracing::info!(connections = busy, "some calls have not finished; the node stops without them");
+                tracing::info!(
+                    connections = busy,
+                    "some calls have not finished; the node stops without them"
+                );
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -93,7 +99,10 @@ impl Drain {
 
     async fn reached(&self, phase: Phase) {
         let mut phases = self.0.subscribe();
-        phases.wait_for(|now| *now >= phase).await.expect("`self` is the sender");
+        phases
+            .wait_for(|now| *now >= phase)
+            .await
+            .expect("`self` is the sender");
     }
 
     /// Resolves when `connection` must get GOAWAY.
@@ -105,9 +114,16 @@ impl Drain {
     }
 
     /// Accepts connections until the drain begins, and returns when all of them have closed.
-    pub async fn serve<S>(self, server: Server, service: S, incoming: impl Stream<Item = io::Result<Greeted>>)
-    where
-        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible> + Clone + Send + 'static,
+    pub async fn serve<S>(
+        self,
+        server: Server,
+        service: S,
+        incoming: impl Stream<Item = io::Result<Greeted>>,
+    ) where
+        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible>
+            + Clone
+            + Send
+            + 'static,
         S::Future: Send,
     {
         let mut open = JoinSet::new();
@@ -130,21 +146,32 @@ impl Drain {
 
     async fn serve_one<S>(self, server: Server, service: S, greeted: Greeted)
     where
-        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible> + Clone + Send + 'static,
+        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible>
+            + Clone
+            + Send
+            + 'static,
         S::Future: Send,
     {
         let connection = greeted.connect_info();
         let (is_open, closed) = oneshot::channel();
-        let served = Served { greeted, mender: Mender::default(), _is_open: is_open };
+        let served = Served {
+            greeted,
+            mender: Mender::default(),
+            _is_open: is_open,
+        };
         // The end of this stream would end the connection.
-        let only = futures::stream::iter([Ok::<_, Infallible>(served)]).chain(futures::stream::pending());
+        let only =
+            futures::stream::iter([Ok::<_, Infallible>(served)]).chain(futures::stream::pending());
         let end = async {
             tokio::select! {
                 _ = closed => {}
                 () = self.ends(&connection) => {}
             }
         };
-        if let Err(error) = server.serve_with_incoming_shutdown(service, only, end).await {
+        if let Err(error) = server
+            .serve_with_incoming_shutdown(service, only, end)
+            .await
+        {
             tracing::debug!(%error, "cannot serve a connection");
         }
     }
@@ -152,7 +179,10 @@ impl Drain {
 
 /// The refusal of a call, or the end of a stream, during the drain.
 pub fn shutting_down() -> TxnError {
-    TxnError::not_committed(reason::STOPPING, "this node is shutting down; nothing was changed; use another node")
+    TxnError::not_committed(
+        reason::STOPPING,
+        "this node is shutting down; nothing was changed; use another node",
+    )
 }
 
 /// A connection as the HTTP server sees it.
@@ -172,7 +202,11 @@ impl Connected for Served {
 }
 
 impl AsyncRead for Served {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         while !self.mender.take_ready(buffer) {
             ready!(Pin::new(&mut self.greeted).poll_read(cx, buffer))?;
@@ -191,7 +225,11 @@ impl AsyncRead for Served {
 }
 
 impl AsyncWrite for Served {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.greeted).poll_write(cx, bytes)
     }
 

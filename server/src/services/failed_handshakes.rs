@@ -32,19 +32,25 @@ pub fn report(from: SocketAddr, at: SocketAddr, why: &str) {
 pub fn explain(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::Other(why))) => why.to_string(),
-        Some(Error::NoCertificatesPresented) => "the caller has presented no certificate, or has none of an authority \
+        Some(Error::NoCertificatesPresented) => {
+            "the caller has presented no certificate, or has none of an authority \
                                                  in --trusted-ca-file"
-            .to_owned(),
+                .to_owned()
+        }
         Some(Error::AlertReceived(alert)) => {
             format!(
                 "the caller has sent the alert {alert:?}; check that it trusts this node's certificate for this host"
             )
         }
         Some(Error::PeerIncompatible(why)) => {
-            format!("the caller shares no version, cipher suite or signature scheme with this node: {why:?}")
+            format!(
+                "the caller shares no version, cipher suite or signature scheme with this node: {why:?}"
+            )
         }
         Some(other) => other.to_string(),
-        None => format!("the caller has left ({error}); check that it trusts this node's certificate for this host"),
+        None => format!(
+            "the caller has left ({error}); check that it trusts this node's certificate for this host"
+        ),
     }
 }
 
@@ -56,7 +62,11 @@ struct Logged {
 
 impl Logged {
     fn new(now: Instant) -> Logged {
-        Logged { since: now, lines: HashSet::new(), skipped: 0 }
+        Logged {
+            since: now,
+            lines: HashSet::new(),
+            skipped: 0,
+        }
     }
 
     /// If the line may be logged, returns how many were skipped since the last one.
@@ -85,8 +95,13 @@ mod tests {
         assert_eq!(logged.admit(from, "expired", now), Some(0));
         assert_eq!(logged.admit(from, "expired", now), None);
         assert_eq!(logged.admit(from, "revoked", now), Some(1));
-        let lines = (0..1000).filter_map(|number| logged.admit(from, &number.to_string(), now)).count();
+        let lines = (0..1000)
+            .filter_map(|number| logged.admit(from, &number.to_string(), now))
+            .count();
         assert_eq!(lines, LINES_PER_WINDOW - 2);
-        assert_eq!(logged.admit(from, "expired", now + WINDOW), Some(1000 - lines as u64));
+        assert_eq!(
+            logged.admit(from, "expired", now + WINDOW),
+            Some(1000 - lines as u64)
+        );
     }
 }

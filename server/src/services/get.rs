@@ -23,20 +23,35 @@ pub async fn run(
     request: GetRequest,
     turn: impl Future,
 ) -> Result<GetResponse, TxnError> {
-    let GetRequest { tree, key, at_least, .. } = request;
+    let GetRequest {
+        tree,
+        key,
+        at_least,
+        ..
+    } = request;
     let consistency = consistency(request.consistency)?;
     scan::check_tree_name(&tree)?;
     scan::check_key(&key)?;
-    let (txn, mut point) = node.read_at_least(consistency, at_least.unwrap_or_default()).await?;
+    let (txn, mut point) = node
+        .read_at_least(consistency, at_least.unwrap_or_default())
+        .await?;
     let mut value_bytes = match find(txn, &tree, &key, INLINE_BYTES)? {
-        Lookup::Copied(entry) => return Ok(GetResponse { entry, read_point: Some(point) }),
+        Lookup::Copied(entry) => {
+            return Ok(GetResponse {
+                entry,
+                read_point: Some(point),
+            });
+        }
         Lookup::TooLarge(bytes) => bytes,
     };
     turn.await;
     loop {
         // The value may grow while the call waits.
         let max_bytes = value_bytes + value_bytes / 8;
-        let memory = account.reserve_at_most(memory_of(1, max_bytes)).await.map_err(error_of)?;
+        let memory = account
+            .reserve_at_most(memory_of(1, max_bytes))
+            .await
+            .map_err(error_of)?;
         if consistency == Consistency::Local {
             point = node.local_point();
         }
@@ -46,7 +61,10 @@ pub async fn run(
         let (tree, key) = (tree.clone(), key.clone());
         match Box::pin(read_pool::run(move || find(txn, &tree, &key, max_bytes))).await?? {
             Lookup::Copied(entry) => {
-                let answer = GetResponse { entry, read_point: Some(point) };
+                let answer = GetResponse {
+                    entry,
+                    read_point: Some(point),
+                };
                 account.queue(memory, || answer.encoded_len());
                 return Ok(answer);
             }
@@ -69,8 +87,15 @@ fn find(txn: ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Looku
     if found.value.len() > max_bytes {
         return Ok(Lookup::TooLarge(found.value.len()));
     }
-    let value = calamus_etcd::value_of(tree, found.value.to_vec().map_err(scan::read_failed)?.into());
-    Ok(Lookup::Copied(Some(Entry { key: key.clone(), value, version: found.version.0 })))
+    let value = calamus_etcd::value_of(
+        tree,
+        found.value.to_vec().map_err(scan::read_failed)?.into(),
+    );
+    Ok(Lookup::Copied(Some(Entry {
+        key: key.clone(),
+        value,
+        version: found.version.0,
+    })))
 }
 
 #[cfg(test)]
@@ -89,13 +114,17 @@ mod tests {
             txn.put("t", b"large", &vec![2; INLINE_BYTES + 1])
         };
         database.write(put_both).unwrap();
-        let lookup = |key: &'static str, limit| find(database.read(), "t", &Bytes::from(key), limit).unwrap();
+        let lookup = |key: &'static str, limit| {
+            find(database.read(), "t", &Bytes::from(key), limit).unwrap()
+        };
         assert!(
             matches!(lookup("small", INLINE_BYTES), Lookup::Copied(Some(entry)) if entry.value.len() == INLINE_BYTES)
         );
         assert!(matches!(lookup("none", INLINE_BYTES), Lookup::Copied(None)));
         assert!(matches!(lookup("large", INLINE_BYTES), Lookup::TooLarge(_)));
-        let Lookup::Copied(Some(copied)) = lookup("large", usize::MAX) else { panic!("the value was not copied") };
+        let Lookup::Copied(Some(copied)) = lookup("large", usize::MAX) else {
+            panic!("the value was not copied")
+        };
         assert!(copied.value == vec![2; INLINE_BYTES + 1] && copied.version == 1);
     }
 }

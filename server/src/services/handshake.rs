@@ -57,7 +57,12 @@ pub struct Handshakes {
 
 impl Handshakes {
     pub fn new(access: Arc<Access>, door: Arc<Door>, limits: Arc<Limits>) -> Arc<Handshakes> {
-        Arc::new(Handshakes { access, door, limits, warned: Mutex::default() })
+        Arc::new(Handshakes {
+            access,
+            door,
+            limits,
+            warned: Mutex::default(),
+        })
     }
 
     /// Runs the handshakes of all sockets concurrently, and yields the connections that complete theirs in time.
@@ -88,37 +93,61 @@ impl Handshakes {
         )
     }
 
-    async fn greet(self: Arc<Self>, socket: Socket, deadline: tokio::time::Instant) -> io::Result<Greeted> {
+    async fn greet(
+        self: Arc<Self>,
+        socket: Socket,
+        deadline: tokio::time::Instant,
+    ) -> io::Result<Greeted> {
         let (address, connection) = (socket.tcp().peer_addr()?, socket.connect_info());
         let ends = (address, socket.tcp().local_addr()?);
-        let place = self.limits.connect(client_address(address)).ok_or(io::ErrorKind::ConnectionRefused)?;
+        let place = self
+            .limits
+            .connect(client_address(address))
+            .ok_or(io::ErrorKind::ConnectionRefused)?;
         if place.is_surplus {
-            cut_soon(&connection, |connection| !connection.is_peer.load(Ordering::Relaxed));
+            cut_soon(&connection, |connection| {
+                !connection.is_peer.load(Ordering::Relaxed)
+            });
         }
         let (mut transport, chain) = self.secure(socket, ends, deadline).await?;
-        let proof = timeout_at(deadline, Proof::at(&self.door, chain, address.ip())).await.inspect_err(|_| {
-            failed_handshakes::report(
-                ends.0,
-                ends.1,
-                "the host names of the caller's certificate do not resolve in time",
-            );
-        })?;
+        let proof = timeout_at(deadline, Proof::at(&self.door, chain, address.ip()))
+            .await
+            .inspect_err(|_| {
+                failed_handshakes::report(
+                    ends.0,
+                    ends.1,
+                    "the host names of the caller's certificate do not resolve in time",
+                );
+            })?;
         if let Some(why) = proof.refusal() {
             failed_handshakes::report(ends.0, ends.1, why);
         }
         let greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
         if !proof.has_tls() && greeting.first() == Some(&TLS_HANDSHAKE) {
-            failed_handshakes::report(ends.0, ends.1, "the caller speaks TLS, and this port has no certificate");
+            failed_handshakes::report(
+                ends.0,
+                ends.1,
+                "the caller speaks TLS, and this port has no certificate",
+            );
         }
         if matches!(proof, Proof::Barred(_)) {
             cut_soon(&connection, |_| true);
         }
         self.record(&proof, address);
-        let _ =
-            connection.origin.set(Origin { address, proof, usage: place.usage.clone(), is_surplus: place.is_surplus });
+        let _ = connection.origin.set(Origin {
+            address,
+            proof,
+            usage: place.usage.clone(),
+            is_surplus: place.is_surplus,
+        });
         // The files may have changed on another thread since the check.
         cut_if_distrusted(&connection);
-        Ok(Greeted { transport, greeting, connection, _place: place })
+        Ok(Greeted {
+            transport,
+            greeting,
+            connection,
+            _place: place,
+        })
     }
 
     /// Returns the connection and, if it has TLS, the certificates that the client has presented.
@@ -128,7 +157,9 @@ impl Handshakes {
         ends: (SocketAddr, SocketAddr),
         deadline: tokio::time::Instant,
     ) -> io::Result<(Box<dyn Transport>, Option<Chain>)> {
-        let Some(tls) = self.door.tls() else { return Ok((Box::new(socket), None)) };
+        let Some(tls) = self.door.tls() else {
+            return Ok((Box::new(socket), None));
+        };
         let mut socket = calamus_tls::buffered(socket);
         match timeout_at(deadline, socket.fill_buf()).await??.first() {
             // A probe that only connects has begun no handshake.
@@ -137,21 +168,40 @@ impl Handshakes {
             Some(_) => return Ok((Box::new(socket), None)),
         }
         let stream = accept_tls(tls, socket, Http::OneAndTwo, ends, deadline).await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let chain = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .unwrap_or_default()
+            .to_vec();
         Ok((Box::new(stream), Some(chain)))
     }
 
     /// Records that a user has connected with a certificate.
     fn record(&self, proof: &Proof, from: SocketAddr) {
-        let Some((who, checked)) = proof.user().zip(proof.checked()) else { return };
-        let event = Event { who, by: "certificate", from, call: "connect", what: "", outcome: "ok", reason: "" };
+        let Some((who, checked)) = proof.user().zip(proof.checked()) else {
+            return;
+        };
+        let event = Event {
+            who,
+            by: "certificate",
+            from,
+            call: "connect",
+            what: "",
+            outcome: "ok",
+            reason: "",
+        };
         self.access.audit().record(event);
         self.warn_of_expiry(who, &checked.certificate);
     }
 
     fn warn_of_expiry(&self, name: &str, certificate: &Certificate) {
         let mut warned = self.warned.lock();
-        if certificate.expires_soon() && warned.get(name).is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+        if certificate.expires_soon()
+            && warned
+                .get(name)
+                .is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
+        {
             warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
             warned.insert(name.to_owned(), Instant::now());
             tracing::warn!(
@@ -178,14 +228,20 @@ pub async fn accept_tls<S: Transport>(
     (from, at): (SocketAddr, SocketAddr),
     deadline: tokio::time::Instant,
 ) -> io::Result<TlsStream<S>> {
-    let mut config = tls.current().server_config().expect("a port with TLS has a certificate");
+    let mut config = tls
+        .current()
+        .server_config()
+        .expect("a port with TLS has a certificate");
     if http == Http::One {
         Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec()];
     }
     let accepted = timeout_at(deadline, TlsAcceptor::from(config).accept(socket)).await;
-    let accepted =
-        accepted.inspect_err(|_| failed_handshakes::report(from, at, "the caller has not finished in time"))?;
-    accepted.inspect_err(|error| failed_handshakes::report(from, at, &failed_handshakes::explain(error)))
+    let accepted = accepted.inspect_err(|_| {
+        failed_handshakes::report(from, at, "the caller has not finished in time")
+    })?;
+    accepted.inspect_err(|error| {
+        failed_handshakes::report(from, at, &failed_handshakes::explain(error))
+    })
 }
 
 /// Reads the greeting of HTTP/2, or enough to see that the client sends something else.
@@ -202,7 +258,10 @@ async fn read_greeting(transport: &mut Box<dyn Transport>) -> io::Result<Vec<u8>
 
 /// Ends the connections whose certificate is revoked, or whose authority is no longer trusted. Renewal and expiry end none.
 pub fn cut_distrusted(connections: &Connections) {
-    connections.all().iter().for_each(|connection| cut_if_distrusted(connection));
+    connections
+        .all()
+        .iter()
+        .for_each(|connection| cut_if_distrusted(connection));
 }
 
 fn cut_if_distrusted(connection: &Connection) {
@@ -220,7 +279,10 @@ pub fn cut_soon(connection: &Arc<Connection>, still: fn(&Connection) -> bool) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {
         tokio::time::sleep(GRACE).await;
-        connection.upgrade().filter(|connection| still(connection)).inspect(|connection| connection.cut());
+        connection
+            .upgrade()
+            .filter(|connection| still(connection))
+            .inspect(|connection| connection.cut());
     });
 }
 
@@ -242,7 +304,11 @@ impl Connected for Greeted {
 }
 
 impl AsyncRead for Greeted {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.greeting.is_empty() {
             std::task::ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
         } else {
@@ -254,7 +320,11 @@ impl AsyncRead for Greeted {
 }
 
 impl AsyncWrite for Greeted {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.transport).poll_write(cx, bytes)
     }
 

@@ -34,7 +34,8 @@ const HEALTH_NAMES: [&str; 10] = [
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";
 
-const CUT_OFF: &str = "this node reaches no leader with a quorum, so it cannot take writes; local reads work";
+const CUT_OFF: &str =
+    "this node reaches no leader with a quorum, so it cannot take writes; local reads work";
 
 /// The time without a leader that still counts as an ordinary election, in maximum election timeouts.
 const GRACE: u32 = 3;
@@ -48,22 +49,39 @@ pub struct Health {
 
 impl Health {
     /// Starts as NOT_SERVING.
-    pub(super) async fn new(reporter: HealthReporter, not_ready: Arc<Mutex<Option<String>>>) -> Health {
-        reporter.set_service_status(LIVENESS, ServingStatus::Serving).await;
-        let health = Health { reporter, not_ready };
-        health.report(Some("this node has not caught up with a leader since it started")).await;
+    pub(super) async fn new(
+        reporter: HealthReporter,
+        not_ready: Arc<Mutex<Option<String>>>,
+    ) -> Health {
+        reporter
+            .set_service_status(LIVENESS, ServingStatus::Serving)
+            .await;
+        let health = Health {
+            reporter,
+            not_ready,
+        };
+        health
+            .report(Some(
+                "this node has not caught up with a leader since it started",
+            ))
+            .await;
         health
     }
 
     /// Sets whether the node is ready to serve. Every call notifies the clients that watch the health.
     pub async fn set(&self, ready: bool) {
-        self.report((!ready).then_some("this node is not serving")).await;
+        self.report((!ready).then_some("this node is not serving"))
+            .await;
     }
 
     /// As [`Self::set`], with the reason why the node is not ready.
     pub(crate) async fn report(&self, not_ready: Option<&str>) {
         *self.not_ready.lock() = not_ready.map(str::to_owned);
-        let status = if not_ready.is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let status = if not_ready.is_none() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
         for name in HEALTH_NAMES {
             self.reporter.set_service_status(name, status).await;
         }
@@ -79,7 +97,9 @@ impl Health {
                 if serves {
                     tracing::info!("a leader with a quorum is reachable again: health is SERVING");
                 } else {
-                    tracing::warn!("no leader with a quorum is reachable: health is NOT_SERVING; local reads work");
+                    tracing::warn!(
+                        "no leader with a quorum is reachable: health is NOT_SERVING; local reads work"
+                    );
                 }
                 self.report((!serves).then_some(CUT_OFF)).await;
             }
@@ -114,10 +134,21 @@ mod tests {
 
     #[test]
     fn an_election_is_ignored_and_a_lost_quorum_is_reported_once() {
-        let (mut outage, start, grace) = (Outage::default(), Instant::now(), Duration::from_secs(3));
-        let mut at = |seconds, reached| outage.change(reached, start + Duration::from_secs(seconds), grace);
-        assert_eq!([at(0, true), at(1, false), at(3, false), at(4, true)], [None; 4]);
-        assert_eq!([at(5, false), at(7, false), at(8, false), at(9, false)], [None, None, Some(false), None]);
-        assert_eq!([at(10, true), at(11, true), at(12, false)], [Some(true), None, None]);
+        let (mut outage, start, grace) =
+            (Outage::default(), Instant::now(), Duration::from_secs(3));
+        let mut at =
+            |seconds, reached| outage.change(reached, start + Duration::from_secs(seconds), grace);
+        assert_eq!(
+            [at(0, true), at(1, false), at(3, false), at(4, true)],
+            [None; 4]
+        );
+        assert_eq!(
+            [at(5, false), at(7, false), at(8, false), at(9, false)],
+            [None, None, Some(false), None]
+        );
+        assert_eq!(
+            [at(10, true), at(11, true), at(12, false)],
+            [Some(true), None, None]
+        );
     }
 }

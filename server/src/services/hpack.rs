@@ -56,7 +56,10 @@ struct Entry {
 enum Field<'a> {
     Static(usize),
     Stored(Arc<Entry>),
-    Literal { name: Bytes, encoded_value: &'a [u8] },
+    Literal {
+        name: Bytes,
+        encoded_value: &'a [u8],
+    },
     UnusableAuthority,
 }
 
@@ -71,7 +74,12 @@ pub struct Blocks {
 
 impl Default for Blocks {
     fn default() -> Blocks {
-        Blocks { table: VecDeque::new(), table_bytes: 0, table_limit_bytes: MAX_TABLE_BYTES, is_rewriting: false }
+        Blocks {
+            table: VecDeque::new(),
+            table_bytes: 0,
+            table_limit_bytes: MAX_TABLE_BYTES,
+            is_rewriting: false,
+        }
     }
 }
 
@@ -90,8 +98,14 @@ impl Blocks {
                 fields.push(self.literal(&mut block)?);
             }
         }
-        self.is_rewriting |= fields.iter().any(|field| matches!(field, Field::UnusableAuthority));
-        if self.is_rewriting { write(&fields).map(Some) } else { Ok(None) }
+        self.is_rewriting |= fields
+            .iter()
+            .any(|field| matches!(field, Field::UnusableAuthority));
+        if self.is_rewriting {
+            write(&fields).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     fn indexed(&self, index: usize) -> Result<Field<'static>, Malformed> {
@@ -110,7 +124,10 @@ impl Blocks {
         if name == AUTHORITY && !is_authority(&value.decode()?) {
             return Ok(Field::UnusableAuthority);
         }
-        Ok(Field::Literal { name, encoded_value: value.encoded })
+        Ok(Field::Literal {
+            name,
+            encoded_value: value.encoded,
+        })
     }
 
     fn literal_to_store(&mut self, block: &mut &[u8]) -> Result<Field<'static>, Malformed> {
@@ -142,7 +159,9 @@ impl Blocks {
 
     /// `index` is beyond the static table.
     fn entry(&self, index: usize) -> Result<&Arc<Entry>, Malformed> {
-        self.table.get(index - STATIC_NAMES.len() - 1).ok_or(Malformed)
+        self.table
+            .get(index - STATIC_NAMES.len() - 1)
+            .ok_or(Malformed)
     }
 
     fn resize(&mut self, limit_bytes: usize) -> Result<(), Malformed> {
@@ -163,7 +182,11 @@ impl Blocks {
 }
 
 fn field_of(entry: &Arc<Entry>) -> Field<'static> {
-    if entry.is_usable { Field::Stored(entry.clone()) } else { Field::UnusableAuthority }
+    if entry.is_usable {
+        Field::Stored(entry.clone())
+    } else {
+        Field::UnusableAuthority
+    }
 }
 
 /// The test that `h2` applies.
@@ -178,7 +201,10 @@ fn write(fields: &[Field<'_>]) -> Result<Vec<u8>, Malformed> {
         match field {
             Field::Static(index) => put_integer(&mut block, INDEXED, *index),
             Field::Stored(entry) => put_literal(&mut block, &entry.name, &entry.encoded_value),
-            Field::Literal { name, encoded_value } => put_literal(&mut block, name, encoded_value),
+            Field::Literal {
+                name,
+                encoded_value,
+            } => put_literal(&mut block, name, encoded_value),
             Field::UnusableAuthority => {}
         }
         // One byte may stand for a whole entry.
@@ -240,7 +266,10 @@ fn take_string<'a>(block: &mut &'a [u8]) -> Result<Text<'a>, Malformed> {
     let start = *block;
     let length = take_integer(block, 7)?;
     let content = block.split_off(..length).ok_or(Malformed)?;
-    Ok(Text { encoded: &start[..start.len() - block.len()], content })
+    Ok(Text {
+        encoded: &start[..start.len() - block.len()],
+        content,
+    })
 }
 
 impl<'a> Text<'a> {
@@ -249,7 +278,8 @@ impl<'a> Text<'a> {
             return Ok(Cow::Borrowed(self.content));
         }
         let mut decoded = Vec::with_capacity(2 * self.content.len());
-        httlib_huffman::decode(self.content, &mut decoded, DecoderSpeed::OneBit).map_err(|_| Malformed)?;
+        httlib_huffman::decode(self.content, &mut decoded, DecoderSpeed::OneBit)
+            .map_err(|_| Malformed)?;
         Ok(Cow::Owned(decoded))
     }
 }

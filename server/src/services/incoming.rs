@@ -82,9 +82,16 @@ struct Walk {
 impl Walk {
     fn new(shape: Shape, length: usize) -> Walk {
         if (WALKED_BYTES..=MAX_MESSAGE_BYTES).contains(&length) {
-            return Walk { length, open: vec![(shape, length)], ..Walk::default() };
+            return Walk {
+                length,
+                open: vec![(shape, length)],
+                ..Walk::default()
+            };
         }
-        Walk { length, ..Walk::default() }
+        Walk {
+            length,
+            ..Walk::default()
+        }
     }
 
     /// Passes some bytes, which must belong to the message.
@@ -113,7 +120,9 @@ impl Walk {
     }
 
     fn pass_varint_byte(&mut self, byte: u8, shape: Shape, end: usize) {
-        self.varint |= u64::from(byte & 0x7f).checked_shl(self.varint_bits).unwrap_or(0);
+        self.varint |= u64::from(byte & 0x7f)
+            .checked_shl(self.varint_bits)
+            .unwrap_or(0);
         self.varint_bits += 7;
         if byte >= 0x80 {
             return;
@@ -143,7 +152,11 @@ impl Walk {
     /// The memory of the message with so many entries: as it is received, as it is sent on, and decoded.
     fn memory_with(&self, entries: usize) -> usize {
         // The decoder refuses a longer one without reading it.
-        if self.length > MAX_MESSAGE_BYTES { 0 } else { 2 * self.length + entries * ENTRY_BYTES }
+        if self.length > MAX_MESSAGE_BYTES {
+            0
+        } else {
+            2 * self.length + entries * ENTRY_BYTES
+        }
     }
 }
 
@@ -171,7 +184,10 @@ impl Incoming {
             "/etcdserverpb.KV/Txn" => Shape::EtcdTxn,
             _ => Shape::Flat,
         };
-        Incoming { shape: Some(shape), ..Incoming::of_json(account) }
+        Incoming {
+            shape: Some(shape),
+            ..Incoming::of_json(account)
+        }
     }
 
     /// For a request of etcd's API over HTTP.
@@ -208,19 +224,27 @@ impl Incoming {
     pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Shortage>> {
         let Some(shape) = self.shape else {
             self.received_bytes += self.unread.len();
-            self.account.cover_request(&mut self.memory, JSON_FACTOR * self.received_bytes)?;
+            self.account
+                .cover_request(&mut self.memory, JSON_FACTOR * self.received_bytes)?;
             return Poll::Ready(Ok(std::mem::take(&mut self.unread)));
         };
         if self.waiting.is_none() {
             let data = self.count(shape);
             let likely_entries = MOST_ENTRIES.min(self.walk.length / SMALL_ENTRY_BYTES);
-            let entries = if self.is_complete() { self.walk.entries } else { self.walk.entries.max(likely_entries) };
+            let entries = if self.is_complete() {
+                self.walk.entries
+            } else {
+                self.walk.entries.max(likely_entries)
+            };
             let bytes = self.walk.memory_with(entries);
             if shape != Shape::StreamRequest || bytes <= FREE_BYTES || !self.memory.is_empty() {
                 return Poll::Ready(self.cover().map(|()| data));
             }
             let account = self.account.clone();
-            self.waiting = Some((data, async move { account.wait_for_request(bytes).await }.boxed()));
+            self.waiting = Some((
+                data,
+                async move { account.wait_for_request(bytes).await }.boxed(),
+            ));
         }
         let (_, turn) = self.waiting.as_mut().expect("it was set");
         self.memory = ready!(turn.poll_unpin(cx));
@@ -246,7 +270,8 @@ impl Incoming {
                 self.walk = Walk::default();
             }
             if self.received_bytes < HEADER_BYTES {
-                let (part, later) = rest.split_at(rest.len().min(HEADER_BYTES - self.received_bytes));
+                let (part, later) =
+                    rest.split_at(rest.len().min(HEADER_BYTES - self.received_bytes));
                 self.header[self.received_bytes..][..part.len()].copy_from_slice(part);
                 self.received_bytes += part.len();
                 rest = later;
@@ -261,7 +286,8 @@ impl Incoming {
             rest = later;
             if self.walk.offset == self.walk.length {
                 self.received_bytes = 0;
-                if !self.memory.is_empty() || self.walk.memory_with(self.walk.entries) > FREE_BYTES {
+                if !self.memory.is_empty() || self.walk.memory_with(self.walk.entries) > FREE_BYTES
+                {
                     break;
                 }
             }
@@ -308,26 +334,60 @@ mod tests {
 
     #[test]
     fn entries_are_counted_at_every_depth_however_the_bytes_arrive() {
-        let txn = (0..500).fold(Txn::new(), |txn, n| txn.put("t", format!("{n}"), vec![0x12; n])).request().clone();
+        let txn = (0..500)
+            .fold(Txn::new(), |txn, n| {
+                txn.put("t", format!("{n}"), vec![0x12; n])
+            })
+            .request()
+            .clone();
         assert_eq!(entries_of(Shape::Flat, &txn.encode_to_vec()), 500);
 
-        let call = StreamCall { number: 300, request: Some(stream_call::Request::Txn(txn)) };
-        let calls = TxnStreamRequest { calls: vec![call.clone(), StreamCall::default(), call] };
-        assert_eq!(entries_of(Shape::StreamRequest, &calls.encode_to_vec()), 1003);
+        let call = StreamCall {
+            number: 300,
+            request: Some(stream_call::Request::Txn(txn)),
+        };
+        let calls = TxnStreamRequest {
+            calls: vec![call.clone(), StreamCall::default(), call],
+        };
+        assert_eq!(
+            entries_of(Shape::StreamRequest, &calls.encode_to_vec()),
+            1003
+        );
 
-        let operation = |request| RequestOp { request: Some(request) };
-        let put = PutRequest { key: "k".into(), value: vec![0x12; 100].into(), ..PutRequest::default() };
-        let inner =
-            TxnRequest { failure: vec![operation(request_op::Request::RequestPut(put)); 60], ..Default::default() };
-        let outer =
-            TxnRequest { success: vec![operation(request_op::Request::RequestTxn(inner)); 2], ..Default::default() };
+        let operation = |request| RequestOp {
+            request: Some(request),
+        };
+        let put = PutRequest {
+            key: "k".into(),
+            value: vec![0x12; 100].into(),
+            ..PutRequest::default()
+        };
+        let inner = TxnRequest {
+            failure: vec![operation(request_op::Request::RequestPut(put)); 60],
+            ..Default::default()
+        };
+        let outer = TxnRequest {
+            success: vec![operation(request_op::Request::RequestTxn(inner)); 2],
+            ..Default::default()
+        };
         assert_eq!(entries_of(Shape::EtcdTxn, &outer.encode_to_vec()), 122);
     }
 
     #[test]
     fn a_malformed_message_is_passed_to_its_end() {
-        for pattern in [&[0xff][..], &[0x12, 0xff, 0x7f, 0x22], &[0x12, 1, 0x09], &[0x0a, 0], &[0x12, 2, 0x0d, 0x80]] {
-            let message: Vec<u8> = pattern.iter().copied().cycle().take(2 * WALKED_BYTES).collect();
+        for pattern in [
+            &[0xff][..],
+            &[0x12, 0xff, 0x7f, 0x22],
+            &[0x12, 1, 0x09],
+            &[0x0a, 0],
+            &[0x12, 2, 0x0d, 0x80],
+        ] {
+            let message: Vec<u8> = pattern
+                .iter()
+                .copied()
+                .cycle()
+                .take(2 * WALKED_BYTES)
+                .collect();
             assert!(entries_of(Shape::EtcdTxn, &message) <= WALKED_BYTES);
         }
     }

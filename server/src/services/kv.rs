@@ -4,10 +4,10 @@ use calamus_memory::Account;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::{Kv, KvServer};
 use calamus_proto::v1::{
-    CloseSessionRequest, CloseSessionResponse, Consistency, DescribeTreesRequest, DescribeTreesResponse, GetRequest,
-    GetResponse, ListTreesRequest, ListTreesResponse, OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest,
-    ResolveResponse, ScanRequest, TreeDescription, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest,
-    TxnStreamResponse,
+    CloseSessionRequest, CloseSessionResponse, Consistency, DescribeTreesRequest,
+    DescribeTreesResponse, GetRequest, GetResponse, ListTreesRequest, ListTreesResponse,
+    OpenSessionRequest, OpenSessionResponse, Range, ResolveRequest, ResolveResponse, ScanRequest,
+    TreeDescription, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -32,34 +32,57 @@ pub struct KvService {
 
 /// The `Kv` service of `node`, unless an injected fault hides it.
 pub fn server(node: &Node) -> Option<KvServer<KvService>> {
-    let server = KvServer::new(KvService { node: node.clone() }).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let server = KvServer::new(KvService { node: node.clone() })
+        .max_decoding_message_size(MAX_MESSAGE_BYTES);
     (!faults::kv_is_shut()).then(|| server.max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 /// Decodes the consistency level of a request.
 pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
-    let message = || format!("there is no consistency number {number}; 0 is linearizable, 1 is local");
+    let message =
+        || format!("there is no consistency number {number}; 0 is linearizable, 1 is local");
     Consistency::try_from(number).map_err(|_| TxnError::invalid(reason::BAD_OPERATION, message()))
 }
 
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        reply(run_txn(&self.node, &Caller::of(&request), &Account::of(&request), request.into_inner()).await)
+        reply(
+            run_txn(
+                &self.node,
+                &Caller::of(&request),
+                &Account::of(&request),
+                request.into_inner(),
+            )
+            .await,
+        )
     }
 
-    async fn txn_stream(&self, request: Request<Streaming<TxnStreamRequest>>) -> Reply<BoxStream<TxnStreamResponse>> {
+    async fn txn_stream(
+        &self,
+        request: Request<Streaming<TxnStreamRequest>>,
+    ) -> Reply<BoxStream<TxnStreamResponse>> {
         let account = Account::of(&request);
         let answers = txn_stream::start(self.node.clone(), request);
         Ok(memory::respond(&account, answers).map(|answers| Box::pin(answers) as _))
     }
 
-    async fn open_session(&self, request: Request<OpenSessionRequest>) -> Reply<OpenSessionResponse> {
-        reply(permitted::open_session(&self.node, &Caller::of(&request), request.into_inner()).await)
+    async fn open_session(
+        &self,
+        request: Request<OpenSessionRequest>,
+    ) -> Reply<OpenSessionResponse> {
+        reply(
+            permitted::open_session(&self.node, &Caller::of(&request), request.into_inner()).await,
+        )
     }
 
-    async fn close_session(&self, request: Request<CloseSessionRequest>) -> Reply<CloseSessionResponse> {
-        reply(permitted::close_session(&self.node, &Caller::of(&request), request.into_inner()).await)
+    async fn close_session(
+        &self,
+        request: Request<CloseSessionRequest>,
+    ) -> Reply<CloseSessionResponse> {
+        reply(
+            permitted::close_session(&self.node, &Caller::of(&request), request.into_inner()).await,
+        )
     }
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<ResolveResponse> {
@@ -72,30 +95,63 @@ impl Kv for KvService {
             let (tree, key) = (tree.clone(), key.clone());
             move |rights: &Rights| rights.key(Action::Read, &tree, &key)
         })?;
-        reply(get::run(&self.node, &Account::of(&request), request.into_inner(), std::future::ready(())).await)
+        reply(
+            get::run(
+                &self.node,
+                &Account::of(&request),
+                request.into_inner(),
+                std::future::ready(()),
+            )
+            .await,
+        )
     }
 
     type ScanStream = scan::ScanStream;
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
-        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
+        require_range(
+            &request,
+            &request.get_ref().tree,
+            request.get_ref().range.as_ref(),
+        )?;
         let values = ValueScan::asked_by(&request).map_err(|error| of_txn_error(&error))?;
         let account = Account::of(&request);
         let started = scan::start(&self.node, &account, request.into_inner(), values).await;
-        started.map(|chunks| memory::respond(&account, chunks)).map_err(|error| of_txn_error(&error))
+        started
+            .map(|chunks| memory::respond(&account, chunks))
+            .map_err(|error| of_txn_error(&error))
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
-        let described = self.trees(&Caller::of(&request), request.into_inner()).await;
-        reply(described.map(|DescribeTreesResponse { trees, read_point }| {
-            let info =
-                |tree: TreeDescription| TreeInfo { name: tree.name, entries: tree.entries, pages: tree.bytes / PAGE };
-            ListTreesResponse { trees: trees.into_iter().map(info).collect(), read_point }
-        }))
+        let described = self
+            .trees(&Caller::of(&request), request.into_inner())
+            .await;
+        reply(
+            described.map(|DescribeTreesResponse { trees, read_point }| {
+                let info = |tree: TreeDescription| TreeInfo {
+                    name: tree.name,
+                    entries: tree.entries,
+                    pages: tree.bytes / PAGE,
+                };
+                ListTreesResponse {
+                    trees: trees.into_iter().map(info).collect(),
+                    read_point,
+                }
+            }),
+        )
     }
 
-    async fn describe_trees(&self, request: Request<DescribeTreesRequest>) -> Reply<DescribeTreesResponse> {
-        reply(self.trees(&Caller::of(&request), request.into_inner().list.unwrap_or_default()).await)
+    async fn describe_trees(
+        &self,
+        request: Request<DescribeTreesRequest>,
+    ) -> Reply<DescribeTreesResponse> {
+        reply(
+            self.trees(
+                &Caller::of(&request),
+                request.into_inner().list.unwrap_or_default(),
+            )
+            .await,
+        )
     }
 }
 
@@ -115,7 +171,9 @@ pub async fn run_txn(
 pub type Reply<T> = Result<Response<T>, Status>;
 
 pub fn reply<T>(result: Result<T, TxnError>) -> Reply<T> {
-    result.map(Response::new).map_err(|error| of_txn_error(&error))
+    result
+        .map(Response::new)
+        .map_err(|error| of_txn_error(&error))
 }
 
 /// Checks a read now, and again before each message of its answer.
@@ -123,10 +181,16 @@ pub fn require<T, C>(request: &Request<T>, check: impl FnOnce() -> C) -> Result<
 where
     C: Fn(&Rights) -> Result<(), String> + Send + Sync + 'static,
 {
-    Caller::of(request).require_throughout(check).map_err(|error| of_txn_error(&error))
+    Caller::of(request)
+        .require_throughout(check)
+        .map_err(|error| of_txn_error(&error))
 }
 
-pub fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>) -> Result<(), Status> {
+pub fn require_range<T>(
+    request: &Request<T>,
+    tree: &str,
+    range: Option<&Range>,
+) -> Result<(), Status> {
     require(request, || {
         let (tree, range) = (tree.to_owned(), range.cloned());
         move |rights: &Rights| rights.range(Action::Read, &tree, range.as_ref())
@@ -135,9 +199,16 @@ pub fn require_range<T>(request: &Request<T>, tree: &str, range: Option<&Range>)
 
 impl KvService {
     /// A user sees the trees that a grant concerns, and the sizes of those that it may read whole.
-    async fn trees(&self, caller: &Caller, request: ListTreesRequest) -> Result<DescribeTreesResponse, TxnError> {
+    async fn trees(
+        &self,
+        caller: &Caller,
+        request: ListTreesRequest,
+    ) -> Result<DescribeTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();
-        let (txn, read_point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
+        let (txn, read_point) = self
+            .node
+            .read_at_least(consistency(request.consistency)?, seen)
+            .await?;
         // The number of trees is unbounded, so list them in the read pool.
         let listed = read_pool::run(move || txn.trees()).await?;
         let mut trees: Vec<_> = listed
@@ -154,10 +225,16 @@ impl KvService {
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
             trees.retain(|tree| rights.knows_tree(&tree.name));
-            for tree in trees.iter_mut().filter(|tree| rights.range(Action::Read, &tree.name, None).is_err()) {
+            for tree in trees
+                .iter_mut()
+                .filter(|tree| rights.range(Action::Read, &tree.name, None).is_err())
+            {
                 (tree.entries, tree.bytes, tree.depth) = (0, 0, 0);
             }
         })?;
-        Ok(DescribeTreesResponse { trees, read_point: Some(read_point) })
+        Ok(DescribeTreesResponse {
+            trees,
+            read_point: Some(read_point),
+        })
     }
 }

@@ -14,25 +14,42 @@ use crate::access::rights::{Action, Rights};
 impl Leases for KvService {
     async fn grant(&self, request: Request<GrantLeaseRequest>) -> Reply<LeaseState> {
         let caller = Caller::of(&request);
-        reply(match caller.require_current(Rights::writes_anywhere).await {
-            Ok(()) => self.node.grant_lease(request.into_inner(), owner_id(&caller)).await,
-            Err(error) => Err(error),
-        })
+        reply(
+            match caller.require_current(Rights::writes_anywhere).await {
+                Ok(()) => {
+                    self.node
+                        .grant_lease(request.into_inner(), owner_id(&caller))
+                        .await
+                }
+                Err(error) => Err(error),
+            },
+        )
     }
 
     async fn renew(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
-        reply(match self.check_lease(&Caller::of(&request), *request.get_ref()).await {
-            Ok(()) => self.node.renew_lease(request.into_inner()).await,
-            Err(error) => Err(error),
-        })
+        reply(
+            match self
+                .check_lease(&Caller::of(&request), *request.get_ref())
+                .await
+            {
+                Ok(()) => self.node.renew_lease(request.into_inner()).await,
+                Err(error) => Err(error),
+            },
+        )
     }
 
     async fn describe(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
-        reply(self.describe_for(&Caller::of(&request), request.into_inner()).await)
+        reply(
+            self.describe_for(&Caller::of(&request), request.into_inner())
+                .await,
+        )
     }
 
     async fn revoke(&self, request: Request<LeaseRequest>) -> Reply<RevokeLeaseResponse> {
-        reply(self.revoke_for(&Caller::of(&request), request.into_inner()).await)
+        reply(
+            self.revoke_for(&Caller::of(&request), request.into_inner())
+                .await,
+        )
     }
 }
 
@@ -44,22 +61,36 @@ impl KvService {
     }
 
     /// Lists only keys that the caller may read: an operator may have bound others to the lease.
-    async fn describe_for(&self, caller: &Caller, request: LeaseRequest) -> Result<LeaseState, TxnError> {
+    async fn describe_for(
+        &self,
+        caller: &Caller,
+        request: LeaseRequest,
+    ) -> Result<LeaseState, TxnError> {
         self.check_lease(caller, request).await?;
         let mut state = self.node.describe_lease(request).await?;
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
-            state.keys.retain(|one| rights.key(Action::Read, &one.tree, &one.key).is_ok());
+            state
+                .keys
+                .retain(|one| rights.key(Action::Read, &one.tree, &one.key).is_ok());
         })?;
         Ok(state)
     }
 
-    async fn revoke_for(&self, caller: &Caller, request: LeaseRequest) -> Result<RevokeLeaseResponse, TxnError> {
+    async fn revoke_for(
+        &self,
+        caller: &Caller,
+        request: LeaseRequest,
+    ) -> Result<RevokeLeaseResponse, TxnError> {
         match self.check_lease(caller, request).await {
-            Err(error) if error.reason == reason::NO_SUCH_LEASE => return Ok(RevokeLeaseResponse::default()),
+            Err(error) if error.reason == reason::NO_SUCH_LEASE => {
+                return Ok(RevokeLeaseResponse::default());
+            }
             checked => checked?,
         }
-        let what = caller.audits_writes().then(|| format!("revoke lease {}", request.lease_id));
+        let what = caller
+            .audits_writes()
+            .then(|| format!("revoke lease {}", request.lease_id));
         let mut record = WriteRecord { caller, what };
         let result = self.node.revoke_lease(request).await;
         if let Some(what) = record.what.take() {

@@ -46,7 +46,11 @@ pub struct Usage {
 impl Usage {
     /// Whether anything but the table refers to it. Unread answers outlive their calls.
     fn is_in_use(self: &Arc<Self>) -> bool {
-        Arc::strong_count(self) > 1 || self.memory.get().is_some_and(|client| Arc::strong_count(client) > 1)
+        Arc::strong_count(self) > 1
+            || self
+                .memory
+                .get()
+                .is_some_and(|client| Arc::strong_count(client) > 1)
     }
 
     /// Counts a request for an HTTP page; `None` if this address has too many unread.
@@ -62,7 +66,10 @@ pub struct PageTicket(Arc<Usage>);
 impl PageTicket {
     /// Counts the page until the transport drops its content.
     pub fn send(self, message: Bytes) -> Bytes {
-        Bytes::from_owner(Unsent { message, _held: self })
+        Bytes::from_owner(Unsent {
+            message,
+            _held: self,
+        })
     }
 }
 
@@ -113,8 +120,9 @@ impl Drop for Place {
 }
 
 fn reached(what: std::fmt::Arguments<'_>, flag: &str) -> TxnError {
-    let text =
-        format!("{what}, which is the node's limit ({flag}); this call did nothing; try again with fewer at once");
+    let text = format!(
+        "{what}, which is the node's limit ({flag}); this call did nothing; try again with fewer at once"
+    );
     TxnError::not_committed(reason::CLIENT_LIMIT, text)
 }
 
@@ -126,10 +134,23 @@ impl Limits {
         let budget = Budget::new(config.call_memory_bytes(), client_answer_bytes);
         budget.start();
         let memory_mib = config.memory.memory_mib;
-        monitor.memory.get_or_init(|| Memory { budget_bytes: u64::from(memory_mib) << 20, calls: budget.clone() });
-        tracing::info!(memory_mib, versions_mib = config.versions_mib, client_mib = limits.client_mib, "memory budget");
+        monitor.memory.get_or_init(|| Memory {
+            budget_bytes: u64::from(memory_mib) << 20,
+            calls: budget.clone(),
+        });
+        tracing::info!(
+            memory_mib,
+            versions_mib = config.versions_mib,
+            client_mib = limits.client_mib,
+            "memory budget"
+        );
         let (addresses, users) = (Clients(Mutex::default()), Clients(Mutex::default()));
-        Arc::new(Limits { config: limits, budget, addresses, users })
+        Arc::new(Limits {
+            config: limits,
+            budget,
+            addresses,
+            users,
+        })
     }
 
     /// The client whose share of the memory a call uses. A call without a ticket counts for its address.
@@ -140,14 +161,32 @@ impl Limits {
 
     /// Counts a new connection; `None` if it must be closed at once.
     pub fn connect(&self, address: IpAddr) -> Option<Place> {
-        let (usage, limit) = (self.addresses.of(&address), self.config.client_connections as usize);
+        let (usage, limit) = (
+            self.addresses.of(&address),
+            self.config.client_connections as usize,
+        );
         let before = usage.connections.fetch_add(1, Relaxed);
-        Some(Place { usage, is_surplus: before >= limit }).filter(|_| before < limit + SURPLUS_CONNECTIONS)
+        Some(Place {
+            usage,
+            is_surplus: before >= limit,
+        })
+        .filter(|_| before < limit + SURPLUS_CONNECTIONS)
     }
 
     /// Counts a new call.
-    pub fn admit(&self, origin: &Origin, caller: &Caller, is_stream: bool) -> Result<Arc<Ticket>, TxnError> {
-        let ClientLimits { client_connections, client_calls, client_streams, client_mib, .. } = self.config;
+    pub fn admit(
+        &self,
+        origin: &Origin,
+        caller: &Caller,
+        is_stream: bool,
+    ) -> Result<Arc<Ticket>, TxnError> {
+        let ClientLimits {
+            client_connections,
+            client_calls,
+            client_streams,
+            client_mib,
+            ..
+        } = self.config;
         if origin.is_surplus {
             return Err(reached(
                 format_args!("this address has {client_connections} connections"),
@@ -158,15 +197,22 @@ impl Limits {
             Who::Anonymous => origin.usage.clone(),
             user => self.users.of(user.describe().0),
         };
-        let ticket = Ticket { usage, is_stream, bytes: AtomicUsize::new(0), limit_mib: client_mib as usize };
+        let ticket = Ticket {
+            usage,
+            is_stream,
+            bytes: AtomicUsize::new(0),
+            limit_mib: client_mib as usize,
+        };
         let before = ticket.counter().fetch_add(1, Relaxed);
         match is_stream {
-            true if before >= client_streams as usize => {
-                Err(reached(format_args!("this client has {client_streams} open streams"), "--client-streams"))
-            }
-            false if before >= client_calls as usize => {
-                Err(reached(format_args!("this client has {client_calls} calls in flight"), "--client-calls"))
-            }
+            true if before >= client_streams as usize => Err(reached(
+                format_args!("this client has {client_streams} open streams"),
+                "--client-streams",
+            )),
+            false if before >= client_calls as usize => Err(reached(
+                format_args!("this client has {client_calls} calls in flight"),
+                "--client-calls",
+            )),
             _ => ticket.check_answers().map(|()| Arc::new(ticket)),
         }
     }
@@ -183,7 +229,11 @@ pub struct Ticket {
 
 impl Ticket {
     fn counter(&self) -> &AtomicUsize {
-        if self.is_stream { &self.usage.streams } else { &self.usage.calls }
+        if self.is_stream {
+            &self.usage.streams
+        } else {
+            &self.usage.calls
+        }
     }
 
     /// Counts a piece of a request. A stream may go on to twice the limit, so that it can refuse single calls instead.
@@ -197,14 +247,22 @@ impl Ticket {
         if self.usage.request_bytes.load(Relaxed) <= (factor * self.limit_mib) << 20 {
             return Ok(());
         }
-        Err(reached(format_args!("this client has {} MiB of unanswered requests", self.limit_mib), "--client-mib"))
+        Err(reached(
+            format_args!(
+                "this client has {} MiB of unanswered requests",
+                self.limit_mib
+            ),
+            "--client-mib",
+        ))
     }
 
     /// For a stream of requests, which has just completed a message: only this many of its bytes still wait. Fails if
     /// the calls of that message must be refused.
     pub fn keep(&self, bytes: usize) -> Result<(), TxnError> {
         self.usage.request_bytes.fetch_add(bytes, Relaxed);
-        self.usage.request_bytes.fetch_sub(self.bytes.swap(bytes, Relaxed), Relaxed);
+        self.usage
+            .request_bytes
+            .fetch_sub(self.bytes.swap(bytes, Relaxed), Relaxed);
         self.check_requests(1).and_then(|()| self.check_answers())
     }
 
@@ -216,11 +274,19 @@ impl Ticket {
 
     /// Large answers wait for their memory instead. So this fails only for a client that leaves many small ones unread.
     fn check_answers(&self) -> Result<(), TxnError> {
-        if !self.usage.memory.get().is_some_and(|client| client.is_overdrawn()) {
+        if !self
+            .usage
+            .memory
+            .get()
+            .is_some_and(|client| client.is_overdrawn())
+        {
             return Ok(());
         }
         let limit_mib = ANSWER_FACTOR * self.limit_mib;
-        Err(reached(format_args!("this client has not read {limit_mib} MiB of answers"), "four times --client-mib"))
+        Err(reached(
+            format_args!("this client has not read {limit_mib} MiB of answers"),
+            "four times --client-mib",
+        ))
     }
 }
 

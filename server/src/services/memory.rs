@@ -36,10 +36,13 @@ impl Link for Connection {
 /// The error for a call that gets no memory.
 pub fn error_of(shortage: Shortage) -> TxnError {
     match shortage {
-        Shortage::TooLarge { lane: Lane::Requests, .. } => {
-            TxnError::invalid(reason::TXN_TOO_LARGE, shortage.to_string())
+        Shortage::TooLarge {
+            lane: Lane::Requests,
+            ..
+        } => TxnError::invalid(reason::TXN_TOO_LARGE, shortage.to_string()),
+        Shortage::TooLarge { .. } => {
+            TxnError::invalid(reason::RESULT_TOO_LARGE, shortage.to_string())
         }
-        Shortage::TooLarge { .. } => TxnError::invalid(reason::RESULT_TOO_LARGE, shortage.to_string()),
         _ => TxnError::not_committed(reason::OVERLOADED, shortage.to_string()),
     }
 }
@@ -63,9 +66,17 @@ pub fn respond<M: Message + 'static>(
 
 /// Waits for the memory of a transaction's answer. That answer must not be lost, so it is estimated beforehand, from this
 /// node's copy of the data. A transaction that reads nothing needs none.
-pub async fn reserve_for_txn(node: &Node, account: &Account, txn: &TxnRequest) -> Result<Reservation, TxnError> {
-    let reads =
-        |operation: &Operation| matches!(operation.kind, Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)));
+pub async fn reserve_for_txn(
+    node: &Node,
+    account: &Account,
+    txn: &TxnRequest,
+) -> Result<Reservation, TxnError> {
+    let reads = |operation: &Operation| {
+        matches!(
+            operation.kind,
+            Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
+        )
+    };
     if !account.is_limited() || !txn.operations.iter().chain(&txn.otherwise).any(reads) {
         return Ok(Reservation::default());
     }
@@ -74,8 +85,13 @@ pub async fn reserve_for_txn(node: &Node, account: &Account, txn: &TxnRequest) -
 }
 
 fn estimate(snapshot: &ReadTxn, txn: &TxnRequest) -> usize {
-    let mut estimate = Estimate { snapshot, left_entries: MEASURED_ENTRIES };
-    let bytes = estimate.of_branch(&txn.operations).max(estimate.of_branch(&txn.otherwise));
+    let mut estimate = Estimate {
+        snapshot,
+        left_entries: MEASURED_ENTRIES,
+    };
+    let bytes = estimate
+        .of_branch(&txn.operations)
+        .max(estimate.of_branch(&txn.otherwise));
     bytes.min(LARGEST_TXN_BYTES)
 }
 
@@ -95,9 +111,13 @@ impl Estimate<'_> {
             }
             // A read that fails here fails on the leader too, and returns nothing.
             match &operation.kind {
-                Some(Kind::Get(get)) => bytes += largest_written.max(self.of_key(&get.tree, &get.key).unwrap_or(0)),
+                Some(Kind::Get(get)) => {
+                    bytes += largest_written.max(self.of_key(&get.tree, &get.key).unwrap_or(0))
+                }
                 Some(Kind::Scan(scan)) => bytes += all_written + self.of_scan(scan).unwrap_or(0),
-                Some(Kind::GetValues(get)) => bytes += all_written + self.of_values(&get.tree, &get.key, get.limit),
+                Some(Kind::GetValues(get)) => {
+                    bytes += all_written + self.of_values(&get.tree, &get.key, get.limit)
+                }
                 _ => {
                     let written = memory_of(1, operation.encoded_len());
                     all_written += written;
@@ -110,18 +130,27 @@ impl Estimate<'_> {
 
     fn of_key(&mut self, tree: &str, key: &[u8]) -> Result<usize, ReadError> {
         self.left_entries -= 1;
-        let value_bytes = self.snapshot.get(tree, key)?.map_or(0, |entry| entry.value.len());
+        let value_bytes = self
+            .snapshot
+            .get(tree, key)?
+            .map_or(0, |entry| entry.value.len());
         Ok(memory_of(1, key.len() + value_bytes))
     }
 
     fn of_scan(&mut self, scan: &ScanOperation) -> Result<usize, ReadError> {
         self.left_entries -= 1;
-        let Ok(range) = KeyRange::from_message(scan.range.as_ref()) else { return Ok(0) };
-        let Some(mut cursor) = self.snapshot.cursor(&scan.tree)? else { return Ok(0) };
+        let Ok(range) = KeyRange::from_message(scan.range.as_ref()) else {
+            return Ok(0);
+        };
+        let Some(mut cursor) = self.snapshot.cursor(&scan.tree)? else {
+            return Ok(0);
+        };
         let mut at_entry = match (scan.reverse, range.end()) {
             (false, _) => cursor.seek(range.start())?,
             (true, None) => cursor.last()?,
-            (true, Some(end)) => cursor.seek_back(end)? && (cursor.key() < end || cursor.previous()?),
+            (true, Some(end)) => {
+                cursor.seek_back(end)? && (cursor.key() < end || cursor.previous()?)
+            }
         };
         let mut bytes = 0;
         for _ in 0..entries_within(scan.limit) {
@@ -133,7 +162,11 @@ impl Estimate<'_> {
             }
             self.left_entries -= 1;
             bytes += memory_of(1, cursor.key().len() + cursor.value().len());
-            at_entry = if scan.reverse { cursor.previous()? } else { cursor.next()? };
+            at_entry = if scan.reverse {
+                cursor.previous()?
+            } else {
+                cursor.next()?
+            };
         }
         Ok(bytes)
     }
@@ -141,14 +174,21 @@ impl Estimate<'_> {
     /// A value of a multi-value tree is no longer than a key.
     fn of_values(&mut self, tree: &str, key: &[u8], limit: u32) -> usize {
         self.left_entries -= 1;
-        let stored = self.snapshot.values(tree, key).map_or(0, |values| values.count());
+        let stored = self
+            .snapshot
+            .values(tree, key)
+            .map_or(0, |values| values.count());
         let count = entries_within(limit).min(stored as usize);
         memory_of(count, count * calamus_engine::MAX_KEY_BYTES)
     }
 }
 
 fn entries_within(limit: u32) -> usize {
-    (if limit == 0 { MAX_SCAN_ENTRIES } else { limit.min(MAX_SCAN_ENTRIES) }) as usize
+    (if limit == 0 {
+        MAX_SCAN_ENTRIES
+    } else {
+        limit.min(MAX_SCAN_ENTRIES)
+    }) as usize
 }
 
 #[cfg(test)]
@@ -172,15 +212,36 @@ mod tests {
         };
         database.write(fill).unwrap();
         let values_in = |txn: Txn| estimate(&database.read(), txn.request()) / (2 * VALUE_BYTES);
-        let scan = |limit, reverse| Op::scan("t", Range::default(), std::num::NonZeroU32::new(limit), reverse);
+        let scan = |limit, reverse| {
+            Op::scan(
+                "t",
+                Range::default(),
+                std::num::NonZeroU32::new(limit),
+                reverse,
+            )
+        };
 
-        assert!(estimate(&database.read(), Txn::new().then(Op::get("t", "a")).request()) < FREE_BYTES);
-        assert_eq!(values_in(Txn::new().then(Op::get("t", "a")).or_else(Op::get("t", "b"))), 1);
+        assert!(
+            estimate(
+                &database.read(),
+                Txn::new().then(Op::get("t", "a")).request()
+            ) < FREE_BYTES
+        );
+        assert_eq!(
+            values_in(
+                Txn::new()
+                    .then(Op::get("t", "a"))
+                    .or_else(Op::get("t", "b"))
+            ),
+            1
+        );
         assert_eq!(values_in(Txn::new().then(scan(0, false))), 2);
         assert_eq!(values_in(Txn::new().then(scan(1, false))), 0);
         assert_eq!(values_in(Txn::new().then(scan(1, true))), 1);
-        let rereads =
-            Txn::new().put("t", "new", vec![0; VALUE_BYTES]).then(Op::get("t", "new")).then(Op::get("t", "new"));
+        let rereads = Txn::new()
+            .put("t", "new", vec![0; VALUE_BYTES])
+            .then(Op::get("t", "new"))
+            .then(Op::get("t", "new"));
         assert_eq!(values_in(rereads), 2);
     }
 }

@@ -86,14 +86,26 @@ pub async fn routes(
     runs: Runs,
     wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
-    routes_with(&Monitor::new(node, &Access::plain(node), targets.fixed(), runs, || 0), wishes).await
+    routes_with(
+        &Monitor::new(node, &Access::plain(node), targets.fixed(), runs, || 0),
+        wishes,
+    )
+    .await
 }
 
 pub(crate) async fn routes_with(
     monitor: &Arc<Monitor>,
     wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
-    let Monitor { node, access, targets, runs, watches, not_ready, .. } = &**monitor;
+    let Monitor {
+        node,
+        access,
+        targets,
+        runs,
+        watches,
+        not_ready,
+        ..
+    } = &**monitor;
     let (reporter, health_server) = tonic_health::server::health_reporter();
     let health = Health::new(reporter, not_ready.clone()).await;
     let described = || {
@@ -104,13 +116,21 @@ pub(crate) async fn routes_with(
     // Many tools still use only the v1alpha reflection protocol.
     let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
     let ranges = RangesServer::new(kv::KvService { node: node.clone() });
-    let cluster =
-        cluster::ClusterService { node: node.clone(), wishes, access: access.clone(), targets: targets.clone() };
+    let cluster = cluster::ClusterService {
+        node: node.clone(),
+        wishes,
+        access: access.clone(),
+        targets: targets.clone(),
+    };
     let cluster = ClusterServer::new(cluster)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let backup = BackupServer::new(backup::BackupService::new(node.clone(), targets.clone(), runs.clone()))
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let backup = BackupServer::new(backup::BackupService::new(
+        node.clone(),
+        targets.clone(),
+        runs.clone(),
+    ))
+    .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let watch = WatchServer::new(watches.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = kv::server(node)
         .map(Routes::new)
@@ -118,12 +138,16 @@ pub(crate) async fn routes_with(
         .add_service(ranges)
         .add_service(ValuesServer::new(kv::KvService { node: node.clone() }))
         .add_service(
-            LeasesServer::new(kv::KvService { node: node.clone() }).max_encoding_message_size(MAX_MESSAGE_BYTES),
+            LeasesServer::new(kv::KvService { node: node.clone() })
+                .max_encoding_message_size(MAX_MESSAGE_BYTES),
         )
         .add_service(watch)
         .add_service(cluster)
         .add_service(backup)
-        .add_service(AuthServer::new(auth::AuthService { node: node.clone(), access: access.clone() }))
+        .add_service(AuthServer::new(auth::AuthService {
+            node: node.clone(),
+            access: access.clone(),
+        }))
         .add_service(MonitorServer::new(monitor::MonitorService(monitor.clone())))
         .add_service(node.raft_server())
         .add_service(health_server)

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use calamus_proto::v1::monitor_server::Monitor as MonitorCalls;
 use calamus_proto::v1::{
-    ActivityRequest, ActivityResponse, Member, NodeActivity, SetLogFilterRequest, SetLogFilterResponse,
-    SettingsRequest, SettingsResponse,
+    ActivityRequest, ActivityResponse, Member, NodeActivity, SetLogFilterRequest,
+    SetLogFilterResponse, SettingsRequest, SettingsResponse,
 };
 use calamus_replication::error::{TxnError, reason};
 use tonic::{Request, Response, Status};
@@ -25,19 +25,40 @@ pub struct MonitorService(pub Arc<Monitor>);
 
 #[tonic::async_trait]
 impl MonitorCalls for MonitorService {
-    async fn activity(&self, request: Request<ActivityRequest>) -> Result<Response<ActivityResponse>, Status> {
+    async fn activity(
+        &self,
+        request: Request<ActivityRequest>,
+    ) -> Result<Response<ActivityResponse>, Status> {
         let mut nodes = Vec::from_iter(self.0.read(Monitor::activity).await);
         if request.get_ref().all_nodes {
-            let (_survey, this) = (SURVEYS.acquire().await, self.0.node.engine().identity().raft_id.0);
-            let others = self.0.node.members().into_iter().filter(|member| member.raft_id != this);
-            nodes.extend(futures::future::join_all(others.map(|member| self.ask(member))).await.into_iter().flatten());
+            let (_survey, this) = (
+                SURVEYS.acquire().await,
+                self.0.node.engine().identity().raft_id.0,
+            );
+            let others = self
+                .0
+                .node
+                .members()
+                .into_iter()
+                .filter(|member| member.raft_id != this);
+            nodes.extend(
+                futures::future::join_all(others.map(|member| self.ask(member)))
+                    .await
+                    .into_iter()
+                    .flatten(),
+            );
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
         }
         Ok(Response::new(ActivityResponse { nodes }))
     }
 
-    async fn settings(&self, _: Request<SettingsRequest>) -> Result<Response<SettingsResponse>, Status> {
-        Ok(Response::new(SettingsResponse { settings: self.0.settings.lock().clone() }))
+    async fn settings(
+        &self,
+        _: Request<SettingsRequest>,
+    ) -> Result<Response<SettingsResponse>, Status> {
+        Ok(Response::new(SettingsResponse {
+            settings: self.0.settings.lock().clone(),
+        }))
     }
 
     async fn set_log_filter(
@@ -48,15 +69,24 @@ impl MonitorCalls for MonitorService {
         Caller::of(&request).about(|| filter.clone());
         let refused = |why: String| of_txn_error(&TxnError::invalid(reason::BAD_OPERATION, why));
         if !log::replace_filter(log::check_filter(filter).map_err(refused)?) {
-            return Err(refused("the program that runs this node has a log of its own".to_owned()));
+            return Err(refused(
+                "the program that runs this node has a log of its own".to_owned(),
+            ));
         }
-        Ok(Response::new(SetLogFilterResponse { previous: self.0.note_setting("log", filter, "calamus config log") }))
+        Ok(Response::new(SetLogFilterResponse {
+            previous: self.0.note_setting("log", filter, "calamus config log"),
+        }))
     }
 }
 
 impl MonitorService {
     async fn ask(&self, member: Member) -> Option<NodeActivity> {
-        let answer = peer::activity(&self.0.node.way_to(&member), false, PEER_TIMEOUT).await.ok()?;
-        answer.nodes.into_iter().find(|activity| activity.name == member.name)
+        let answer = peer::activity(&self.0.node.way_to(&member), false, PEER_TIMEOUT)
+            .await
+            .ok()?;
+        answer
+            .nodes
+            .into_iter()
+            .find(|activity| activity.name == member.name)
     }
 }

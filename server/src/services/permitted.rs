@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
-    CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Operation, ResolveRequest,
-    ResolveResponse, TxnRequest, TxnResponse,
+    CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Operation,
+    ResolveRequest, ResolveResponse, TxnRequest, TxnResponse,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -20,7 +20,11 @@ use crate::access::rights::{Rights, quote};
 /// How many writes of a transaction the audit log names.
 const AUDITED_WRITES: usize = 16;
 
-pub async fn txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, TxnError> {
+pub async fn txn(
+    node: &Node,
+    caller: &Caller,
+    request: TxnRequest,
+) -> Result<TxnResponse, TxnError> {
     if !caller.is_active() {
         return node.txn(request).await;
     }
@@ -28,9 +32,15 @@ pub async fn txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<Tx
     Box::pin(checked_txn(node, caller, request)).await
 }
 
-async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, TxnError> {
+async fn checked_txn(
+    node: &Node,
+    caller: &Caller,
+    request: TxnRequest,
+) -> Result<TxnResponse, TxnError> {
     let check = async {
-        caller.require_current(|rights| rights.txn(&request)).await?;
+        caller
+            .require_current(|rights| rights.txn(&request))
+            .await?;
         let used = owned_things(&request);
         if used.is_empty() {
             return Ok(());
@@ -50,12 +60,25 @@ async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Resul
     if request.timeout_ms == 0 || node.leads() {
         check.await?;
     } else {
-        let late =
-            |_| TxnError::not_committed(reason::TIMEOUT, "this node reached no leader in time; nothing was changed");
-        tokio::time::timeout(Duration::from_millis(request.timeout_ms.into()), check).await.map_err(late)??;
+        let late = |_| {
+            TxnError::not_committed(
+                reason::TIMEOUT,
+                "this node reached no leader in time; nothing was changed",
+            )
+        };
+        tokio::time::timeout(Duration::from_millis(request.timeout_ms.into()), check)
+            .await
+            .map_err(late)??;
     }
-    let masks = caller.with_user(|user| user.and_then(|(_, rights)| Masks::of(rights, &request)))?;
-    let mut record = WriteRecord { caller, what: caller.audits_writes().then(|| describe_writes(&request)).flatten() };
+    let masks =
+        caller.with_user(|user| user.and_then(|(_, rights)| Masks::of(rights, &request)))?;
+    let mut record = WriteRecord {
+        caller,
+        what: caller
+            .audits_writes()
+            .then(|| describe_writes(&request))
+            .flatten(),
+    };
     let mut result = match masks {
         Some(masks) => masks.run(node, request).await,
         None => node.txn(request).await,
@@ -64,20 +87,37 @@ async fn checked_txn(node: &Node, caller: &Caller, request: TxnRequest) -> Resul
     result.iter_mut().for_each(withheld::apply);
     if let Some(what) = record.what.take() {
         let note = |done: &TxnResponse| {
-            format!("txn {}{}: ", done.txn_id, if done.guards_held { "" } else { ", guards failed" })
+            format!(
+                "txn {}{}: ",
+                done.txn_id,
+                if done.guards_held {
+                    ""
+                } else {
+                    ", guards failed"
+                }
+            )
         };
-        caller.record(&(result.as_ref().map(note).unwrap_or_default() + &what), result.as_ref().map(drop));
+        caller.record(
+            &(result.as_ref().map(note).unwrap_or_default() + &what),
+            result.as_ref().map(drop),
+        );
     }
     result
 }
 
 /// The session of a transaction, and the leases of both its branches.
 fn owned_things(request: &TxnRequest) -> BTreeSet<Owned> {
-    let leases = request.operations.iter().chain(&request.otherwise).filter_map(|operation| match &operation.kind {
-        Some(Kind::PutLeased(put)) => Some(Owned::Lease(put.lease_id)),
-        _ => None,
-    });
-    leases.chain(request.session.map(|session| Owned::Session(session.id))).collect()
+    let leases = request
+        .operations
+        .iter()
+        .chain(&request.otherwise)
+        .filter_map(|operation| match &operation.kind {
+            Some(Kind::PutLeased(put)) => Some(Owned::Lease(put.lease_id)),
+            _ => None,
+        });
+    leases
+        .chain(request.session.map(|session| Owned::Session(session.id)))
+        .collect()
 }
 
 /// Records a write whose caller has gone before its outcome was known.
@@ -89,7 +129,8 @@ pub struct WriteRecord<'a> {
 impl Drop for WriteRecord<'_> {
     fn drop(&mut self) {
         if let Some(what) = &self.what {
-            self.caller.record(what, Err(&TxnError::unknown("cancelled", "")));
+            self.caller
+                .record(what, Err(&TxnError::unknown("cancelled", "")));
         }
     }
 }
@@ -100,11 +141,22 @@ fn describe_writes(request: &TxnRequest) -> Option<String> {
     let all = operations.chain(request.otherwise.iter().map(|one| ("otherwise ", one)));
     let mut writes = all.filter_map(|(branch, operation)| Some((branch, write_of(operation)?)));
     let describe = |(branch, (verb, tree, keys)): (&str, Write<'_>)| {
-        let keys = keys.iter().filter(|key| !key.is_empty()).map(|key| format!(" {}", quote(key)));
-        format!("{branch}{verb} {}{}", quote(tree.as_bytes()), keys.collect::<String>())
+        let keys = keys
+            .iter()
+            .filter(|key| !key.is_empty())
+            .map(|key| format!(" {}", quote(key)));
+        format!(
+            "{branch}{verb} {}{}",
+            quote(tree.as_bytes()),
+            keys.collect::<String>()
+        )
     };
     let mut parts: Vec<String> = writes.by_ref().take(AUDITED_WRITES).map(describe).collect();
-    parts.extend(Some(writes.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    parts.extend(
+        Some(writes.count())
+            .filter(|more| *more > 0)
+            .map(|more| format!("and {more} more")),
+    );
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
@@ -115,10 +167,15 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
     const NONE: &[u8] = &[];
     Some(match operation.kind.as_ref()? {
         Kind::Put(put) => ("put", &put.tree, [&put.key, NONE]),
-        Kind::PutLeased(leased) => leased.put.as_ref().map(|put| ("put_leased", &*put.tree, [&put.key[..], NONE]))?,
+        Kind::PutLeased(leased) => leased
+            .put
+            .as_ref()
+            .map(|put| ("put_leased", &*put.tree, [&put.key[..], NONE]))?,
         Kind::Delete(delete) => ("delete", &delete.tree, [&delete.key, NONE]),
         Kind::DeleteRange(delete) => match &delete.range {
-            Some(range) if !range.prefix.is_empty() => ("delete_prefix", &delete.tree, [&range.prefix, NONE]),
+            Some(range) if !range.prefix.is_empty() => {
+                ("delete_prefix", &delete.tree, [&range.prefix, NONE])
+            }
             Some(range) if range.start.is_empty() && !range.end.is_empty() => {
                 ("delete_before", &delete.tree, [&range.end, NONE])
             }
@@ -130,11 +187,19 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
         Kind::AddValue(add) => ("add_value", &add.tree, [&add.key, NONE]),
         Kind::RemoveValue(remove) => ("remove_value", &remove.tree, [&remove.key, NONE]),
         Kind::RemoveValues(remove) => ("remove_values", &remove.tree, [&remove.key, NONE]),
-        Kind::KeepPrevious(keep) => ("keep_previous", &keep.tree, [if keep.keep { b"on" } else { b"off" }, NONE]),
+        Kind::KeepPrevious(keep) => (
+            "keep_previous",
+            &keep.tree,
+            [if keep.keep { b"on" } else { b"off" }, NONE],
+        ),
         Kind::GetValues(_) => return None,
         Kind::CreateTree(create) => ("create_tree", &create.tree, [NONE; 2]),
         Kind::DropTree(drop) => ("drop_tree", &drop.tree, [NONE; 2]),
-        Kind::RenameTree(rename) => ("rename_tree", &rename.tree, [rename.new_name.as_bytes(), NONE]),
+        Kind::RenameTree(rename) => (
+            "rename_tree",
+            &rename.tree,
+            [rename.new_name.as_bytes(), NONE],
+        ),
         Kind::Get(_) | Kind::Scan(_) | Kind::Session(_) | Kind::Layer(_) => return None,
     })
 }
@@ -168,7 +233,9 @@ pub async fn check_owner(node: &Node, caller: &Caller, owned: Owned) -> Result<(
     };
     caller.require(|rights| match owner {
         0 if rights.has_all_trees() => Ok(()),
-        0 => Err(format!("use a {what} that was {begun} without a certificate or token")),
+        0 => Err(format!(
+            "use a {what} that was {begun} without a certificate or token"
+        )),
         owner if owner == owner_id(caller) => Ok(()),
         _ => Err(format!("use another user's {what}")),
     })
@@ -190,16 +257,27 @@ pub async fn close_session(
 ) -> Result<CloseSessionResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
     match check_owner(node, caller, Owned::Session(request.session_id)).await {
-        Err(error) if error.reason == reason::NO_SUCH_SESSION => Ok(CloseSessionResponse { closed: false }),
+        Err(error) if error.reason == reason::NO_SUCH_SESSION => {
+            Ok(CloseSessionResponse { closed: false })
+        }
         Err(error) => Err(error),
         Ok(()) => node.close_session(request).await,
     }
 }
 
 /// Needs no grant: a user who has lost a right must still be able to learn what became of earlier transactions.
-pub async fn resolve(node: &Node, caller: &Caller, request: ResolveRequest) -> Result<ResolveResponse, TxnError> {
+pub async fn resolve(
+    node: &Node,
+    caller: &Caller,
+    request: ResolveRequest,
+) -> Result<ResolveResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
-    check_owner(node, caller, Owned::Session(request.transaction.unwrap_or_default().id)).await?;
+    check_owner(
+        node,
+        caller,
+        Owned::Session(request.transaction.unwrap_or_default().id),
+    )
+    .await?;
     let mut response = node.resolve(request).await?;
     response.committed.iter_mut().for_each(withheld::apply);
     Ok(response)

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{ReadError, TreeKind};
 use calamus_proto::v1::ranges_server::Ranges;
-use calamus_proto::v1::{Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse};
+use calamus_proto::v1::{
+    Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse,
+};
 use calamus_replication::error::TxnError;
 use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Request;
@@ -19,12 +21,20 @@ const PART_BYTES: usize = 32 << 20;
 #[tonic::async_trait]
 impl Ranges for KvService {
     async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
-        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
+        require_range(
+            &request,
+            &request.get_ref().tree,
+            request.get_ref().range.as_ref(),
+        )?;
         reply(self.first_part(request.into_inner()).await)
     }
 
     async fn count(&self, request: Request<CountRequest>) -> Reply<CountResponse> {
-        require_range(&request, &request.get_ref().tree, request.get_ref().range.as_ref())?;
+        require_range(
+            &request,
+            &request.get_ref().tree,
+            request.get_ref().range.as_ref(),
+        )?;
         reply(self.count_keys(request.into_inner()).await)
     }
 }
@@ -34,41 +44,78 @@ impl KvService {
         scan::check_tree_name(&request.tree)?;
         let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
-        read_pool::run(move || split(&txn, request, &whole)).await?.map_err(scan::read_failed)
+        read_pool::run(move || split(&txn, request, &whole))
+            .await?
+            .map_err(scan::read_failed)
     }
 
     async fn count_keys(&self, request: CountRequest) -> Result<CountResponse, TxnError> {
         scan::check_tree_name(&request.tree)?;
         let range = scan::check_range(request.range.as_ref(), "the range to count")?;
         let seen = request.at_least.unwrap_or_default();
-        let (txn, point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
+        let (txn, point) = self
+            .node
+            .read_at_least(consistency(request.consistency)?, seen)
+            .await?;
         scan::check_tree_exists(&txn, &request.tree)?;
-        let count = read_pool::run(move || txn.count_range(&request.tree, range.bounds().0, range.bounds().1)).await?;
-        Ok(CountResponse { keys: count.map_err(scan::read_failed)?.unwrap_or(0), read_point: Some(point) })
+        let count = read_pool::run(move || {
+            txn.count_range(&request.tree, range.bounds().0, range.bounds().1)
+        })
+        .await?;
+        Ok(CountResponse {
+            keys: count.map_err(scan::read_failed)?.unwrap_or(0),
+            read_point: Some(point),
+        })
     }
 }
 
-fn split(txn: &ReadTxn, request: SplitRequest, whole: &KeyRange) -> Result<SplitResponse, ReadError> {
+fn split(
+    txn: &ReadTxn,
+    request: SplitRequest,
+    whole: &KeyRange,
+) -> Result<SplitResponse, ReadError> {
     let SplitRequest { tree, range } = request;
     let (_, next) = txn.read_part_ahead(&tree, whole.start(), whole.end(), false)?;
     let (mut next, mut values) = (next.map(Bytes::from), None);
     // The part ends with the key that fills it, so only that key can be of any size.
-    if let Some((key, is_only)) = last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?
+    if let Some((key, is_only)) =
+        last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?
         && let Some(end) = end_of_first_values(txn, &tree, &key)?
     {
         if is_only {
-            values = Some(RemoveValues { tree, key, range: Some(Range { end, ..Range::default() }) });
+            values = Some(RemoveValues {
+                tree,
+                key,
+                range: Some(Range {
+                    end,
+                    ..Range::default()
+                }),
+            });
         } else {
             next = Some(key);
         }
     }
     let (first, rest) = next.map(|key| whole.split_at(key)).unzip();
-    Ok(SplitResponse { first: Some(first.or(range).unwrap_or_default()), rest, values })
+    Ok(SplitResponse {
+        first: Some(first.or(range).unwrap_or_default()),
+        rest,
+        values,
+    })
 }
 
 /// The last key from `start` to before `end`, and whether it is the only one. `None` unless the tree is multi-value.
-fn last_key(txn: &ReadTxn, tree: &str, start: &[u8], end: Option<&[u8]>) -> Result<Option<(Bytes, bool)>, ReadError> {
-    let Some(view) = txn.open_tree(tree)?.filter(|view| view.state().kind == TreeKind::Multi) else { return Ok(None) };
+fn last_key(
+    txn: &ReadTxn,
+    tree: &str,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Result<Option<(Bytes, bool)>, ReadError> {
+    let Some(view) = txn
+        .open_tree(tree)?
+        .filter(|view| view.state().kind == TreeKind::Multi)
+    else {
+        return Ok(None);
+    };
     let mut keys = view.keys();
     let found = match end {
         None => keys.last()?,

@@ -12,14 +12,24 @@ const MAX_CONCURRENT_READS: usize = 64;
 static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
 
 /// Waits for a permit and runs `read` on a blocking thread. Fails only if `read` panics.
-pub async fn run<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, TxnError> {
-    let permit = PERMITS.acquire().await.expect("the semaphore is never closed");
+pub async fn run<T: Send + 'static>(
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, TxnError> {
+    let permit = PERMITS
+        .acquire()
+        .await
+        .expect("the semaphore is never closed");
     let read = move || {
         // Hold the permit until the read ends, even if the caller is cancelled: the thread stays busy.
         let _permit = permit;
         read()
     };
-    let panicked = |_| TxnError::not_committed(reason::STORAGE, "the read failed inside the node; see its log");
+    let panicked = |_| {
+        TxnError::not_committed(
+            reason::STORAGE,
+            "the read failed inside the node; see its log",
+        )
+    };
     tokio::task::spawn_blocking(read).await.map_err(panicked)
 }
 

@@ -43,7 +43,10 @@ struct Causes {
 
 impl<S> Resumable<S> {
     pub fn new(inner: S, drain: Drain, etcd: Option<Etcd>) -> Self {
-        Resumable { inner, causes: Arc::new(Causes { drain, etcd }) }
+        Resumable {
+            inner,
+            causes: Arc::new(Causes { drain, etcd }),
+        }
     }
 }
 
@@ -51,7 +54,12 @@ type Answer = Result<Response<ResponseBody>, Infallible>;
 
 impl<S> Service<Request<Body>> for Resumable<S>
 where
-    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible, Future: Send + 'static>,
+    S: Service<
+            Request<Body>,
+            Response = Response<ResponseBody>,
+            Error = Infallible,
+            Future: Send + 'static,
+        >,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -62,7 +70,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(call) = Call::find(request.uri().path()).filter(|call| call.need != Need::Node) else {
+        let Some(call) = Call::find(request.uri().path()).filter(|call| call.need != Need::Node)
+        else {
             return Either::Left(self.inner.call(request));
         };
         if call.path == TXN_STREAM {
@@ -91,7 +100,9 @@ impl Causes {
     async fn end_of(self: Arc<Self>, call: &'static Call, wording: Option<Wording>) -> Status {
         let dismissal = async {
             match &self.etcd {
-                Some(etcd) if wording.is_some_and(Wording::can_be_dismissed) => etcd.dismissal().await,
+                Some(etcd) if wording.is_some_and(Wording::can_be_dismissed) => {
+                    etcd.dismissal().await
+                }
                 _ => std::future::pending().await,
             }
         };
@@ -119,13 +130,22 @@ async fn answer_until(
         reword(response.headers_mut(), wording);
         return Ok(response);
     }
-    Ok(response.map(|body| Body::new(EndingBody { open: Some((body, end)), wording }).into()))
+    Ok(response.map(|body| {
+        Body::new(EndingBody {
+            open: Some((body, end)),
+            wording,
+        })
+        .into()
+    }))
 }
 
 /// Changes the error in these headers or trailers, if they have one.
 fn reword(headers: &mut HeaderMap, wording: Option<Wording>) {
     let Some(wording) = wording else { return };
-    if headers.get(Status::GRPC_STATUS).is_none_or(|code| code == "0") {
+    if headers
+        .get(Status::GRPC_STATUS)
+        .is_none_or(|code| code == "0")
+    {
         return;
     }
     if let Some(status) = Status::from_header_map(headers) {
@@ -145,8 +165,13 @@ impl HttpBody for EndingBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some((body, end)) = &mut self.open else { return Poll::Ready(None) };
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some((body, end)) = &mut self.open else {
+            return Poll::Ready(None);
+        };
         let mut trailers = match Pin::new(body).poll_frame(cx)? {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(frame)) => match frame.into_trailers() {

@@ -66,7 +66,10 @@ pub async fn start(
         let entries = scan.next_chunk(&txn, INLINE_BYTES).map_err(read_failed)?;
         // An empty chunk in an unfinished scan means that the first entry is too large to copy here.
         if scan.done || !entries.is_empty() {
-            let first = ScanResponse { entries, read_point: read_point.take() };
+            let first = ScanResponse {
+                entries,
+                read_point: read_point.take(),
+            };
             sender.try_send(Ok(first)).expect("the channel is empty");
         }
     }
@@ -88,7 +91,10 @@ async fn produce(
         let turn = async {
             let place = sender.reserve().await.ok()?;
             account.taken().await;
-            Some((place, chunk_memory(&account, scan.next_bytes, read_point.is_some()).await))
+            Some((
+                place,
+                chunk_memory(&account, scan.next_bytes, read_point.is_some()).await,
+            ))
         };
         let (place, (mut memory, max_bytes)) = tokio::select! {
             biased;
@@ -112,7 +118,10 @@ async fn produce(
         if entries.is_empty() && !scan.done {
             continue;
         }
-        let message = ScanResponse { entries, read_point: read_point.take() };
+        let message = ScanResponse {
+            entries,
+            read_point: read_point.take(),
+        };
         let encoded_bytes = message.encoded_len();
         memory.shrink(memory_of(message.entries.len(), encoded_bytes));
         account.queue(memory, || encoded_bytes);
@@ -128,7 +137,11 @@ async fn produce(
 
 /// Returns the memory of the next chunk, and the chunk's size in bytes. A short scan need not wait: its first chunk is
 /// small if the memory is not there.
-async fn chunk_memory(account: &Account, next_bytes: usize, is_first: bool) -> (Reservation, usize) {
+async fn chunk_memory(
+    account: &Account,
+    next_bytes: usize,
+    is_first: bool,
+) -> (Reservation, usize) {
     let max_bytes = CHUNK_BYTES.max(next_bytes);
     let mut memory = Reservation::default();
     if account.try_cover(&mut memory, 2 * max_bytes) {
@@ -166,7 +179,13 @@ struct Scan {
 impl Scan {
     fn new(request: ScanRequest) -> Result<Scan, TxnError> {
         let range = check_range(request.range.as_ref(), "the range to scan")?;
-        let ScanRequest { tree, reverse, keys_only, limit, .. } = request;
+        let ScanRequest {
+            tree,
+            reverse,
+            keys_only,
+            limit,
+            ..
+        } = request;
         Ok(Scan {
             tree,
             range,
@@ -183,7 +202,10 @@ impl Scan {
     /// Copies the next chunk, and sets `done` if it is the last. It is empty if the next entry exceeds `max_bytes`.
     fn next_chunk(&mut self, txn: &ReadTxn, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         if let Some(values) = &mut self.values {
-            let room = Room { bytes: max_bytes, entries: self.left.unwrap_or(u64::MAX) };
+            let room = Room {
+                bytes: max_bytes,
+                entries: self.left.unwrap_or(u64::MAX),
+            };
             let (entries, is_last) = values.next_chunk(txn, &self.tree, &self.range, room)?;
             self.left = self.left.map(|left| left - entries.len() as u64);
             self.done = is_last || self.left == Some(0);
@@ -192,10 +214,16 @@ impl Scan {
         let mut entries = Vec::new();
         let mut bytes = 0;
         self.done = true;
-        let Some(mut cursor) = txn.cursor(&self.tree)? else { return Ok(entries) };
+        let Some(mut cursor) = txn.cursor(&self.tree)? else {
+            return Ok(entries);
+        };
         let mut at_entry = self.seek(&mut cursor)?;
         while at_entry && self.range.contains(cursor.key()) && self.left != Some(0) {
-            let value_bytes = if self.keys_only { 0 } else { cursor.value().len() };
+            let value_bytes = if self.keys_only {
+                0
+            } else {
+                cursor.value().len()
+            };
             let size = cursor.key().len() + value_bytes + ENTRY_OVERHEAD_BYTES;
             if bytes + size > max_bytes {
                 self.next_bytes = size;
@@ -208,9 +236,17 @@ impl Scan {
             } else {
                 calamus_etcd::value_of(&self.tree, cursor.value().to_vec()?.into())
             };
-            entries.push(Entry { key: Bytes::copy_from_slice(cursor.key()), value, version: cursor.version().0 });
+            entries.push(Entry {
+                key: Bytes::copy_from_slice(cursor.key()),
+                value,
+                version: cursor.version().0,
+            });
             self.left = self.left.map(|left| left - 1);
-            at_entry = if self.reverse { cursor.previous()? } else { cursor.next()? };
+            at_entry = if self.reverse {
+                cursor.previous()?
+            } else {
+                cursor.next()?
+            };
         }
         if let Some(last) = entries.last() {
             self.last = Some(last.key.clone());
@@ -223,15 +259,27 @@ impl Scan {
         let given = self.last.as_deref();
         if !self.reverse {
             let from = given.unwrap_or(self.range.start());
-            let found = if from.is_empty() { cursor.first()? } else { cursor.seek(from)? };
-            return if found && given == Some(cursor.key()) { cursor.next() } else { Ok(found) };
+            let found = if from.is_empty() {
+                cursor.first()?
+            } else {
+                cursor.seek(from)?
+            };
+            return if found && given == Some(cursor.key()) {
+                cursor.next()
+            } else {
+                Ok(found)
+            };
         }
         // A reverse scan excludes both the end of the range and the last key returned.
         match given.or(self.range.end()) {
             None => cursor.last(),
             Some(below) => {
                 let found = cursor.seek_back(below)?;
-                if found && cursor.key() == below { cursor.previous() } else { Ok(found) }
+                if found && cursor.key() == below {
+                    cursor.previous()
+                } else {
+                    Ok(found)
+                }
             }
         }
     }
@@ -242,17 +290,22 @@ pub fn check_tree_name(tree: &str) -> Result<(), TxnError> {
     if tree == calamus_etcd::KEYS {
         return Ok(());
     }
-    validate::check_tree(tree).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
+    validate::check_tree(tree)
+        .map(|_| ())
+        .map_err(|(word, text)| TxnError::invalid(word, text))
 }
 
 /// Rejects a malformed range. `what` begins the message.
 pub fn check_range(range: Option<&Range>, what: &str) -> Result<KeyRange, TxnError> {
-    KeyRange::from_message(range).map_err(|(word, text)| TxnError::invalid(word, format!("{what}: {text}")))
+    KeyRange::from_message(range)
+        .map_err(|(word, text)| TxnError::invalid(word, format!("{what}: {text}")))
 }
 
 /// Rejects an invalid key.
 pub fn check_key(key: &[u8]) -> Result<(), TxnError> {
-    validate::check_key(key, &Limits::default()).map(|_| ()).map_err(|(word, text)| TxnError::invalid(word, text))
+    validate::check_key(key, &Limits::default())
+        .map(|_| ())
+        .map_err(|(word, text)| TxnError::invalid(word, text))
 }
 
 /// Rejects a read from a tree that does not exist.
@@ -260,7 +313,9 @@ pub fn check_tree_exists(txn: &ReadTxn, tree: &str) -> Result<(), TxnError> {
     if txn.tree(tree).map_err(read_failed)?.is_some() {
         return Ok(());
     }
-    let message = format!("there is no tree {tree:?}; the first put creates a tree, and ListTrees lists all trees");
+    let message = format!(
+        "there is no tree {tree:?}; the first put creates a tree, and ListTrees lists all trees"
+    );
     Err(TxnError::invalid(reason::NO_SUCH_TREE, message))
 }
 
@@ -269,7 +324,9 @@ pub fn read_failed(error: ReadError) -> TxnError {
     match error {
         ReadError::Expired => TxnError::not_committed(
             reason::READER_EXPIRED,
-            format!("the read was aborted: {error}; read again from the last key, with a lower limit"),
+            format!(
+                "the read was aborted: {error}; read again from the last key, with a lower limit"
+            ),
         ),
         ReadError::OtherKind(_) => TxnError::invalid(
             reason::TREE_KIND,
@@ -277,7 +334,9 @@ pub fn read_failed(error: ReadError) -> TxnError {
         ),
         other => TxnError::not_committed(
             reason::STORAGE,
-            format!("this node cannot read its pages: {other}; use another node, and run `calamus check` here"),
+            format!(
+                "this node cannot read its pages: {other}; use another node, and run `calamus check` here"
+            ),
         ),
     }
 }
@@ -304,12 +363,24 @@ mod tests {
 
     #[test]
     fn the_inline_chunk_stops_before_a_large_entry() {
-        for (lengths, at_once) in [([10, INLINE_BYTES, 10], 1), ([INLINE_BYTES, 10, 10], 0), ([10, 20, 30], 3)] {
+        for (lengths, at_once) in [
+            ([10, INLINE_BYTES, 10], 1),
+            ([INLINE_BYTES, 10, 10], 0),
+            ([10, 20, 30], 3),
+        ] {
             let temp = tempfile::tempdir().unwrap();
             let txn = database(temp.path(), &lengths).read();
-            let request = ScanRequest { tree: "t".to_owned(), limit: 3, ..ScanRequest::default() };
+            let request = ScanRequest {
+                tree: "t".to_owned(),
+                limit: 3,
+                ..ScanRequest::default()
+            };
             let mut scan = Scan::new(request).unwrap();
-            assert_eq!(scan.next_chunk(&txn, INLINE_BYTES).unwrap().len(), at_once, "{lengths:?}");
+            assert_eq!(
+                scan.next_chunk(&txn, INLINE_BYTES).unwrap().len(),
+                at_once,
+                "{lengths:?}"
+            );
             assert_eq!(scan.done, at_once == 3, "{lengths:?}");
             if !scan.done {
                 let rest = scan.next_chunk(&txn, CHUNK_BYTES).unwrap();

@@ -16,8 +16,8 @@ use calamus_engine::replica::{Engine, Frame, LogId, LogIndex, RateLimiter, TailN
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::backup_stream_chunk::Chunk;
 use calamus_proto::v1::{
-    BackupFrames, BackupPages, BackupPagesDone, BackupStreamBegin, BackupStreamChunk, BackupStreamEnd,
-    BackupStreamRequest,
+    BackupFrames, BackupPages, BackupPagesDone, BackupStreamBegin, BackupStreamChunk,
+    BackupStreamEnd, BackupStreamRequest,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -43,13 +43,17 @@ pub type SeedStream = ReceiverStream<Result<BackupStreamChunk, Status>>;
 /// If the request sets `follow` without `from_index`.
 pub fn start(engine: Engine, request: BackupStreamRequest) -> Result<SeedStream, RunError> {
     if request.follow && request.from_index.is_none() {
-        let why = "follow requires from_index, for example the first_index of an earlier stream of pages";
+        let why =
+            "follow requires from_index, for example the first_index of an earlier stream of pages";
         return Err(RunError::Invalid(why.to_owned()));
     }
     let (sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
-        let mut out =
-            ChunkSender { sender, limiter: RateLimiter::new(request.bytes_per_second), began: Instant::now() };
+        let mut out = ChunkSender {
+            sender,
+            limiter: RateLimiter::new(request.bytes_per_second),
+            began: Instant::now(),
+        };
         let ended = match request.from_index {
             None => pages_and_frames(&engine, &mut out),
             Some(from) => frames(&engine, LogIndex(from), request.follow, &mut out),
@@ -86,20 +90,37 @@ impl ChunkSender {
     fn send(&mut self, chunk: Chunk, bytes: usize) -> Result<(), StreamAbort> {
         std::thread::sleep(self.limiter.reserve(bytes as u64, self.began.elapsed()));
         let message = Ok(BackupStreamChunk { chunk: Some(chunk) });
-        self.sender.blocking_send(message).map_err(|_| StreamAbort::Disconnected)
+        self.sender
+            .blocking_send(message)
+            .map_err(|_| StreamAbort::Disconnected)
     }
 
     fn frames(&mut self, frames: &[Frame]) -> Result<(), StreamAbort> {
-        let Some(first) = frames.first() else { return Ok(()) };
+        let Some(first) = frames.first() else {
+            return Ok(());
+        };
         let first_index = first.log_id().index.0;
-        let encode = |frame: &Frame| Bytes::from([&frame.header()[..], frame.payload().bytes()].concat());
+        let encode =
+            |frame: &Frame| Bytes::from([&frame.header()[..], frame.payload().bytes()].concat());
         let frames: Vec<_> = frames.iter().map(encode).collect();
         let bytes = frames.iter().map(Bytes::len).sum();
-        self.send(Chunk::Frames(BackupFrames { first_index, frames }), bytes)
+        self.send(
+            Chunk::Frames(BackupFrames {
+                first_index,
+                frames,
+            }),
+            bytes,
+        )
     }
 
     fn end(&mut self, last: Option<LogId>, chain: u64) -> Result<(), StreamAbort> {
-        self.send(Chunk::End(BackupStreamEnd { last: log_id(last), chain: format!("{chain:016x}") }), 0)
+        self.send(
+            Chunk::End(BackupStreamEnd {
+                last: log_id(last),
+                chain: format!("{chain:016x}"),
+            }),
+            0,
+        )
     }
 }
 
@@ -129,10 +150,24 @@ fn pages_and_frames(engine: &Engine, out: &mut ChunkSender) -> Result<(), Stream
             SeedChunk::Manifest(_) => {}
             SeedChunk::Pages { first, bytes, .. } => {
                 let length = bytes.len();
-                out.send(Chunk::Pages(BackupPages { first: first.0.into(), bytes }), length)?;
+                out.send(
+                    Chunk::Pages(BackupPages {
+                        first: first.0.into(),
+                        bytes,
+                    }),
+                    length,
+                )?;
             }
-            SeedChunk::PagesDone { target, target_txn, pages_sent } => {
-                let done = BackupPagesDone { pages: pages_sent, target: log_id(target), target_txn: target_txn.0 };
+            SeedChunk::PagesDone {
+                target,
+                target_txn,
+                pages_sent,
+            } => {
+                let done = BackupPagesDone {
+                    pages: pages_sent,
+                    target: log_id(target),
+                    target_txn: target_txn.0,
+                };
                 out.send(Chunk::PagesDone(done), 0)?;
             }
             SeedChunk::Frames(frames) => out.frames(&frames)?,
@@ -142,7 +177,12 @@ fn pages_and_frames(engine: &Engine, out: &mut ChunkSender) -> Result<(), Stream
     Ok(())
 }
 
-fn frames(engine: &Engine, from: LogIndex, follow: bool, out: &mut ChunkSender) -> Result<(), StreamAbort> {
+fn frames(
+    engine: &Engine,
+    from: LogIndex,
+    follow: bool,
+    out: &mut ChunkSender,
+) -> Result<(), StreamAbort> {
     let pin = engine.pin("stream", from, HOLD_BYTES)?;
     // Without `follow`, the stream ends at the frame that is applied now.
     let until = engine.applied().log_end().next_index();
@@ -150,9 +190,20 @@ fn frames(engine: &Engine, from: LogIndex, follow: bool, out: &mut ChunkSender) 
     out.send(Chunk::Begin(begin(engine, from)), 0)?;
     let (mut buffered, mut bytes, mut last, mut chain) = (Vec::new(), 0, None, 0);
     loop {
-        let timeout = if buffered.is_empty() { DISCONNECT_CHECK_INTERVAL } else { Duration::ZERO };
-        let next = if follow || tail.position() < until { tail.next_within(timeout)? } else { TailNext::Closed };
-        let (idle, closed) = (matches!(next, TailNext::TimedOut), matches!(next, TailNext::Closed));
+        let timeout = if buffered.is_empty() {
+            DISCONNECT_CHECK_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        let next = if follow || tail.position() < until {
+            tail.next_within(timeout)?
+        } else {
+            TailNext::Closed
+        };
+        let (idle, closed) = (
+            matches!(next, TailNext::TimedOut),
+            matches!(next, TailNext::Closed),
+        );
         if let TailNext::Frame(frame) = next {
             (last, chain) = (Some(frame.log_id()), frame.chain());
             bytes += frame.frame_bytes();

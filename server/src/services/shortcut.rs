@@ -24,7 +24,11 @@ pub struct Shortcut {
 
 impl Shortcut {
     pub fn new(node: &Node, etcd: Option<&Etcd>, others: Routes) -> Self {
-        Self { kv: kv::server(node), etcd: etcd.map(Etcd::kv_server), others: others.prepare() }
+        Self {
+            kv: kv::server(node),
+            etcd: etcd.map(Etcd::kv_server),
+            others: others.prepare(),
+        }
     }
 }
 
@@ -41,7 +45,9 @@ impl Service<Request<Body>> for Shortcut {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         match (&mut self.kv, &mut self.etcd) {
             (Some(kv), _) if request.uri().path().starts_with(kv::PATH_PREFIX) => kv.call(request),
-            (_, Some(kv)) if request.uri().path().starts_with("/etcdserverpb.KV/") => kv.call(request),
+            (_, Some(kv)) if request.uri().path().starts_with("/etcdserverpb.KV/") => {
+                kv.call(request)
+            }
             _ => Box::pin(self.others.call(request)),
         }
     }

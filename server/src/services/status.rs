@@ -30,22 +30,52 @@ pub fn of_txn_error(error: &TxnError) -> Status {
 #[must_use]
 pub fn of_node_error(error: &NodeError) -> Status {
     let (code, reason, outcome, retryable) = match error {
-        NodeError::NotLeader { leader: Some(_) } => (Code::Unavailable, reason::NOT_LEADER, NOT_COMMITTED, true),
-        NodeError::NotLeader { leader: None } => (Code::Unavailable, reason::NO_LEADER, NOT_COMMITTED, true),
+        NodeError::NotLeader { leader: Some(_) } => {
+            (Code::Unavailable, reason::NOT_LEADER, NOT_COMMITTED, true)
+        }
+        NodeError::NotLeader { leader: None } => {
+            (Code::Unavailable, reason::NO_LEADER, NOT_COMMITTED, true)
+        }
         NodeError::Invalid(_) => (Code::InvalidArgument, "invalid", NOT_COMMITTED, false),
-        NodeError::Refused(_) => (Code::FailedPrecondition, reason::REFUSED, NOT_COMMITTED, false),
+        NodeError::Refused(_) => (
+            Code::FailedPrecondition,
+            reason::REFUSED,
+            NOT_COMMITTED,
+            false,
+        ),
         NodeError::Busy(_) => (Code::Aborted, reason::REFUSED, NOT_COMMITTED, true),
-        NodeError::Timeout { .. } => (Code::DeadlineExceeded, reason::TIMEOUT, OutcomeClass::Unknown, false),
+        NodeError::Timeout { .. } => (
+            Code::DeadlineExceeded,
+            reason::TIMEOUT,
+            OutcomeClass::Unknown,
+            false,
+        ),
         NodeError::Stopped(_) => (Code::Unavailable, reason::STOPPING, NOT_COMMITTED, true),
-        NodeError::Storage(_) => (Code::Internal, reason::STORAGE, OutcomeClass::Unknown, false),
+        NodeError::Storage(_) => (
+            Code::Internal,
+            reason::STORAGE,
+            OutcomeClass::Unknown,
+            false,
+        ),
         _ => (Code::Unknown, reason::OTHER, OutcomeClass::Unknown, false),
     };
     let leader = match error {
-        NodeError::NotLeader { leader: Some(leader) } => leader.address.clone(),
+        NodeError::NotLeader {
+            leader: Some(leader),
+        } => leader.address.clone(),
         _ => String::new(),
     };
     let (message, reason) = (error.to_string(), reason.to_owned());
-    with_detail(code, ErrorDetail { outcome: outcome.into(), message, reason, leader, retryable })
+    with_detail(
+        code,
+        ErrorDetail {
+            outcome: outcome.into(),
+            message,
+            reason,
+            leader,
+            retryable,
+        },
+    )
 }
 
 /// The status for a failed backup call. Such a failure never changes the cluster's data.
@@ -61,13 +91,25 @@ pub fn of_run_error(error: &RunError) -> Status {
         RunError::Chain(error) => code_of_chain(error),
         RunError::Backup(BackupError::Chain(error)) => code_of_chain(error),
         RunError::Backup(BackupError::Storage(_)) => (Code::Internal, reason::STORAGE, false),
-        RunError::Backup(BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_) | BackupError::Stopped) => {
-            (Code::Aborted, reason::OTHER, true)
-        }
+        RunError::Backup(
+            BackupError::Seed(_)
+            | BackupError::Pin(_)
+            | BackupError::Tail(_)
+            | BackupError::Stopped,
+        ) => (Code::Aborted, reason::OTHER, true),
         RunError::Backup(_) => (Code::FailedPrecondition, reason::REFUSED, false),
     };
     let (message, reason) = (error.to_string(), reason.to_owned());
-    with_detail(code, ErrorDetail { outcome: NOT_COMMITTED.into(), message, reason, leader: String::new(), retryable })
+    with_detail(
+        code,
+        ErrorDetail {
+            outcome: NOT_COMMITTED.into(),
+            message,
+            reason,
+            leader: String::new(),
+            retryable,
+        },
+    )
 }
 
 fn code_of_chain(error: &ChainError) -> (Code, &'static str, bool) {
@@ -84,12 +126,19 @@ const NOT_COMMITTED: OutcomeClass = OutcomeClass::NotCommitted;
 /// Builds a status that carries `detail` in its metadata.
 #[must_use]
 pub fn with_detail(code: Code, detail: ErrorDetail) -> Status {
-    StreamError { code: code.into(), detail: Some(detail) }.into()
+    StreamError {
+        code: code.into(),
+        detail: Some(detail),
+    }
+    .into()
 }
 
 /// The error for a failed call of a stream.
 pub(super) fn in_stream(error: &TxnError) -> StreamError {
-    StreamError { code: code_of(error).into(), detail: Some(error.to_detail()) }
+    StreamError {
+        code: code_of(error).into(),
+        detail: Some(error.to_detail()),
+    }
 }
 
 fn code_of(error: &TxnError) -> Code {
@@ -107,8 +156,12 @@ fn code_of(error: &TxnError) -> Code {
         reason::TREE_EXISTS => Code::AlreadyExists,
         reason::NOT_AN_INTEGER | reason::TREE_KIND => Code::FailedPrecondition,
         reason::OVERFLOW | reason::RESULT_TOO_LARGE => Code::OutOfRange,
-        reason::SYSTEM_TREE | reason::PERMISSION_DENIED | reason::NOT_A_NODE => Code::PermissionDenied,
-        reason::TLS_REQUIRED | reason::BAD_CERTIFICATE | reason::NOT_SIGNED_IN => Code::Unauthenticated,
+        reason::SYSTEM_TREE | reason::PERMISSION_DENIED | reason::NOT_A_NODE => {
+            Code::PermissionDenied
+        }
+        reason::TLS_REQUIRED | reason::BAD_CERTIFICATE | reason::NOT_SIGNED_IN => {
+            Code::Unauthenticated
+        }
         reason::UNKNOWN_USER | reason::BAD_TOKEN | reason::BAD_CREDENTIALS => Code::Unauthenticated,
         reason::SLOW_DOWN | reason::CLIENT_LIMIT => Code::ResourceExhausted,
         reason::RESOLVED | reason::SEQUENCE_REUSED => Code::FailedPrecondition,
@@ -124,7 +177,10 @@ fn code_of(error: &TxnError) -> Code {
 
 #[cfg(test)]
 pub(super) fn detail_of(status: &Status) -> ErrorDetail {
-    let encoded = status.metadata().get_bin(calamus_proto::ERROR_DETAIL_METADATA).unwrap();
+    let encoded = status
+        .metadata()
+        .get_bin(calamus_proto::ERROR_DETAIL_METADATA)
+        .unwrap();
     prost::Message::decode(encoded.to_bytes().unwrap()).unwrap()
 }
 
@@ -138,38 +194,75 @@ mod tests {
             let status = of_node_error(&error);
             (status.code(), detail_of(&status).retryable)
         };
-        assert_eq!(classify(NodeError::Busy("b".to_owned())), (Code::Aborted, true));
-        assert_eq!(classify(NodeError::Refused("r".to_owned())), (Code::FailedPrecondition, false));
+        assert_eq!(
+            classify(NodeError::Busy("b".to_owned())),
+            (Code::Aborted, true)
+        );
+        assert_eq!(
+            classify(NodeError::Refused("r".to_owned())),
+            (Code::FailedPrecondition, false)
+        );
     }
 
     #[test]
     fn only_transient_backup_errors_are_retryable() {
-        let busy = RunError::Busy { target: "a".to_owned() };
-        let unknown_target = RunError::NoTarget { name: "b".to_owned(), known: vec!["a".to_owned()] };
-        let place = StoreError::Other { operation: "the writing", name: "x".to_owned(), message: "503".to_owned() };
+        let busy = RunError::Busy {
+            target: "a".to_owned(),
+        };
+        let unknown_target = RunError::NoTarget {
+            name: "b".to_owned(),
+            known: vec!["a".to_owned()],
+        };
+        let place = StoreError::Other {
+            operation: "the writing",
+            name: "x".to_owned(),
+            message: "503".to_owned(),
+        };
         let cases = [
             (busy, Code::Aborted, true),
             (unknown_target, Code::NotFound, false),
             (RunError::Ending, Code::Unavailable, true),
             (RunError::Backup(place.into()), Code::Unavailable, true),
-            (RunError::Backup(BackupError::Taken("x".to_owned())), Code::FailedPrecondition, false),
+            (
+                RunError::Backup(BackupError::Taken("x".to_owned())),
+                Code::FailedPrecondition,
+                false,
+            ),
         ];
         for (error, code, retryable) in cases {
             let status = of_run_error(&error);
             let detail = detail_of(&status);
-            assert_eq!((status.code(), detail.retryable, detail.message), (code, retryable, error.to_string()));
+            assert_eq!(
+                (status.code(), detail.retryable, detail.message),
+                (code, retryable, error.to_string())
+            );
         }
     }
 
     #[test]
     fn the_detail_survives_and_the_code_says_the_class() {
         let cases = [
-            (TxnError::invalid(reason::KEY_TOO_LONG, "k"), Code::InvalidArgument),
+            (
+                TxnError::invalid(reason::KEY_TOO_LONG, "k"),
+                Code::InvalidArgument,
+            ),
             (TxnError::invalid(reason::NO_SUCH_TREE, "t"), Code::NotFound),
-            (TxnError::invalid(reason::DISK_FULL, "d"), Code::ResourceExhausted),
-            (TxnError::not_committed(reason::FROZEN, "f"), Code::Unavailable),
-            (TxnError::not_committed(reason::TIMEOUT, "f"), Code::DeadlineExceeded),
-            (TxnError::unknown(reason::TIMEOUT, "u"), Code::DeadlineExceeded),
+            (
+                TxnError::invalid(reason::DISK_FULL, "d"),
+                Code::ResourceExhausted,
+            ),
+            (
+                TxnError::not_committed(reason::FROZEN, "f"),
+                Code::Unavailable,
+            ),
+            (
+                TxnError::not_committed(reason::TIMEOUT, "f"),
+                Code::DeadlineExceeded,
+            ),
+            (
+                TxnError::unknown(reason::TIMEOUT, "u"),
+                Code::DeadlineExceeded,
+            ),
             (TxnError::unknown(reason::LEADER_LOST, "u"), Code::Unknown),
         ];
         for (error, code) in cases {

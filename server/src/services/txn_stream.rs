@@ -17,7 +17,8 @@ use std::time::Instant;
 use calamus_memory::{Account, Reservation};
 use calamus_proto::STREAM_SLOTS;
 use calamus_proto::v1::{
-    GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse, stream_answer, stream_call,
+    GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse,
+    stream_answer, stream_call,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -49,9 +50,18 @@ pub fn start(
     node: Node,
     request: Request<Streaming<TxnStreamRequest>>,
 ) -> ReceiverStream<Result<TxnStreamResponse, Status>> {
-    let (ticket, meter) = (request.extensions().get().cloned(), request.extensions().get().cloned());
+    let (ticket, meter) = (
+        request.extensions().get().cloned(),
+        request.extensions().get().cloned(),
+    );
     let drain = request.extensions().get().cloned();
-    let owner = StreamOwner { caller: Caller::of(&request), account: Account::of(&request), ticket, meter, drain };
+    let owner = StreamOwner {
+        caller: Caller::of(&request),
+        account: Account::of(&request),
+        ticket,
+        meter,
+        drain,
+    };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         tokio::select! {
@@ -81,19 +91,36 @@ async fn serve(
     mut requests: Streaming<TxnStreamRequest>,
     responses: &mpsc::Sender<Result<TxnStreamResponse, Status>>,
 ) -> Result<(), Status> {
-    let (caller, ticket, large_values) = (&owner.caller, owner.ticket.as_deref(), Semaphore::new(LARGE_VALUES));
+    let (caller, ticket, large_values) = (
+        &owner.caller,
+        owner.ticket.as_deref(),
+        Semaphore::new(LARGE_VALUES),
+    );
     // A call passes through these three in order.
-    let (mut waiting, mut running, mut finished) =
-        (VecDeque::<WaitingCall>::new(), FuturesUnordered::new(), VecDeque::new());
+    let (mut waiting, mut running, mut finished) = (
+        VecDeque::<WaitingCall>::new(),
+        FuturesUnordered::new(),
+        VecDeque::new(),
+    );
     let (mut taken_slots, mut unanswered_bytes, mut end) = (0, 0, None);
     loop {
         while taken_slots < STREAM_SLOTS
             && let Some(call) = waiting.pop_front()
         {
-            let slots = call.call.request.as_ref().map_or(1, stream_call::Request::slots);
+            let slots = call
+                .call
+                .request
+                .as_ref()
+                .map_or(1, stream_call::Request::slots);
             taken_slots += slots;
             // tokio's own budget would cut a batch of answers into small messages.
-            running.push(tokio::task::unconstrained(run(node, owner, call, slots, &large_values)));
+            running.push(tokio::task::unconstrained(run(
+                node,
+                owner,
+                call,
+                slots,
+                &large_values,
+            )));
         }
         tokio::select! {
             // Collect all answers that are ready before sending any.
@@ -157,37 +184,71 @@ struct FinishedCall<'a> {
 
 async fn run<'a>(
     node: &Node,
-    StreamOwner { caller, account, meter, drain, .. }: &StreamOwner,
-    WaitingCall { call, bytes, arrived, refusal, memory }: WaitingCall,
+    StreamOwner {
+        caller,
+        account,
+        meter,
+        drain,
+        ..
+    }: &StreamOwner,
+    WaitingCall {
+        call,
+        bytes,
+        arrived,
+        refusal,
+        memory,
+    }: WaitingCall,
     slots: usize,
     large_values: &'a Semaphore,
 ) -> FinishedCall<'a> {
     let mut large_value = None;
-    let method = if matches!(call.request, Some(stream_call::Request::Get(_))) { Call::get() } else { Call::txn() };
-    let admitted = refusal.map_or_else(|| caller.check_token_time(), |error| Err(Arc::unwrap_or_clone(error)));
+    let method = if matches!(call.request, Some(stream_call::Request::Get(_))) {
+        Call::get()
+    } else {
+        Call::txn()
+    };
+    let admitted = refusal.map_or_else(
+        || caller.check_token_time(),
+        |error| Err(Arc::unwrap_or_clone(error)),
+    );
     let result = match admitted.map(|()| call.request) {
         Err(refusal) => Err(refusal),
         // The client then closes the stream.
         Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
-        Ok(Some(stream_call::Request::Txn(txn))) => {
-            kv::run_txn(node, caller, account, txn).await.map(stream_answer::Result::Txn)
-        }
+        Ok(Some(stream_call::Request::Txn(txn))) => kv::run_txn(node, caller, account, txn)
+            .await
+            .map(stream_answer::Result::Txn),
         Ok(Some(stream_call::Request::Get(get))) => {
             let turn = async { large_value = large_values.acquire().await.ok() };
-            permitted_get(node, caller, account, get, turn).await.map(stream_answer::Result::Get)
+            permitted_get(node, caller, account, get, turn)
+                .await
+                .map(stream_answer::Result::Get)
         }
         Ok(None) => Err(TxnError::invalid(
             reason::BAD_OPERATION,
             "the call has no request, or one that this version does not know; give txn or get; nothing was changed",
         )),
     };
-    let result = result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
+    let result =
+        result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
     if let (Some(meter), Some(arrived)) = (meter, arrived) {
-        let code = if let stream_answer::Result::Error(error) = &result { error.code.into() } else { Code::Ok };
-        meter.calls.end(method, (caller.who(), meter.from), arrived, Ending::of(code));
+        let code = if let stream_answer::Result::Error(error) = &result {
+            error.code.into()
+        } else {
+            Code::Ok
+        };
+        meter.calls.end(
+            method,
+            (caller.who(), meter.from),
+            arrived,
+            Ending::of(code),
+        );
     }
     FinishedCall {
-        answer: StreamAnswer { number: call.number, result: Some(result) },
+        answer: StreamAnswer {
+            number: call.number,
+            result: Some(result),
+        },
         slots,
         bytes,
         _large_value: large_value,
@@ -203,8 +264,14 @@ async fn permitted_get(
     get: GetRequest,
     turn: impl Future,
 ) -> Result<GetResponse, TxnError> {
-    let wanted = caller.is_active().then(|| (get.tree.clone(), get.key.clone()));
-    let check = |rights: &Rights| wanted.as_ref().map_or(Ok(()), |(tree, key)| rights.key(Action::Read, tree, key));
+    let wanted = caller
+        .is_active()
+        .then(|| (get.tree.clone(), get.key.clone()));
+    let check = |rights: &Rights| {
+        wanted
+            .as_ref()
+            .map_or(Ok(()), |(tree, key)| rights.key(Action::Read, tree, key))
+    };
     caller.require(check)?;
     let answer = get::run(node, account, get, turn).await;
     caller.require(check).and(answer)

@@ -61,7 +61,9 @@ impl ValueScan {
     ) -> Result<(Vec<Entry>, bool), ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let Some(mut keys) = txn.keys(tree)? else { return Ok((entries, true)) };
+        let Some(mut keys) = txn.keys(tree)? else {
+            return Ok((entries, true));
+        };
         let from_the_start = || (Bytes::copy_from_slice(range.start()), Bytes::new());
         let (first_key, mut first_value) = self.next.take().unwrap_or_else(from_the_start);
         let mut is_at_key = keys.seek(&first_key)?;
@@ -76,7 +78,11 @@ impl ValueScan {
                     return Ok((entries, false));
                 }
                 bytes += key.len() + value.len() + ENTRY_OVERHEAD_BYTES;
-                entries.push(Entry { key: key.clone(), value, version: keys.version().0 });
+                entries.push(Entry {
+                    key: key.clone(),
+                    value,
+                    version: keys.version().0,
+                });
                 is_at_value = values.next()?;
             }
             is_at_key = keys.next()?;
@@ -99,18 +105,31 @@ mod tests {
         let pairs = ["a1", "b2", "b3", "b4", "c1", "d1", "d5", "e1"];
         let fill = |txn: &mut calamus_engine::Batch| {
             txn.create_multi_tree("t")?;
-            pairs.iter().try_for_each(|pair| txn.add("t", &pair.as_bytes()[..1], &pair.as_bytes()[1..]).map(drop))
+            pairs.iter().try_for_each(|pair| {
+                txn.add("t", &pair.as_bytes()[..1], &pair.as_bytes()[1..])
+                    .map(drop)
+            })
         };
         database.write(fill).unwrap();
-        let range = Range { start: "b".into(), end: "e".into(), ..Range::default() };
+        let range = Range {
+            start: "b".into(),
+            end: "e".into(),
+            ..Range::default()
+        };
         let range = KeyRange::from_message(Some(&range)).unwrap();
         for (bytes, entries) in [(1, 9), (30, 9), (999, 2), (999, 4), (999, 9)] {
             let mut scan = ValueScan::default();
             let mut found = Vec::new();
             loop {
-                let (chunk, is_last) = scan.next_chunk(&database.read(), "t", &range, Room { bytes, entries }).unwrap();
+                let (chunk, is_last) = scan
+                    .next_chunk(&database.read(), "t", &range, Room { bytes, entries })
+                    .unwrap();
                 assert!(chunk.len() as u64 <= entries);
-                found.extend(chunk.into_iter().map(|one| String::from_utf8([one.key, one.value].concat()).unwrap()));
+                found.extend(
+                    chunk
+                        .into_iter()
+                        .map(|one| String::from_utf8([one.key, one.value].concat()).unwrap()),
+                );
                 if is_last {
                     break;
                 }

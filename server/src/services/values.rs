@@ -24,23 +24,41 @@ const OVERHEAD_BYTES: usize = 32;
 #[tonic::async_trait]
 impl Values for KvService {
     async fn list(&self, request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
-        require_range(&request, &request.get_ref().tree, request.get_ref().keys.as_ref())?;
-        reply(self.list_values(&Account::of(&request), request.into_inner()).await)
+        require_range(
+            &request,
+            &request.get_ref().tree,
+            request.get_ref().keys.as_ref(),
+        )?;
+        reply(
+            self.list_values(&Account::of(&request), request.into_inner())
+                .await,
+        )
     }
 }
 
 impl KvService {
-    async fn list_values(&self, account: &Account, request: ListValuesRequest) -> Result<ListValuesResponse, TxnError> {
+    async fn list_values(
+        &self,
+        account: &Account,
+        request: ListValuesRequest,
+    ) -> Result<ListValuesResponse, TxnError> {
         scan::check_tree_name(&request.tree)?;
         let keys = scan::check_range(request.keys.as_ref(), "the range of keys")?;
         let values = scan::check_range(request.values.as_ref(), "the range of values")?;
         let seen = request.at_least.unwrap_or_default();
-        let (txn, point) = self.node.read_at_least(consistency(request.consistency)?, seen).await?;
+        let (txn, point) = self
+            .node
+            .read_at_least(consistency(request.consistency)?, seen)
+            .await?;
         scan::check_tree_exists(&txn, &request.tree)?;
         // A page may end anywhere. So the call never waits for memory, but gets a small page.
         let mut memory = Reservation::default();
         let is_granted = account.try_cover(&mut memory, MEMORY_FACTOR * PAGE_BYTES);
-        let page_bytes = if is_granted { PAGE_BYTES } else { FREE_BYTES / MEMORY_FACTOR };
+        let page_bytes = if is_granted {
+            PAGE_BYTES
+        } else {
+            FREE_BYTES / MEMORY_FACTOR
+        };
         let page = read_pool::run(move || page(&txn, &request, &keys, &values, page_bytes)).await?;
         let page = page.map_err(|error| match error {
             ReadError::OtherKind(_) => TxnError::invalid(
@@ -50,7 +68,10 @@ impl KvService {
             other => scan::read_failed(other),
         })?;
         account.queue(memory, || page.encoded_len());
-        Ok(ListValuesResponse { read_point: Some(point), ..page })
+        Ok(ListValuesResponse {
+            read_point: Some(point),
+            ..page
+        })
     }
 }
 
@@ -62,32 +83,59 @@ fn page(
     page_bytes: usize,
 ) -> Result<ListValuesResponse, ReadError> {
     let mut page = ListValuesResponse::default();
-    let Some(mut at) = txn.keys(&request.tree)? else { return Ok(page) };
+    let Some(mut at) = txn.keys(&request.tree)? else {
+        return Ok(page);
+    };
     let from = request.from.clone().unwrap_or_default();
-    let (mut left, mut bytes) = (if request.limit == 0 { u32::MAX } else { request.limit }, 0);
+    let (mut left, mut bytes) = (
+        if request.limit == 0 {
+            u32::MAX
+        } else {
+            request.limit
+        },
+        0,
+    );
     // The rights were checked for `keys`, so `from` must not lead out of them.
     let mut at_key = at.seek(keys.start().max(&from.key[..]))?;
     while at_key && keys.contains(at.key()) && page.next.is_none() {
         let key = Bytes::copy_from_slice(at.key());
         if left == 0 || bytes >= page_bytes {
-            page.next = Some(ValuePlace { key, value: Bytes::new() });
+            page.next = Some(ValuePlace {
+                key,
+                value: Bytes::new(),
+            });
             break;
         }
         let (mut cursor, mut listed) = (at.values()?, Vec::new());
-        let first = if key == from.key { values.start().max(&from.value[..]) } else { values.start() };
+        let first = if key == from.key {
+            values.start().max(&from.value[..])
+        } else {
+            values.start()
+        };
         let mut at_value = !request.keys_only && cursor.seek(first)?;
         while at_value && values.contains(cursor.value()) {
             let value = Bytes::copy_from_slice(cursor.value());
             if left == 0 || bytes >= page_bytes {
-                page.next = Some(ValuePlace { key: key.clone(), value });
+                page.next = Some(ValuePlace {
+                    key: key.clone(),
+                    value,
+                });
                 break;
             }
             (left, bytes) = (left - 1, bytes + value.len() + OVERHEAD_BYTES);
             listed.push(value);
             at_value = cursor.next()?;
         }
-        (left, bytes) = (left - u32::from(listed.is_empty()), bytes + key.len() + OVERHEAD_BYTES);
-        page.keys.push(KeyValues { key, values: listed, count: cursor.count(), version: at.version().0 });
+        (left, bytes) = (
+            left - u32::from(listed.is_empty()),
+            bytes + key.len() + OVERHEAD_BYTES,
+        );
+        page.keys.push(KeyValues {
+            key,
+            values: listed,
+            count: cursor.count(),
+            version: at.version().0,
+        });
         at_key = at.next()?;
     }
     Ok(page)
@@ -107,15 +155,41 @@ mod tests {
         let fill = |txn: &mut calamus_engine::Batch| {
             txn.create_multi_tree("t")?;
             txn.add("t", b"a", b"secret")?;
-            (0..1000).try_for_each(|n| txn.add("t", b"b", format!("{n:02000}").as_bytes()).map(drop))
+            (0..1000).try_for_each(|n| {
+                txn.add("t", b"b", format!("{n:02000}").as_bytes())
+                    .map(drop)
+            })
         };
         database.write(fill).unwrap();
-        let keys = KeyRange::from_message(Some(&Range { prefix: "b".into(), ..Range::default() })).unwrap();
-        let from = Some(ValuePlace { key: "a".into(), value: "z".into() });
-        let request = ListValuesRequest { tree: "t".to_owned(), from, ..ListValuesRequest::default() };
-        let first = page(&database.read(), &request, &keys, &KeyRange::all(), PAGE_BYTES).unwrap();
-        let [listed] = &first.keys[..] else { panic!("{} keys", first.keys.len()) };
-        assert_eq!((&listed.key[..], listed.count, listed.values.len()), (&b"b"[..], 1000, 517));
+        let keys = KeyRange::from_message(Some(&Range {
+            prefix: "b".into(),
+            ..Range::default()
+        }))
+        .unwrap();
+        let from = Some(ValuePlace {
+            key: "a".into(),
+            value: "z".into(),
+        });
+        let request = ListValuesRequest {
+            tree: "t".to_owned(),
+            from,
+            ..ListValuesRequest::default()
+        };
+        let first = page(
+            &database.read(),
+            &request,
+            &keys,
+            &KeyRange::all(),
+            PAGE_BYTES,
+        )
+        .unwrap();
+        let [listed] = &first.keys[..] else {
+            panic!("{} keys", first.keys.len())
+        };
+        assert_eq!(
+            (&listed.key[..], listed.count, listed.values.len()),
+            (&b"b"[..], 1000, 517)
+        );
         assert_eq!(first.next.unwrap().value, format!("{:02000}", 517));
     }
 }

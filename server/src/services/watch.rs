@@ -21,25 +21,38 @@ impl Watch for Watches {
         let watches = permit(self, &request, request.get_ref().clone())?;
         let account = Account::of(&request);
         let started = watches.start_within(&account, request.into_inner()).await;
-        started.map(|messages| respond(&account, messages)).map_err(|error| of_txn_error(&error))
+        started
+            .map(|messages| respond(&account, messages))
+            .map_err(|error| of_txn_error(&error))
     }
 
     async fn watch_batches(
         &self,
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
-        let watches = permit(self, &request, request.get_ref().watch.clone().unwrap_or_default())?;
+        let watches = permit(
+            self,
+            &request,
+            request.get_ref().watch.clone().unwrap_or_default(),
+        )?;
         let account = Account::of(&request);
-        let messages =
-            watches.start_batched(&account, request.into_inner()).await.map_err(|error| of_txn_error(&error))?;
+        let messages = watches
+            .start_batched(&account, request.into_inner())
+            .await
+            .map_err(|error| of_txn_error(&error))?;
         Ok(respond(&account, messages).map(|messages| Box::pin(messages) as _))
     }
 }
 
 /// Checks the caller, and returns the service in the form that the caller may use.
-fn permit<T>(watches: &Watches, request: &Request<T>, watch: WatchRequest) -> Result<Watches, Status> {
+fn permit<T>(
+    watches: &Watches,
+    request: &Request<T>,
+    watch: WatchRequest,
+) -> Result<Watches, Status> {
     let reads_part = |rights: &Rights| rights.range(Action::Read, &watch.tree, None).is_err();
-    let is_limited = Caller::of(request).with_user(|user| user.is_some_and(|(_, rights)| reads_part(rights)));
+    let is_limited =
+        Caller::of(request).with_user(|user| user.is_some_and(|(_, rights)| reads_part(rights)));
     let is_limited = is_limited.map_err(|error| of_txn_error(&error))?;
     require(request, || move |rights: &Rights| rights.watch(&watch))?;
     // The bounds of a range delete are often keys, which this user may not be allowed to read.

@@ -15,7 +15,9 @@
 use bytes::Bytes;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{GetOperation, GetResult, Operation, OperationResult, Put, TxnRequest, TxnResponse};
+use calamus_proto::v1::{
+    GetOperation, GetResult, Operation, OperationResult, Put, TxnRequest, TxnResponse,
+};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::{Limits, validate};
@@ -38,7 +40,14 @@ impl Masks {
     pub fn of(rights: &Rights, request: &TxnRequest) -> Option<Masks> {
         let operations = mask_of(rights, &request.operations);
         let otherwise = mask_of(rights, &request.otherwise);
-        if operations.is_empty() && otherwise.is_empty() { None } else { Some(Masks { operations, otherwise }) }
+        if operations.is_empty() && otherwise.is_empty() {
+            None
+        } else {
+            Some(Masks {
+                operations,
+                otherwise,
+            })
+        }
     }
 
     /// Runs the transaction. The caller passes the response to [`apply`].
@@ -52,7 +61,11 @@ impl Masks {
             // A full disk takes only deletes, and they must not fail for the mask. A session needs it stored.
             Err(error) if error.reason == reason::DISK_FULL && request.session.is_none() => {
                 let mut response = node.txn(request).await?;
-                let mask = if response.guards_held { &self.operations } else { &self.otherwise };
+                let mask = if response.guards_held {
+                    &self.operations
+                } else {
+                    &self.otherwise
+                };
                 blank(&mut response.results, mask);
                 Ok(response)
             }
@@ -77,17 +90,32 @@ fn append(operations: &mut Vec<Operation>, mask: &[u8]) {
         return;
     }
     let key = Bytes::from_static(KEY);
-    let put = Put { tree: TREE.to_owned(), key: key.clone(), value: mask.to_vec().into(), tree_must_exist: false };
-    let get = GetOperation { tree: TREE.to_owned(), key };
+    let put = Put {
+        tree: TREE.to_owned(),
+        key: key.clone(),
+        value: mask.to_vec().into(),
+        tree_must_exist: false,
+    };
+    let get = GetOperation {
+        tree: TREE.to_owned(),
+        key,
+    };
     operations.extend([Kind::Put(put), Kind::Get(get)].map(|kind| Operation { kind: Some(kind) }));
 }
 
 /// If the results end with a mask, removes it, and blanks the results that it names.
 pub fn apply(response: &mut TxnResponse) {
-    let Some(own_results) = response.results.len().checked_sub(ADDED_OPERATIONS) else { return };
-    let last = response.results.last().and_then(|result| result.kind.as_ref());
+    let Some(own_results) = response.results.len().checked_sub(ADDED_OPERATIONS) else {
+        return;
+    };
+    let last = response
+        .results
+        .last()
+        .and_then(|result| result.kind.as_ref());
     let mask = match last {
-        Some(ResultKind::Get(GetResult { entry: Some(entry) })) if entry.key == KEY => entry.value.clone(),
+        Some(ResultKind::Get(GetResult { entry: Some(entry) })) if entry.key == KEY => {
+            entry.value.clone()
+        }
         _ => return,
     };
     response.results.truncate(own_results);
@@ -96,7 +124,9 @@ pub fn apply(response: &mut TxnResponse) {
 
 fn blank(results: &mut [OperationResult], mask: &[u8]) {
     for (at, result) in results.iter_mut().enumerate() {
-        let is_withheld = mask.get(at / 8).is_some_and(|bits| bits & (1 << (at % 8)) != 0);
+        let is_withheld = mask
+            .get(at / 8)
+            .is_some_and(|bits| bits & (1 << (at % 8)) != 0);
         match &mut result.kind {
             _ if !is_withheld => {}
             Some(ResultKind::Put(put)) => *put = Default::default(),

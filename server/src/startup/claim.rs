@@ -29,7 +29,10 @@ pub(super) struct Place {
 
 /// The unstarted member at `address`, if there is one.
 pub(super) async fn find(cluster: &Joined, address: &str) -> Option<Place> {
-    let unstarted = cluster.members.iter().filter(|member| member.name == unstarted_name(member.raft_id));
+    let unstarted = cluster
+        .members
+        .iter()
+        .filter(|member| member.name == unstarted_name(member.raft_id));
     if let Some(member) = unstarted.clone().find(|member| member.address == address) {
         return Some(place_of(member));
     }
@@ -47,7 +50,10 @@ fn place_of(member: &NodeStatus) -> Place {
         Aim::Observer => JoinAs::Observer,
         Aim::Voter | Aim::Unspecified => JoinAs::Voter,
     };
-    Place { raft_id: member.raft_id, role }
+    Place {
+        raft_id: member.raft_id,
+        role,
+    }
 }
 
 /// Whether two addresses are equal, or resolve to a common one.
@@ -69,7 +75,12 @@ async fn resolve(address: &str) -> Vec<SocketAddr> {
 /// Claims `place` through the node at `host`, and retries while the cluster has no quorum.
 ///
 /// Returns whether this node may use the raft id. It may not if the answer to its claim was lost.
-pub(super) async fn claim(host: &str, cluster: ClusterId, place: &Place, own: &FirstStart) -> Result<bool, Failure> {
+pub(super) async fn claim(
+    host: &str,
+    cluster: ClusterId,
+    place: &Place,
+    own: &FirstStart,
+) -> Result<bool, Failure> {
     let new = AddRequest {
         name: own.name.clone(),
         raft_id: place.raft_id,
@@ -77,30 +88,50 @@ pub(super) async fn claim(host: &str, cluster: ClusterId, place: &Place, own: &F
         cluster_id: cluster.to_string(),
         ..AddRequest::default()
     };
-    let request = ReplaceRequest { old: unstarted_name(place.raft_id), new: Some(new), old_may_be_alive: false };
+    let request = ReplaceRequest {
+        old: unstarted_name(place.raft_id),
+        new: Some(new),
+        old_may_be_alive: false,
+    };
     let mut failures = 0;
     let refusal = loop {
-        let send = |channel, request| async move { ClusterClient::new(channel).replace(request).await };
+        let send =
+            |channel, request| async move { ClusterClient::new(channel).replace(request).await };
         let Err(error) = peer::call_on(host, ADD_TIMEOUT, request.clone(), send).await else {
-            info!(id = format!("{:x}", place.raft_id), "this node takes the place that the cluster lists for it");
+            info!(
+                id = format!("{:x}", place.raft_id),
+                "this node takes the place that the cluster lists for it"
+            );
             return Ok(true);
         };
         if join::is_permanent(error.code()) {
             break error;
         }
         if failures % WARN_EVERY == 0 {
-            warn!(host, why = error.message(), "this node cannot take its place in the cluster yet; retrying");
+            warn!(
+                host,
+                why = error.message(),
+                "this node cannot take its place in the cluster yet; retrying"
+            );
         }
         failures += 1;
         tokio::time::sleep(PAUSE).await;
     };
     if failures > 0 {
         let cluster = join::ask(host, RESPONSE_TIMEOUT).await?;
-        if cluster.members.iter().any(|member| member.raft_id == place.raft_id && member.name == own.name) {
+        if cluster
+            .members
+            .iter()
+            .any(|member| member.raft_id == place.raft_id && member.name == own.name)
+        {
             warn!("the answer of the cluster was lost, so this node joins under a new id");
             return Ok(false);
         }
     }
     let next = "check the list of members, and that no member runs an older version; then start this node again";
-    Err(Failure::new(format!("the cluster of {host} does not take this node"), refusal.message(), next))
+    Err(Failure::new(
+        format!("the cluster of {host} does not take this node"),
+        refusal.message(),
+        next,
+    ))
 }

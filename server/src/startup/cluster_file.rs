@@ -48,23 +48,42 @@ impl ClusterFile {
         node.own_entry()?;
         let identity = node.engine().identity();
         let members = node.members();
-        let others = members.iter().filter(|member| member.raft_id != identity.raft_id.0);
+        let others = members
+            .iter()
+            .filter(|member| member.raft_id != identity.raft_id.0);
         let mut others: Vec<String> = others.map(|member| node.way_to(member)).collect();
         others.sort();
-        Some(ClusterFile { others, ..ClusterFile::without_peers(identity) })
+        Some(ClusterFile {
+            others,
+            ..ClusterFile::without_peers(identity)
+        })
     }
 
     fn without_peers(identity: NodeIdentity) -> ClusterFile {
-        let NodeIdentity { cluster_id, raft_id: RaftId(raft_id), name, listen, advertise } = identity;
-        ClusterFile { cluster_id: cluster_id.to_string(), name, raft_id, listen, advertise, others: Vec::new() }
+        let NodeIdentity {
+            cluster_id,
+            raft_id: RaftId(raft_id),
+            name,
+            listen,
+            advertise,
+        } = identity;
+        ClusterFile {
+            cluster_id: cluster_id.to_string(),
+            name,
+            raft_id,
+            listen,
+            advertise,
+            others: Vec::new(),
+        }
     }
 
     /// Combines `DIR/cluster` and `DIR/node.meta`, as far as they are readable.
     pub fn read(disk: &dyn Disk, directory: &Path) -> Option<ClusterFile> {
         let known = small_file::read_json(disk, directory, FILE).ok().flatten();
         let slot = SlotFile::read(disk, &directory.join("node.meta"), SLOT_BYTES).ok();
-        let identity =
-            slot.and_then(|slot| NodeMeta::decode(&slot).ok()).map(|meta| ClusterFile::without_peers(meta.identity));
+        let identity = slot
+            .and_then(|slot| NodeMeta::decode(&slot).ok())
+            .map(|meta| ClusterFile::without_peers(meta.identity));
         ClusterFile::merge(known, identity)
     }
 
@@ -74,16 +93,19 @@ impl ClusterFile {
     /// the peer addresses stay valid, even if the node has rejoined under a new raft id.
     fn merge(known: Option<ClusterFile>, now: Option<ClusterFile>) -> Option<ClusterFile> {
         match (known, now) {
-            (Some(known), Some(now)) if known.cluster_id == now.cluster_id => {
-                Some(ClusterFile { others: known.others, ..now })
-            }
+            (Some(known), Some(now)) if known.cluster_id == now.cluster_id => Some(ClusterFile {
+                others: known.others,
+                ..now
+            }),
             (known, now) => now.or(known),
         }
     }
 
     /// The parsed cluster id.
     pub fn cluster(&self) -> Option<ClusterId> {
-        u128::from_str_radix(&self.cluster_id, 16).ok().map(ClusterId)
+        u128::from_str_radix(&self.cluster_id, 16)
+            .ok()
+            .map(ClusterId)
     }
 }
 
@@ -92,18 +114,28 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
     let mut written = ClusterFile::read(&**disk, directory);
     let mut refilled = false;
     loop {
-        if let Some(current) = ClusterFile::of(node).filter(|current| Some(current) != written.as_ref()) {
+        if let Some(current) =
+            ClusterFile::of(node).filter(|current| Some(current) != written.as_ref())
+        {
             // Recorded even if the write fails, so that a failing disk does not get the same write again.
             written = Some(current.clone());
             let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
-            if let Err(why) = run_blocking(move || small_file::write_json(&*disk, &directory, FILE, &current)).await {
-                warn!(why, "cannot write the file `cluster`; without it this node cannot refill itself after damage");
+            if let Err(why) =
+                run_blocking(move || small_file::write_json(&*disk, &directory, FILE, &current))
+                    .await
+            {
+                warn!(
+                    why,
+                    "cannot write the file `cluster`; without it this node cannot refill itself after damage"
+                );
             }
         }
         let this = node.engine().identity().raft_id;
         if !refilled && is_caught_up(node, this).await {
             let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
-            if let Err(why) = run_blocking(move || refill::log_removable_folders(&*disk, &directory)).await {
+            if let Err(why) =
+                run_blocking(move || refill::log_removable_folders(&*disk, &directory)).await
+            {
                 warn!(why, "cannot look for damaged files that were set aside");
             }
             refilled = true;
@@ -114,7 +146,11 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
 
 /// Whether this node is a voter, or an intended non-voter that has caught up.
 async fn is_caught_up(node: &Node, this: RaftId) -> bool {
-    match node.members().iter().find(|member| member.raft_id == this.0) {
+    match node
+        .members()
+        .iter()
+        .find(|member| member.raft_id == this.0)
+    {
         Some(member) if member.voter => true,
         Some(member) if member.aim() != Aim::Voter => node.wait_ready(POLL_INTERVAL).await.is_ok(),
         _ => false,
@@ -122,8 +158,13 @@ async fn is_caught_up(node: &Node, this: RaftId) -> bool {
 }
 
 /// Runs disk I/O on a blocking thread, so that a hung disk cannot block the workers.
-async fn run_blocking(work: impl FnOnce() -> Result<(), StorageError> + Send + 'static) -> Result<(), String> {
-    tokio::task::spawn_blocking(work).await.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())
+async fn run_blocking(
+    work: impl FnOnce() -> Result<(), StorageError> + Send + 'static,
+) -> Result<(), String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|panic| panic.to_string())?
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -140,9 +181,19 @@ mod tests {
             advertise: "a:1".to_owned(),
             others: others.iter().map(|&other| other.to_owned()).collect(),
         };
-        let (file, joined_again, restored) = (known("c", 1, &["b:1"]), known("c", 2, &[]), known("d", 3, &[]));
-        assert_eq!(ClusterFile::merge(Some(file.clone()), Some(joined_again)), Some(known("c", 2, &["b:1"])));
-        assert_eq!(ClusterFile::merge(Some(file.clone()), Some(restored.clone())), Some(restored));
+        let (file, joined_again, restored) = (
+            known("c", 1, &["b:1"]),
+            known("c", 2, &[]),
+            known("d", 3, &[]),
+        );
+        assert_eq!(
+            ClusterFile::merge(Some(file.clone()), Some(joined_again)),
+            Some(known("c", 2, &["b:1"]))
+        );
+        assert_eq!(
+            ClusterFile::merge(Some(file.clone()), Some(restored.clone())),
+            Some(restored)
+        );
         assert_eq!(ClusterFile::merge(Some(file.clone()), None), Some(file));
         assert_eq!(ClusterFile::merge(None, None), None);
     }

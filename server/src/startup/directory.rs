@@ -33,8 +33,14 @@ pub enum DirectoryState {
 }
 
 /// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data before its import.
-const HARMLESS: [&str; 6] =
-    ["lock", "pid", "first-start.new", "cluster.new", "setting-aside.new", etcd_directory::SET_ASIDE];
+const HARMLESS: [&str; 6] = [
+    "lock",
+    "pid",
+    "first-start.new",
+    "cluster.new",
+    "setting-aside.new",
+    etcd_directory::SET_ASIDE,
+];
 
 /// The marker file that a restore creates first.
 const RESTORING: &str = "restoring";
@@ -46,15 +52,21 @@ pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
             "its file system is mounted read-only",
             "mount it read-write (the kernel makes a file system read-only after disk errors: see `dmesg`)",
         ),
-        Err(Errno::ACCESS) if directory.is_dir() => {
-            ("this user has no permission to write there", "change its owner or its permissions")
-        }
+        Err(Errno::ACCESS) if directory.is_dir() => (
+            "this user has no permission to write there",
+            "change its owner or its permissions",
+        ),
         _ => return Ok(()),
     };
     Err(Failure::new(
-        format!("the directory {} is read-only, and a node must write to it", directory.display()),
+        format!(
+            "the directory {} is read-only, and a node must write to it",
+            directory.display()
+        ),
         why,
-        format!("{next}, or give another --dir; `calamus check` and `calamus salvage` can read it as it is"),
+        format!(
+            "{next}, or give another --dir; `calamus check` and `calamus salvage` can read it as it is"
+        ),
     ))
 }
 
@@ -62,7 +74,11 @@ pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
 pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Failure> {
     let cannot = |error: StorageError| {
         let what = format!("cannot read the directory {}", directory.display());
-        Failure::new(what, error, "check the path given to --dir, and its permissions")
+        Failure::new(
+            what,
+            error,
+            "check the path given to --dir, and its permissions",
+        )
     };
     if !disk.exists(directory).map_err(cannot)? {
         return Ok(DirectoryState::New);
@@ -78,7 +94,10 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
     }
     if names.iter().any(|name| name == RESTORING) {
         return Err(Failure::new(
-            format!("the restore of a backup into {} was interrupted", directory.display()),
+            format!(
+                "the restore of a backup into {} was interrupted",
+                directory.display()
+            ),
             "it has no node.meta yet, and holds the marker of an unfinished restore",
             "run the same `calamus restore` again: it starts over",
         ));
@@ -86,7 +105,9 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
     if names.iter().any(|name| name == cluster_file::FILE) {
         return Ok(DirectoryState::MetaLost);
     }
-    let is_harmless = |name: &str| HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name);
+    let is_harmless = |name: &str| {
+        HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name)
+    };
     match names.iter().find(|name| !is_harmless(name)) {
         None => Ok(DirectoryState::New),
         Some(name) => Err(Failure::new(
@@ -100,7 +121,8 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
 
 /// Whether `name` is the folder of a generation, such as `g1`.
 pub fn is_generation(name: &str) -> bool {
-    name.strip_prefix('g').is_some_and(|rest| rest.parse::<u64>().is_ok())
+    name.strip_prefix('g')
+        .is_some_and(|rest| rest.parse::<u64>().is_ok())
 }
 
 /// Removes the files of an unfinished first start. This is safe: without `node.meta`, the node has neither voted nor

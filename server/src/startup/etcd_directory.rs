@@ -25,20 +25,30 @@ const TAKE_SNAPSHOT: &str = "start etcd itself once more, stop its clients, run 
 pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
     let dir = &config.dir;
     let member = dir.join(MEMBER);
-    let own_wal = config.as_etcd.as_ref().and_then(|start| start.wal_dir.clone());
+    let own_wal = config
+        .as_etcd
+        .as_ref()
+        .and_then(|start| start.wal_dir.clone());
     let has_database = dir.join("node.meta").exists();
     let has_member = member.join("snap").exists() || member.join("wal").exists();
     let is_new = !has_database && !dir.join(SET_ASIDE).exists();
     if !has_member {
         if !has_database && !is_new {
-            tracing::warn!("etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see {MANUAL}");
+            tracing::warn!(
+                "etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see {MANUAL}"
+            );
         }
         return match own_wal.filter(|wal| is_new && has_log(wal)) {
             None => Ok(()),
             Some(wal) => Err(Failure::new(
                 format!("{} holds a write-ahead log of etcd", wal.display()),
-                format!("its data is not in {}, so this node would begin empty", dir.display()),
-                format!("check --data-dir; to begin empty, omit --wal-dir; to import, see {MANUAL}"),
+                format!(
+                    "its data is not in {}, so this node would begin empty",
+                    dir.display()
+                ),
+                format!(
+                    "check --data-dir; to begin empty, omit --wal-dir; to import, see {MANUAL}"
+                ),
             )),
         };
     }
@@ -46,23 +56,35 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
     let wal = own_wal.unwrap_or_else(|| member.join("wal"));
     let aside = dir.join(SET_ASIDE);
     let (finding, first, file) = match Backlog::read(&member.join(DB), &wal) {
-        Ok(Backlog { writes: 0, saved_index, .. }) => (
+        Ok(Backlog {
+            writes: 0,
+            saved_index,
+            ..
+        }) => (
             format!("{MEMBER}/{DB} has all writes of this member, up to index {saved_index}"),
             "stop etcd's clients and all its members; of several members, import the one with the highest index",
             aside.join(DB),
         ),
         Ok(Backlog { writes, .. }) => (
-            format!("do not import {MEMBER}/{DB}: it may lack acknowledged writes, as its log has {writes} more"),
+            format!(
+                "do not import {MEMBER}/{DB}: it may lack acknowledged writes, as its log has {writes} more"
+            ),
             TAKE_SNAPSHOT,
             PathBuf::from("FILE"),
         ),
         Err(error) => (
-            format!("do not import {MEMBER}/{DB}: it cannot be compared with the log in {} ({error})", wal.display()),
+            format!(
+                "do not import {MEMBER}/{DB}: it cannot be compared with the log in {} ({error})",
+                wal.display()
+            ),
             TAKE_SNAPSHOT,
             PathBuf::from("FILE"),
         ),
     };
-    let reach = match (&config.as_etcd, config.advertise.as_ref().or(config.listen.as_ref())) {
+    let reach = match (
+        &config.as_etcd,
+        config.advertise.as_ref().or(config.listen.as_ref()),
+    ) {
         (Some(start), _) => start.client_flags.clone(),
         (None, Some(address)) => format!("--endpoints {address}"),
         (None, None) => "--endpoints HOST:PORT".to_owned(),
@@ -82,7 +104,10 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
         ""
     };
     Err(Failure::new(
-        format!("{} is a data directory of etcd, which must be imported first", dir.display()),
+        format!(
+            "{} is a data directory of etcd, which must be imported first",
+            dir.display()
+        ),
         format!(
             "a node cannot use etcd's files, and does not start without their data; nothing was changed; {finding}"
         ),
@@ -98,29 +123,53 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
 
 fn has_log(folder: &Path) -> bool {
     let mut entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.any(|entry| entry.path().extension().is_some_and(|extension| extension == "wal"))
+    entries.any(|entry| {
+        entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "wal")
+    })
 }
 
 /// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that it lacks. Returns
 /// a warning if that cannot be decided.
 pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> {
-    let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else { return Ok(None) };
+    let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else {
+        return Ok(None);
+    };
     let wal = member.join("wal");
     if !has_log(&wal) {
         return Ok(None);
     }
     let why = match Backlog::read(file, &wal) {
         Ok(Backlog { writes: 0, .. }) => return Ok(None),
-        Ok(Backlog { writes, is_doubtful: true, .. }) => {
+        Ok(Backlog {
+            writes,
+            is_doubtful: true,
+            ..
+        }) => {
             return Ok(Some(format!(
                 "the write-ahead log has {writes} later writes; {} holds them only if etcd was stopped cleanly",
                 file.display()
             )));
         }
-        Ok(Backlog { writes, .. }) => format!("the write-ahead log in {} has {writes} more", wal.display()),
-        Err(error) => format!("it cannot be compared with the write-ahead log in {}: {error}", wal.display()),
+        Ok(Backlog { writes, .. }) => {
+            format!("the write-ahead log in {} has {writes} more", wal.display())
+        }
+        Err(error) => format!(
+            "it cannot be compared with the write-ahead log in {}: {error}",
+            wal.display()
+        ),
     };
-    let next =
-        format!("{TAKE_SNAPSHOT}, and import FILE; to accept the loss, import a copy of `db` from another folder");
-    Err(Failure::new(format!("{} may lack writes that etcd has acknowledged", file.display()), why, next))
+    let next = format!(
+        "{TAKE_SNAPSHOT}, and import FILE; to accept the loss, import a copy of `db` from another folder"
+    );
+    Err(Failure::new(
+        format!(
+            "{} may lack writes that etcd has acknowledged",
+            file.display()
+        ),
+        why,
+        next,
+    ))
 }

@@ -12,7 +12,8 @@ use tracing::{info, warn};
 use super::first_start::{FirstStart, How};
 use super::listen::{self, Listening};
 use super::{
-    Opened, SMALL_FILES_BYTES, cannot_create, check_name, home, hosts, join, join_timeout, open_error, options,
+    Opened, SMALL_FILES_BYTES, cannot_create, check_name, home, hosts, join, join_timeout,
+    open_error, options,
 };
 use crate::config::Endpoint;
 use crate::config::ServeConfig;
@@ -35,12 +36,21 @@ pub async fn open_existing(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<
     home::check(&*disk, dir, config.directory_was_moved)?;
     let engine = match Engine::open(disk.clone(), dir, options(config)?) {
         Ok((engine, _)) => engine,
-        Err(error) if open_error::is_damage(&error) => return Ok(Existing::Damaged(error.to_string())),
+        Err(error) if open_error::is_damage(&error) => {
+            return Ok(Existing::Damaged(error.to_string()));
+        }
         Err(error) => return Err(open_error::explain(dir, &error)),
     };
     engine.keep_free(SMALL_FILES_BYTES);
-    let (listening, first_start) = check_and_listen(config, &disk, &engine).await.inspect_err(|_| engine.close())?;
-    Ok(Existing::Opened(Box::new(Opened { disk, engine, listening, first_start })))
+    let (listening, first_start) = check_and_listen(config, &disk, &engine)
+        .await
+        .inspect_err(|_| engine.close())?;
+    Ok(Existing::Opened(Box::new(Opened {
+        disk,
+        engine,
+        listening,
+        first_start,
+    })))
 }
 
 /// Checks the flags against the stored identity, and binds the socket.
@@ -52,7 +62,8 @@ async fn check_and_listen(
     let dir = &config.dir;
     let identity = engine.identity();
     check_name(config, &identity.name)?;
-    let mut first_start = FirstStart::read(&**disk, dir).map_err(|error| cannot_create(dir, &error))?;
+    let mut first_start =
+        FirstStart::read(&**disk, dir).map_err(|error| cannot_create(dir, &error))?;
     let unfinished = first_start.as_ref().and_then(|found| match &found.how {
         How::Join(host) => Some(host.as_str()),
         How::Bootstrap => None,
@@ -72,9 +83,14 @@ async fn check_and_listen(
     }
     let remembered = |text: &str| {
         let parsed = text.parse::<Endpoint>();
-        parsed.map_err(|why| Failure::new("cannot use the address in node.meta", why, "give --listen"))
+        parsed.map_err(|why| {
+            Failure::new("cannot use the address in node.meta", why, "give --listen")
+        })
     };
-    let listen = config.listen.clone().map_or_else(|| remembered(&identity.listen), Ok)?;
+    let listen = config
+        .listen
+        .clone()
+        .map_or_else(|| remembered(&identity.listen), Ok)?;
     let advertise = match (&config.advertise, &config.listen) {
         (Some(given), _) => Some(given.clone()),
         (None, Some(_)) => None,
@@ -87,7 +103,9 @@ async fn check_and_listen(
     if listening.advertise != identity.advertise || listening.listen != identity.listen {
         engine
             .set_addresses(&listening.listen, &listening.advertise)
-            .map_err(|error| Failure::new("cannot record the new addresses", error, "check the disk"))?;
+            .map_err(|error| {
+                Failure::new("cannot record the new addresses", error, "check the disk")
+            })?;
     }
     Ok((listening, first_start))
 }
@@ -96,13 +114,24 @@ async fn check_and_listen(
 /// clone of a whole machine, which `home` cannot detect.
 async fn reject_running_copy(dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
     let old = &identity.advertise;
-    let Ok(answer) = peer::status(old, false, PROBE_TIMEOUT).await else { return Ok(()) };
-    if answer.node.is_none_or(|node| node.raft_id != identity.raft_id.0) {
+    let Ok(answer) = peer::status(old, false, PROBE_TIMEOUT).await else {
+        return Ok(());
+    };
+    if answer
+        .node
+        .is_none_or(|node| node.raft_id != identity.raft_id.0)
+    {
         return Ok(());
     }
     Err(Failure::new(
-        format!("{} is a copy of the directory of a running node", dir.display()),
-        format!("{} runs at {old}, under the same raft id {:016x}", identity.name, identity.raft_id.0),
+        format!(
+            "{} is a copy of the directory of a running node",
+            dir.display()
+        ),
+        format!(
+            "{} runs at {old}, under the same raft id {:016x}",
+            identity.name, identity.raft_id.0
+        ),
         "to move the node here, stop that process first; a new node needs its own --dir and --name, and --join",
     ))
 }
@@ -118,13 +147,21 @@ async fn check_cluster(
     hosts: &[String],
     must_answer: bool,
 ) -> Result<Option<String>, Failure> {
-    let timeout = if must_answer { join_timeout(config) } else { Duration::ZERO };
+    let timeout = if must_answer {
+        join_timeout(config)
+    } else {
+        Duration::ZERO
+    };
     let asked = join::ask_for(hosts, timeout, Some(identity.cluster_id)).await;
     let joined = match asked {
         Ok(joined) => joined,
         Err(failure) if must_answer => return Err(failure),
         Err(failure) => {
-            info!(hosts = hosts.join(", "), why = failure.why, "no --join address answers yet; starting without them");
+            info!(
+                hosts = hosts.join(", "),
+                why = failure.why,
+                "no --join address answers yet; starting without them"
+            );
             return Ok(None);
         }
     };
@@ -145,7 +182,10 @@ async fn check_cluster(
     }
     Err(Failure::new(
         format!("{} is a directory of another cluster", dir.display()),
-        format!("it belongs to cluster {}, and {} to cluster {other_cluster}", identity.cluster_id, joined.host),
+        format!(
+            "it belongs to cluster {}, and {} to cluster {other_cluster}",
+            identity.cluster_id, joined.host
+        ),
         "give --dir a new directory to join that cluster, or omit --join to start this node in its own cluster",
     ))
 }

@@ -21,9 +21,15 @@ pub(crate) fn warn_if_open(dir: &Path) {
 }
 
 fn is_open(dir: &Path) -> bool {
-    let allows = |path: &Path, right| fs::metadata(path).is_ok_and(|found| found.permissions().mode() & right != 0);
-    let Ok(entries) = fs::read_dir(dir) else { return false };
-    let generations = entries.flatten().filter(|entry| is_generation(&entry.file_name().to_string_lossy()));
+    let allows = |path: &Path, right| {
+        fs::metadata(path).is_ok_and(|found| found.permissions().mode() & right != 0)
+    };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return false;
+    };
+    let generations = entries
+        .flatten()
+        .filter(|entry| is_generation(&entry.file_name().to_string_lossy()));
     let mut homes = generations.map(|entry| entry.path());
     allows(dir, OTHERS_ENTER)
         && homes.any(|home| allows(&home, OTHERS_ENTER) && allows(&home.join("data"), OTHERS_READ))

@@ -111,23 +111,36 @@ pub(super) struct Survey {
 
 /// Asks each of the other listed members once.
 pub(super) async fn survey(start: &AsEtcd) -> Survey {
-    let asked = start.others().map(|listed| peer::status(&listed.address, false, RESPONSE_TIMEOUT));
+    let asked = start
+        .others()
+        .map(|listed| peer::status(&listed.address, false, RESPONSE_TIMEOUT));
     let answers = join_all(asked).await;
-    let mut survey = Survey { peers: Vec::new(), missing: Vec::new() };
+    let mut survey = Survey {
+        peers: Vec::new(),
+        missing: Vec::new(),
+    };
     for (listed, answer) in start.others().zip(answers) {
         let mut peer = match answer {
             Ok(answer) => Standing::of(answer.node.unwrap_or_default(), start),
             Err(error) => {
-                survey.missing.push(format!("{}: {}", listed.name, error.message()));
+                survey
+                    .missing
+                    .push(format!("{}: {}", listed.name, error.message()));
                 continue;
             }
         };
         if !peer.is_akin {
-            survey.missing.push(format!("{} has another --initial-cluster or --initial-cluster-token", listed.name));
+            survey.missing.push(format!(
+                "{} has another --initial-cluster or --initial-cluster-token",
+                listed.name
+            ));
         }
         // Two addresses may lead to one node, which must not count twice.
         if peer.name != listed.name && !peer.is_founded {
-            survey.missing.push(format!("{} answers at the address of {}", peer.name, listed.name));
+            survey.missing.push(format!(
+                "{} answers at the address of {}",
+                peer.name, listed.name
+            ));
             continue;
         }
         peer.address.clone_from(&listed.address);
@@ -139,9 +152,21 @@ pub(super) async fn survey(start: &AsEtcd) -> Survey {
 /// The ids with which a new directory supports the first proposer among `peers`, or else proposes.
 pub(super) fn ids_among(start: &AsEtcd, peers: &[Standing]) -> Ids {
     let raft_id = new_raft_id();
-    match peers.iter().filter(|peer| peer.is_proposer).min_by_key(|peer| &peer.name) {
-        Some(proposer) => Ids { cluster_id: proposer.cluster_id, database_id: proposer.database_id, raft_id },
-        None => Ids { cluster_id: proposed_id(start, raft_id), database_id: rand::random(), raft_id },
+    match peers
+        .iter()
+        .filter(|peer| peer.is_proposer)
+        .min_by_key(|peer| &peer.name)
+    {
+        Some(proposer) => Ids {
+            cluster_id: proposer.cluster_id,
+            database_id: proposer.database_id,
+            raft_id,
+        },
+        None => Ids {
+            cluster_id: proposed_id(start, raft_id),
+            database_id: rand::random(),
+            raft_id,
+        },
     }
 }
 
@@ -162,7 +187,9 @@ enum Step {
 }
 
 fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
-    let (fellows, rivals): (Vec<_>, Vec<_>) = peers.iter().partition(|peer| peer.cluster_id == own.cluster_id);
+    let (fellows, rivals): (Vec<_>, Vec<_>) = peers
+        .iter()
+        .partition(|peer| peer.cluster_id == own.cluster_id);
     if let Some(founded) = fellows.iter().find(|peer| peer.is_founded) {
         return Step::AskWhetherListed(founded.address.clone());
     }
@@ -186,18 +213,30 @@ fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
         return Step::StartOver("another member proposes the cluster too, and comes first");
     }
     let supporters = fellows.len() + 1;
-    if supporters > listed / 2 { Step::Begin { has_all: supporters == listed } } else { Step::Wait }
+    if supporters > listed / 2 {
+        Step::Begin {
+            has_all: supporters == listed,
+        }
+    } else {
+        Step::Wait
+    }
 }
 
 /// The settings of the founding that the directory takes part in, if it does.
 pub(crate) fn under_way<'c>(config: &'c ServeConfig, disk: &dyn Disk) -> Option<&'c AsEtcd> {
     let start = config.as_etcd.as_ref()?;
-    let file: FirstStartFile = small_file::read_json(disk, &config.dir, first_start::FILE).ok()??;
+    let file: FirstStartFile =
+        small_file::read_json(disk, &config.dir, first_start::FILE).ok()??;
     file.is_founding.then_some(start)
 }
 
 /// Returns once `node` is founded. If it starts over, the process is replaced.
-pub(crate) async fn run(node: &Node, disk: &dyn Disk, config: &ServeConfig, start: &AsEtcd) -> Result<(), Failure> {
+pub(crate) async fn run(
+    node: &Node,
+    disk: &dyn Disk,
+    config: &ServeConfig,
+    start: &AsEtcd,
+) -> Result<(), Failure> {
     let founded = async {
         while !is_founded(node) {
             sleep(PAUSE / 5).await;
@@ -211,7 +250,9 @@ pub(crate) async fn run(node: &Node, disk: &dyn Disk, config: &ServeConfig, star
     };
     info!(why, "this node has no data yet, and starts over");
     log::expect_shutdown();
-    let failed = |error: &dyn std::fmt::Display| Failure::new("this node cannot start over", error, "start it again");
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new("this node cannot start over", error, "start it again")
+    };
     node.shutdown(false).await.map_err(|error| failed(&error))?;
     // An entry may have arrived until the consensus stopped. Without `node.meta`, the next start clears the rest.
     if !is_founded(node) {
@@ -221,7 +262,10 @@ pub(crate) async fn run(node: &Node, disk: &dyn Disk, config: &ServeConfig, star
 }
 
 fn is_founded(node: &Node) -> bool {
-    node.engine().log_state().last.is_some_and(|last| last.index.0 > 0)
+    node.engine()
+        .log_state()
+        .last
+        .is_some_and(|last| last.index.0 > 0)
 }
 
 /// Proposes or supports. Returns only with the reason to start over.
@@ -241,13 +285,18 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
         }
         match &step {
             Step::StartOver(why) => return why,
-            Step::WaitPatiently if since.elapsed() > patience => return "the founding makes no progress",
+            Step::WaitPatiently if since.elapsed() > patience => {
+                return "the founding makes no progress";
+            }
             Step::AskWhetherListed(host) if is_left_out(host, own.raft_id).await => {
                 return "the cluster was founded before its proposer saw this node";
             }
             Step::Begin { has_all } if *has_all || since.elapsed() > GRACE => {
                 info!("a majority of the initial cluster is there; founding the cluster");
-                if let Err(error) = node.bootstrap_with(&first_members(start, &own, &peers)).await {
+                if let Err(error) = node
+                    .bootstrap_with(&first_members(start, &own, &peers))
+                    .await
+                {
                     warn!(%error, "cannot write the first membership");
                     sleep(patience).await;
                     return "the founding has failed";
@@ -256,7 +305,10 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
             _ => {}
         }
         if Instant::now() >= next_report {
-            warn!(missing = missing.join("; "), "waiting for a majority of --initial-cluster");
+            warn!(
+                missing = missing.join("; "),
+                "waiting for a majority of --initial-cluster"
+            );
             next_report = Instant::now() + REPORT_EVERY;
         }
         previous = step;
@@ -266,12 +318,21 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
 
 /// Whether the node at `host` knows the members, and `raft_id` is not among them.
 async fn is_left_out(host: &str, raft_id: u64) -> bool {
-    let Ok(answer) = peer::status(host, true, RESPONSE_TIMEOUT).await else { return false };
-    !answer.members.is_empty() && answer.members.iter().all(|member| member.raft_id != raft_id)
+    let Ok(answer) = peer::status(host, true, RESPONSE_TIMEOUT).await else {
+        return false;
+    };
+    !answer.members.is_empty()
+        && answer
+            .members
+            .iter()
+            .all(|member| member.raft_id != raft_id)
 }
 
 fn first_members(start: &AsEtcd, own: &Standing, peers: &[Standing]) -> Vec<Member> {
-    let supporters = peers.iter().chain([own]).filter(|peer| peer.cluster_id == own.cluster_id);
+    let supporters = peers
+        .iter()
+        .chain([own])
+        .filter(|peer| peer.cluster_id == own.cluster_id);
     let mut members = Vec::new();
     for listed in &start.members {
         let (name, raft_id) = match supporters.clone().find(|peer| peer.name == listed.name) {
@@ -281,7 +342,12 @@ fn first_members(start: &AsEtcd, own: &Standing, peers: &[Standing]) -> Vec<Memb
                 (unstarted_name(raft_id), raft_id)
             }
         };
-        members.push(Member { name, raft_id, address: listed.address.clone(), ..Member::default() });
+        members.push(Member {
+            name,
+            raft_id,
+            address: listed.address.clone(),
+            ..Member::default()
+        });
     }
     members
 }
@@ -291,15 +357,28 @@ mod tests {
     use super::*;
 
     fn supporter(name: &str, cluster_id: u128) -> Standing {
-        Standing { name: name.to_owned(), address: name.to_owned(), cluster_id, is_akin: true, ..Standing::default() }
+        Standing {
+            name: name.to_owned(),
+            address: name.to_owned(),
+            cluster_id,
+            is_akin: true,
+            ..Standing::default()
+        }
     }
 
     fn proposer(name: &str, cluster_id: u128) -> Standing {
-        Standing { is_proposer: true, ..supporter(name, cluster_id) }
+        Standing {
+            is_proposer: true,
+            ..supporter(name, cluster_id)
+        }
     }
 
     fn founded(name: &str, cluster_id: u128) -> Standing {
-        Standing { has_begun: true, is_founded: true, ..supporter(name, cluster_id) }
+        Standing {
+            has_begun: true,
+            is_founded: true,
+            ..supporter(name, cluster_id)
+        }
     }
 
     fn starts_over(own: &Standing, peers: &[Standing]) -> bool {
@@ -310,12 +389,27 @@ mod tests {
     fn only_a_proposer_with_a_majority_of_the_whole_list_begins() {
         let own = proposer("a", 1);
         assert_eq!(decide(&own, &[], 3), Step::Wait);
-        assert_eq!(decide(&own, &[supporter("b", 2), supporter("c", 2)], 3), Step::Wait);
+        assert_eq!(
+            decide(&own, &[supporter("b", 2), supporter("c", 2)], 3),
+            Step::Wait
+        );
         assert_eq!(decide(&own, &[supporter("b", 1)], 4), Step::Wait);
-        assert_eq!(decide(&own, &[supporter("b", 1)], 3), Step::Begin { has_all: false });
-        assert_eq!(decide(&own, &[supporter("b", 1)], 2), Step::Begin { has_all: true });
-        assert_eq!(decide(&supporter("b", 1), &[own.clone(), supporter("c", 1)], 3), Step::Wait);
-        let begun = Standing { has_begun: true, ..own };
+        assert_eq!(
+            decide(&own, &[supporter("b", 1)], 3),
+            Step::Begin { has_all: false }
+        );
+        assert_eq!(
+            decide(&own, &[supporter("b", 1)], 2),
+            Step::Begin { has_all: true }
+        );
+        assert_eq!(
+            decide(&supporter("b", 1), &[own.clone(), supporter("c", 1)], 3),
+            Step::Wait
+        );
+        let begun = Standing {
+            has_begun: true,
+            ..own
+        };
         assert_eq!(decide(&begun, &[supporter("b", 1)], 3), Step::WaitPatiently);
     }
 
@@ -323,22 +417,37 @@ mod tests {
     fn of_two_proposers_exactly_one_gives_way() {
         assert!(!starts_over(&proposer("a", 1), &[proposer("b", 2)]));
         assert!(starts_over(&proposer("b", 2), &[proposer("a", 1)]));
-        let begun = Standing { has_begun: true, ..proposer("b", 2) };
+        let begun = Standing {
+            has_begun: true,
+            ..proposer("b", 2)
+        };
         assert!(starts_over(&proposer("a", 1), std::slice::from_ref(&begun)));
         assert!(!starts_over(&begun, &[proposer("a", 1)]));
     }
 
     #[test]
     fn a_founded_member_ends_every_other_proposal() {
-        assert!(starts_over(&proposer("a", 1), &[supporter("b", 1), founded("c", 2)]));
-        assert!(starts_over(&supporter("b", 1), &[proposer("a", 1), founded("c", 2)]));
-        assert_eq!(decide(&supporter("b", 1), &[founded("c", 1)], 3), Step::AskWhetherListed("c".to_owned()));
+        assert!(starts_over(
+            &proposer("a", 1),
+            &[supporter("b", 1), founded("c", 2)]
+        ));
+        assert!(starts_over(
+            &supporter("b", 1),
+            &[proposer("a", 1), founded("c", 2)]
+        ));
+        assert_eq!(
+            decide(&supporter("b", 1), &[founded("c", 1)], 3),
+            Step::AskWhetherListed("c".to_owned())
+        );
     }
 
     #[test]
     fn a_supporter_that_has_voted_does_not_leave_at_once() {
         assert!(starts_over(&supporter("b", 1), &[proposer("c", 2)]));
-        let voted = Standing { has_voted: true, ..supporter("b", 1) };
+        let voted = Standing {
+            has_voted: true,
+            ..supporter("b", 1)
+        };
         assert_eq!(decide(&voted, &[proposer("c", 2)], 3), Step::WaitPatiently);
     }
 }

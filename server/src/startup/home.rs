@@ -48,9 +48,16 @@ impl Home {
     /// real file system can answer it.
     pub fn of(directory: &Path) -> std::io::Result<Home> {
         let found = std::fs::metadata(directory)?;
-        let born = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let born = found
+            .created()
+            .ok()
+            .and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let born = born.and_then(|since| u64::try_from(since.as_nanos()).ok());
-        Ok(Home { inode: found.ino(), born, device: found.dev() })
+        Ok(Home {
+            inode: found.ino(),
+            born,
+            device: found.dev(),
+        })
     }
 
     fn is_same(&self, other: &Home) -> bool {
@@ -69,7 +76,11 @@ impl Home {
 
 fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
     let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is not a copy";
-    Failure::new(format!("cannot tell whether {} is a copy", directory.display()), error, next)
+    Failure::new(
+        format!("cannot tell whether {} is a copy", directory.display()),
+        error,
+        next,
+    )
 }
 
 /// Describes the damage if `DIR/home` is corrupted or unreadable.
@@ -86,7 +97,10 @@ pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failu
     let now = Home::of(directory).map_err(|error| cannot(directory, &error))?;
     match Home::read(disk, directory).map_err(|error| cannot(directory, &error))? {
         Some(then) if !then.is_same(&now) => Err(Failure::new(
-            format!("{} was copied or restored, or moved to another disk", directory.display()),
+            format!(
+                "{} was copied or restored, or moved to another disk",
+                directory.display()
+            ),
             "its node ran in a different directory: two copies could vote as one node, and an older copy could lack \
              acknowledged writes",
             "start the node in a new directory with its --name and --join HOST:PORT of a running node, and its peers \
@@ -126,19 +140,39 @@ mod tests {
         check(&disk, &renamed, false).unwrap();
         std::fs::create_dir(&copy).unwrap();
         std::fs::copy(renamed.join(FILE), copy.join(FILE)).unwrap();
-        assert!(check(&disk, &copy, false).unwrap_err().to_string().contains("--directory-was-moved"));
+        assert!(
+            check(&disk, &copy, false)
+                .unwrap_err()
+                .to_string()
+                .contains("--directory-was-moved")
+        );
         check(&disk, &copy, true).unwrap();
         remember(&disk, &copy).unwrap();
         check(&disk, &copy, false).unwrap();
         std::fs::write(copy.join(FILE), "{").unwrap();
-        assert!(check(&disk, &copy, false).unwrap_err().to_string().contains("home"));
+        assert!(
+            check(&disk, &copy, false)
+                .unwrap_err()
+                .to_string()
+                .contains("home")
+        );
     }
 
     #[test]
     fn the_device_is_compared_only_without_a_birth_time() {
-        let home = |inode, born, device| Home { inode, born, device };
-        assert!(home(1, Some(5), 7).is_same(&home(1, Some(5), 8)), "the same disk with a new device number");
-        assert!(!home(1, Some(5), 7).is_same(&home(1, Some(6), 7)), "a reused inode number");
+        let home = |inode, born, device| Home {
+            inode,
+            born,
+            device,
+        };
+        assert!(
+            home(1, Some(5), 7).is_same(&home(1, Some(5), 8)),
+            "the same disk with a new device number"
+        );
+        assert!(
+            !home(1, Some(5), 7).is_same(&home(1, Some(6), 7)),
+            "a reused inode number"
+        );
         assert!(!home(1, Some(5), 7).is_same(&home(2, Some(5), 7)));
         assert!(home(1, None, 7).is_same(&home(1, Some(5), 7)));
         assert!(!home(1, None, 7).is_same(&home(1, None, 8)));

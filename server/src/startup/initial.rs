@@ -39,7 +39,14 @@ impl Entry {
     pub fn how(&self, start: &AsEtcd) -> How {
         match self {
             Entry::Bootstrap => How::Bootstrap,
-            Entry::Found(_) => How::Join(start.others().next().expect("a founding has several").address.clone()),
+            Entry::Found(_) => How::Join(
+                start
+                    .others()
+                    .next()
+                    .expect("a founding has several")
+                    .address
+                    .clone(),
+            ),
             Entry::Join(response) => How::Join(response.host.clone()),
         }
     }
@@ -48,7 +55,10 @@ impl Entry {
 /// Applies the table above. `patience` is how long it waits for a running cluster to answer.
 pub(super) async fn choose(start: &AsEtcd, patience: Duration) -> Result<Entry, Failure> {
     check_own_entry(start).await?;
-    let others: Vec<String> = start.others().map(|member| member.address.clone()).collect();
+    let others: Vec<String> = start
+        .others()
+        .map(|member| member.address.clone())
+        .collect();
     if !start.is_new {
         return find_place(start, &others, patience).await.map(Entry::Join);
     }
@@ -59,7 +69,11 @@ pub(super) async fn choose(start: &AsEtcd, patience: Duration) -> Result<Entry, 
     loop {
         let peers = founding::survey(start).await.peers;
         let founded = peers.iter().filter(|peer| peer.is_founded);
-        let hosts: Vec<String> = founded.clone().filter(|peer| peer.is_akin).map(|peer| peer.address.clone()).collect();
+        let hosts: Vec<String> = founded
+            .clone()
+            .filter(|peer| peer.is_akin)
+            .map(|peer| peer.address.clone())
+            .collect();
         if !hosts.is_empty() {
             return find_place(start, &hosts, patience).await.map(Entry::Join);
         }
@@ -91,7 +105,10 @@ async fn check_own_entry(start: &AsEtcd) -> Result<(), Failure> {
     let why = match start.members.iter().find(|member| member.name == *name) {
         None => format!("it has no member called {name}"),
         Some(listed) if !claim::is_same_address(&listed.address, address).await => {
-            format!("it lists {name} at {}, and this node advertises {address}", listed.address)
+            format!(
+                "it lists {name} at {}, and this node advertises {address}",
+                listed.address
+            )
         }
         Some(_) if !start.is_new && start.members.len() == 1 => {
             "the state is `existing`, but it lists no other member to ask".to_owned()
@@ -101,12 +118,17 @@ async fn check_own_entry(start: &AsEtcd) -> Result<(), Failure> {
         }
         Some(_) => return Ok(()),
     };
-    let next = "list every member as NAME=URL, this one with its --name and --initial-advertise-peer-urls";
+    let next =
+        "list every member as NAME=URL, this one with its --name and --initial-advertise-peer-urls";
     Err(Failure::new("--initial-cluster does not fit this node", why, next).with_exit(Exit::Usage))
 }
 
 /// Asks `hosts` until one of them lists a place for this node.
-async fn find_place(start: &AsEtcd, hosts: &[String], patience: Duration) -> Result<HostResponse, Failure> {
+async fn find_place(
+    start: &AsEtcd,
+    hosts: &[String],
+    patience: Duration,
+) -> Result<HostResponse, Failure> {
     let (name, address) = (&start.own.name, &start.own.address);
     let mut until = Instant::now() + patience;
     let mut answered = None;
@@ -120,7 +142,11 @@ async fn find_place(start: &AsEtcd, hosts: &[String], patience: Duration) -> Res
                     continue;
                 }
             };
-            let has_name = response.cluster.members.iter().any(|member| member.name == *name);
+            let has_name = response
+                .cluster
+                .members
+                .iter()
+                .any(|member| member.name == *name);
             if has_name || claim::find(&response.cluster, address).await.is_some() {
                 return Ok(response);
             }
@@ -135,12 +161,18 @@ async fn find_place(start: &AsEtcd, hosts: &[String], patience: Duration) -> Res
         let Some(host) = answered else {
             let why = format!("no member with a leader answers; {}", silent.join("; "));
             let next = "start the other members, and check their peer URLs and certificates; all must run Calamus";
-            return Err(Failure::new("cannot join the cluster of --initial-cluster", why, next));
+            return Err(Failure::new(
+                "cannot join the cluster of --initial-cluster",
+                why,
+                next,
+            ));
         };
         return Err(Failure::new(
             format!("the cluster of {host} does not expect this node"),
             format!("it has no member called {name}, and no unstarted one at {address}"),
-            format!("run `etcdctl member add {name} --peer-urls URL` with this node's peer URL, and start it again"),
+            format!(
+                "run `etcdctl member add {name} --peer-urls URL` with this node's peer URL, and start it again"
+            ),
         ));
     }
 }

@@ -53,8 +53,17 @@ pub(super) struct HostResponse {
 /// If no host responds, or if the hosts belong to different clusters, which would make the choice random.
 pub(super) async fn ask_all(hosts: &[String], timeout: Duration) -> Result<HostResponse, Failure> {
     let (mut found, _) = query_hosts(hosts, timeout, &|found| !found.is_empty()).await?;
-    if let Some(other) = found.iter().find(|other| other.cluster.cluster_id != found[0].cluster.cluster_id) {
-        let of = |it: &HostResponse| format!("{} belongs to cluster {}", it.host, ClusterId(it.cluster.cluster_id));
+    if let Some(other) = found
+        .iter()
+        .find(|other| other.cluster.cluster_id != found[0].cluster.cluster_id)
+    {
+        let of = |it: &HostResponse| {
+            format!(
+                "{} belongs to cluster {}",
+                it.host,
+                ClusterId(it.cluster.cluster_id)
+            )
+        };
         return Err(Failure::new(
             "the --join addresses belong to different clusters",
             format!("{}, and {}", of(&found[0]), of(other)),
@@ -83,9 +92,13 @@ pub(super) async fn ask_for(
     wanted: Option<ClusterId>,
 ) -> Result<HostResponse, Failure> {
     let is_wanted = |found: &HostResponse| wanted.is_none_or(|id| id.0 == found.cluster.cluster_id);
-    let (mut found, silent) = query_hosts(hosts, timeout, &|found| found.iter().any(is_wanted)).await?;
+    let (mut found, silent) =
+        query_hosts(hosts, timeout, &|found| found.iter().any(is_wanted)).await?;
     let best = found.iter().position(is_wanted).unwrap_or(0);
-    Ok(HostResponse { silent, ..found.swap_remove(best) })
+    Ok(HostResponse {
+        silent,
+        ..found.swap_remove(best)
+    })
 }
 
 /// Returns at least one response, and the silent hosts. Retries until the responses are `enough`, no more can arrive,
@@ -97,8 +110,12 @@ async fn query_hosts(
 ) -> Result<(Vec<HostResponse>, Vec<String>), Failure> {
     let until = Instant::now() + timeout;
     loop {
-        let places = join_all(hosts.iter().map(|host| resolve_all(host, RESPONSE_TIMEOUT))).await.concat();
-        let asked = places.iter().map(|host| async move { (host, peer::status(host, true, RESPONSE_TIMEOUT).await) });
+        let places = join_all(hosts.iter().map(|host| resolve_all(host, RESPONSE_TIMEOUT)))
+            .await
+            .concat();
+        let asked = places
+            .iter()
+            .map(|host| async move { (host, peer::status(host, true, RESPONSE_TIMEOUT).await) });
         let (mut found, mut silent) = (Vec::new(), Vec::new());
         for (host, answer) in join_all(asked).await {
             match answer {
@@ -106,13 +123,20 @@ async fn query_hosts(
                 Err(error) => silent.push((host, error)),
             }
         }
-        let may_come = silent.iter().any(|(_, error)| peer::may_pass(error)) && Instant::now() < until;
+        let may_come =
+            silent.iter().any(|(_, error)| peer::may_pass(error)) && Instant::now() < until;
         if enough(&found) || (!found.is_empty() && !may_come) {
-            return Ok((found, silent.into_iter().map(|(host, _)| host.clone()).collect()));
+            return Ok((
+                found,
+                silent.into_iter().map(|(host, _)| host.clone()).collect(),
+            ));
         }
         let why: Vec<String> = match &silent[..] {
             [(_, error)] => vec![error.message().to_owned()],
-            several => several.iter().map(|(host, error)| format!("{host}: {}", error.message())).collect(),
+            several => several
+                .iter()
+                .map(|(host, error)| format!("{host}: {}", error.message()))
+                .collect(),
         };
         if !may_come {
             return Err(Failure::new(
@@ -128,11 +152,21 @@ async fn query_hosts(
 
 fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Failure> {
     let node = status.node.unwrap_or_default();
-    if node.security.as_ref().is_some_and(|theirs| theirs.access_control) && !peer::credentials().dialer().is_secure() {
+    if node
+        .security
+        .as_ref()
+        .is_some_and(|theirs| theirs.access_control)
+        && !peer::credentials().dialer().is_secure()
+    {
         let next = "start this node with --certs DIR and without --allow-plain";
-        return Err(Failure::new(format!("cannot join the cluster of {host}"), "it has access control", next));
+        return Err(Failure::new(
+            format!("cannot join the cluster of {host}"),
+            "it has access control",
+            next,
+        ));
     }
-    let is_led = !node.leader.is_empty() && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0);
+    let is_led =
+        !node.leader.is_empty() && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0);
     let parse = |what: &str, text: &str| {
         u128::from_str_radix(text, 16).map_err(|_| {
             Failure::new(
@@ -145,9 +179,18 @@ fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Fa
     let cluster = Joined {
         cluster_id: parse("cluster id", &node.cluster_id)?,
         database_id: parse("database id", &node.database_id)?,
-        members: if status.members.is_empty() { vec![node] } else { status.members },
+        members: if status.members.is_empty() {
+            vec![node]
+        } else {
+            status.members
+        },
     };
-    Ok(HostResponse { host: host.to_owned(), cluster, is_led, silent: Vec::new() })
+    Ok(HostResponse {
+        host: host.to_owned(),
+        cluster,
+        is_led,
+        silent: Vec::new(),
+    })
 }
 
 /// Rejects a name that another reachable member uses.
@@ -155,7 +198,10 @@ pub fn check_name(joined: &Joined, name: &str, raft_id: Option<u64>) -> Result<(
     match joined.members.iter().find(|member| member.name == name) {
         Some(other) if !other.unreachable && Some(other.raft_id) != raft_id => Err(Failure::new(
             format!("the name {name} is taken"),
-            format!("a node of this name runs at {} in the cluster to join", other.address),
+            format!(
+                "a node of this name runs at {} in the cluster to join",
+                other.address
+            ),
             "choose another --name; to replace that node, stop it first",
         )),
         _ => Ok(()),
@@ -171,7 +217,10 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
     loop {
         match peer::add(host, request.clone(), ADD_TIMEOUT).await {
             Ok(answer) => {
-                info!(members = answer.members.len(), "this node is a member of the cluster");
+                info!(
+                    members = answer.members.len(),
+                    "this node is a member of the cluster"
+                );
                 return Ok(());
             }
             Err(error) if is_permanent(error.code()) => {
@@ -195,9 +244,17 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is retried; see
 /// `services::status`.
 pub(super) fn is_permanent(code: Code) -> bool {
-    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+    use Code::{
+        AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,
+        Unimplemented,
+    };
     matches!(
         code,
-        InvalidArgument | AlreadyExists | FailedPrecondition | PermissionDenied | Unauthenticated | Unimplemented
+        InvalidArgument
+            | AlreadyExists
+            | FailedPrecondition
+            | PermissionDenied
+            | Unauthenticated
+            | Unimplemented
     )
 }

@@ -22,15 +22,21 @@ pub struct Listening {
 
 /// Binds `listen`. The advertised address defaults to the listen address.
 pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening, Failure> {
-    let cannot =
-        |why: &dyn std::fmt::Display, next: &str| Failure::new(format!("cannot listen on {listen}"), why, next);
+    let cannot = |why: &dyn std::fmt::Display, next: &str| {
+        Failure::new(format!("cannot listen on {listen}"), why, next)
+    };
     let (host, port) = (listen.host(), listen.port());
     if advertise.is_none() && is_wildcard(listen.as_str()) {
-        let next = format!("pass the address at which they reach this node: --advertise HOST:{port}");
-        return Err(cannot(&format!("other machines cannot connect to {host}"), &next));
+        let next =
+            format!("pass the address at which they reach this node: --advertise HOST:{port}");
+        return Err(cannot(
+            &format!("other machines cannot connect to {host}"),
+            &next,
+        ));
     }
     let addresses = listen.as_str().to_socket_addrs();
-    let addresses = addresses.map_err(|error| cannot(&error, &format!("check the host name `{host}`")))?;
+    let addresses =
+        addresses.map_err(|error| cannot(&error, &format!("check the host name `{host}`")))?;
     let socket = TcpListener::bind(addresses.as_slice()).map_err(|error| match error.kind() {
         ErrorKind::AddrInUse => cannot(
             &format!("another process has port {port}"),
@@ -42,7 +48,10 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
         ErrorKind::PermissionDenied => cannot(&error, "choose a port of 1024 or above with --listen"),
         _ => cannot(&error, "choose another address with --listen"),
     })?;
-    let port = socket.local_addr().map_err(|error| cannot(&error, ""))?.port();
+    let port = socket
+        .local_addr()
+        .map_err(|error| cannot(&error, ""))?
+        .port();
     let listen = format!("{}:{port}", listen.host());
     let advertise = match advertise {
         // In an advertised address, port 0 means the bound port.
@@ -50,13 +59,20 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
         Some(other) => other.to_string(),
         None => listen.clone(),
     };
-    Ok(Listening { socket, listen, advertise })
+    Ok(Listening {
+        socket,
+        listen,
+        advertise,
+    })
 }
 
 /// The host of HOST:PORT, if it is an IP address.
 fn ip(address: &str) -> Option<IpAddr> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']').parse().ok()
+    host.trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse()
+        .ok()
 }
 
 /// Whether the host is a wildcard such as 0.0.0.0. A node can listen on it, but peers cannot connect to it.
@@ -83,11 +99,24 @@ pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), 
             "pass --advertise HOST:PORT with the host name or IP address of this machine",
         ));
     }
-    if let Some(member) = joined.members.iter().find(|member| is_wildcard(&member.address)) {
+    if let Some(member) = joined
+        .members
+        .iter()
+        .find(|member| is_wildcard(&member.address))
+    {
         let (name, address) = (&member.name, &member.address);
-        warn!("{name} advertises {address}, which only its own machine can reach; start it with --advertise HOST:PORT");
-    } else if is_local(own) && !joined.members.iter().any(|member| is_local(&member.address)) {
-        warn!("this node advertises {own}, which only this machine can reach; remote peers need --advertise HOST:PORT");
+        warn!(
+            "{name} advertises {address}, which only its own machine can reach; start it with --advertise HOST:PORT"
+        );
+    } else if is_local(own)
+        && !joined
+            .members
+            .iter()
+            .any(|member| is_local(&member.address))
+    {
+        warn!(
+            "this node advertises {own}, which only this machine can reach; remote peers need --advertise HOST:PORT"
+        );
     }
     Ok(())
 }
@@ -98,11 +127,23 @@ mod tests {
 
     #[test]
     fn port_zero_becomes_the_bound_port_and_a_port_in_use_is_reported() {
-        let first = bind(&"127.0.0.1:0".parse().unwrap(), Some(&"localhost:0".parse().unwrap())).unwrap();
+        let first = bind(
+            &"127.0.0.1:0".parse().unwrap(),
+            Some(&"localhost:0".parse().unwrap()),
+        )
+        .unwrap();
         assert!(!first.listen.ends_with(":0"), "{}", first.listen);
-        assert_eq!(first.advertise.rsplit_once(':').unwrap().1, first.listen.rsplit_once(':').unwrap().1);
-        let error = bind(&first.listen.parse().unwrap(), None).unwrap_err().to_string();
-        assert!(error.contains(&first.listen) && error.contains("another process has port"), "{error}");
+        assert_eq!(
+            first.advertise.rsplit_once(':').unwrap().1,
+            first.listen.rsplit_once(':').unwrap().1
+        );
+        let error = bind(&first.listen.parse().unwrap(), None)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(&first.listen) && error.contains("another process has port"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -112,7 +153,11 @@ mod tests {
             let error = bind(&address(listen), None).unwrap_err().to_string();
             assert!(error.contains("--advertise HOST"), "{error}");
         }
-        let joined = Joined { cluster_id: 1, database_id: 1, members: Vec::new() };
+        let joined = Joined {
+            cluster_id: 1,
+            database_id: 1,
+            members: Vec::new(),
+        };
         let check = |advertise: &str| {
             let listening = bind(&address("127.0.0.1:0"), Some(&address(advertise))).unwrap();
             check_reach(&listening, &joined)
@@ -124,7 +169,13 @@ mod tests {
 
     #[test]
     fn loopback_addresses_are_recognized() {
-        for local in ["127.0.0.1:1", "127.9.0.1:1", "localhost:1", "LOCALHOST:1", "[::1]:1"] {
+        for local in [
+            "127.0.0.1:1",
+            "127.9.0.1:1",
+            "localhost:1",
+            "LOCALHOST:1",
+            "[::1]:1",
+        ] {
             assert!(is_local(local), "{local}");
         }
         for not in ["10.0.0.1:1", "localhost.example:1", "[fe80::1]:1", "db1:1"] {

@@ -76,7 +76,10 @@ pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Fa
     open_with(&ServeConfig::new(config), disk).await
 }
 
-pub(crate) async fn open_with(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
+pub(crate) async fn open_with(
+    config: &ServeConfig,
+    disk: Arc<dyn Disk>,
+) -> Result<Opened, Failure> {
     etcd_directory::refuse(config)?;
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
@@ -91,11 +94,14 @@ pub(crate) async fn open_with(config: &ServeConfig, disk: Arc<dyn Disk>) -> Resu
             Existing::Opened(opened) => return Ok(*opened),
             Existing::Damaged(why) => Some(refill::begin(config, &*disk, &why).await?),
         },
-        DirectoryState::MetaLost => Some(refill::begin(config, &*disk, "its node.meta is gone").await?),
+        DirectoryState::MetaLost => {
+            Some(refill::begin(config, &*disk, "its node.meta is gone").await?)
+        }
         DirectoryState::New => None,
         DirectoryState::Unfinished(found) => {
             info!(dir = %config.dir.display(), "resuming an interrupted first start");
-            directory::clear_unfinished(&*disk, &config.dir).map_err(|error| cannot_create(&config.dir, &error))?;
+            directory::clear_unfinished(&*disk, &config.dir)
+                .map_err(|error| cannot_create(&config.dir, &error))?;
             Some(found)
         }
     };
@@ -142,30 +148,76 @@ fn prepare(
     let how = match (settled, config.hosts().first(), config.bootstrap) {
         (Some(how), ..) => how,
         (None, Some(host), true) => {
-            let why = format!("{is_new}: the node can create a new cluster or join that of {host}, but not both");
-            let next = "omit one of them (they may also come from CALAMUS_BOOTSTRAP and CALAMUS_JOIN)";
-            return Err(Failure::new("--bootstrap and --join contradict each other", why, next).with_exit(Exit::Usage));
+            let why = format!(
+                "{is_new}: the node can create a new cluster or join that of {host}, but not both"
+            );
+            let next =
+                "omit one of them (they may also come from CALAMUS_BOOTSTRAP and CALAMUS_JOIN)";
+            return Err(
+                Failure::new("--bootstrap and --join contradict each other", why, next)
+                    .with_exit(Exit::Usage),
+            );
         }
         (None, Some(host), false) => How::Join(host.to_string()),
         (None, None, true) => How::Bootstrap,
-        (None, None, false) => earlier.ok_or_else(|| missing("--bootstrap or --join"))?.how.clone(),
+        (None, None, false) => earlier
+            .ok_or_else(|| missing("--bootstrap or --join"))?
+            .how
+            .clone(),
     };
-    let name = config.name.clone().or_else(|| Some(earlier?.name.clone())).ok_or_else(|| missing("--name"))?;
-    let listen = config.listen.clone().or_else(|| earlier?.listen.parse().ok()).ok_or_else(|| missing("--listen"))?;
-    let earlier_advertise = || earlier.filter(|_| config.listen.is_none())?.advertise.parse::<Endpoint>().ok();
-    let listening = listen::bind(&listen, config.advertise.clone().or_else(earlier_advertise).as_ref())?;
-    let join_as = config.join_as.filter(|_| !is_refill).or_else(|| earlier?.join_as);
+    let name = config
+        .name
+        .clone()
+        .or_else(|| Some(earlier?.name.clone()))
+        .ok_or_else(|| missing("--name"))?;
+    let listen = config
+        .listen
+        .clone()
+        .or_else(|| earlier?.listen.parse().ok())
+        .ok_or_else(|| missing("--listen"))?;
+    let earlier_advertise = || {
+        earlier
+            .filter(|_| config.listen.is_none())?
+            .advertise
+            .parse::<Endpoint>()
+            .ok()
+    };
+    let listening = listen::bind(
+        &listen,
+        config.advertise.clone().or_else(earlier_advertise).as_ref(),
+    )?;
+    let join_as = config
+        .join_as
+        .filter(|_| !is_refill)
+        .or_else(|| earlier?.join_as);
     let (listen, advertise) = (listening.listen.clone(), listening.advertise.clone());
-    Ok((FirstStart { name, listen, advertise, how, join_as }, listening))
+    Ok((
+        FirstStart {
+            name,
+            listen,
+            advertise,
+            how,
+            join_as,
+        },
+        listening,
+    ))
 }
 
 fn cannot_create(dir: &Path, error: &dyn std::fmt::Display) -> Failure {
     let next = "check the permissions and the free space there, or choose another --dir";
-    Failure::new(format!("cannot create a database in {}", dir.display()), error, next)
+    Failure::new(
+        format!("cannot create a database in {}", dir.display()),
+        error,
+        next,
+    )
 }
 
 /// Creates the database of a new node. `earlier` comes from an interrupted first start or from a refill.
-async fn create(config: &ServeConfig, disk: Arc<dyn Disk>, earlier: Option<FirstStartFile>) -> Result<Opened, Failure> {
+async fn create(
+    config: &ServeConfig,
+    disk: Arc<dyn Disk>,
+    earlier: Option<FirstStartFile>,
+) -> Result<Opened, Failure> {
     let dir = &config.dir;
     let options = options(config)?;
     let is_refill = earlier.as_ref().is_some_and(|file| file.is_refill);
@@ -183,20 +235,32 @@ async fn create(config: &ServeConfig, disk: Arc<dyn Disk>, earlier: Option<First
     let entry = match (chosen, &flags.how) {
         (Some(entry), _) => entry,
         (None, How::Bootstrap) => Entry::Bootstrap,
-        (None, How::Join(host)) if is_refill => Entry::Join(refill::ask(config, &*disk, host).await?),
-        (None, How::Join(host)) => {
-            Entry::Join(join::ask_all(&others(config, host, &listening)?, join_timeout(config)).await?)
+        (None, How::Join(host)) if is_refill => {
+            Entry::Join(refill::ask(config, &*disk, host).await?)
         }
+        (None, How::Join(host)) => Entry::Join(
+            join::ask_all(&others(config, host, &listening)?, join_timeout(config)).await?,
+        ),
     };
 
     let is_founding = matches!(entry, Entry::Found(_));
     let mut place = None;
-    let Ids { cluster_id, database_id, mut raft_id } = match entry {
-        Entry::Bootstrap => Ids { cluster_id: rand::random(), database_id: rand::random(), raft_id: new_raft_id() },
+    let Ids {
+        cluster_id,
+        database_id,
+        mut raft_id,
+    } = match entry {
+        Entry::Bootstrap => Ids {
+            cluster_id: rand::random(),
+            database_id: rand::random(),
+            raft_id: new_raft_id(),
+        },
         Entry::Found(ids) => ids,
         Entry::Join(response) => {
             let ids = ids_for_joining(&response, &flags.name, &listening)?;
-            place = claim::find(&response.cluster, &flags.advertise).await.filter(|_| !is_refill);
+            place = claim::find(&response.cluster, &flags.advertise)
+                .await
+                .filter(|_| !is_refill);
             flags.how = How::Join(response.host);
             ids
         }
@@ -204,9 +268,15 @@ async fn create(config: &ServeConfig, disk: Arc<dyn Disk>, earlier: Option<First
     if let Some(place) = &place {
         flags.join_as = Some(place.role);
     }
-    let file = FirstStartFile { flags, is_refill, is_founding };
-    disk.create_dir_all(dir).map_err(|error| cannot_create(dir, &error))?;
-    small_file::write_json(&*disk, dir, first_start::FILE, &file).map_err(|error| cannot_create(dir, &error))?;
+    let file = FirstStartFile {
+        flags,
+        is_refill,
+        is_founding,
+    };
+    disk.create_dir_all(dir)
+        .map_err(|error| cannot_create(dir, &error))?;
+    small_file::write_json(&*disk, dir, first_start::FILE, &file)
+        .map_err(|error| cannot_create(dir, &error))?;
     // Write `home` before `node.meta`, so that no database ever exists without it.
     home::remember(&*disk, dir)?;
     // A place can be claimed only once, so the directory has proved usable first.
@@ -215,13 +285,34 @@ async fn create(config: &ServeConfig, disk: Arc<dyn Disk>, earlier: Option<First
     {
         raft_id = place.raft_id;
     }
-    let FirstStart { name, listen, advertise, .. } = file.flags.clone();
-    let identity =
-        NodeIdentity { cluster_id: ClusterId(cluster_id), raft_id: RaftId(raft_id), name, listen, advertise };
-    let engine = Engine::create(disk.clone(), dir, &identity, DatabaseId(database_id), options)
-        .map_err(|error| open_error::explain(dir, &error))?;
+    let FirstStart {
+        name,
+        listen,
+        advertise,
+        ..
+    } = file.flags.clone();
+    let identity = NodeIdentity {
+        cluster_id: ClusterId(cluster_id),
+        raft_id: RaftId(raft_id),
+        name,
+        listen,
+        advertise,
+    };
+    let engine = Engine::create(
+        disk.clone(),
+        dir,
+        &identity,
+        DatabaseId(database_id),
+        options,
+    )
+    .map_err(|error| open_error::explain(dir, &error))?;
     info!(name = identity.name, raft_id = format!("{:016x}", identity.raft_id.0), cluster = %identity.cluster_id, "created a new node");
-    Ok(Opened { disk, engine, listening, first_start: Some(file.flags) })
+    Ok(Opened {
+        disk,
+        engine,
+        listening,
+        first_start: Some(file.flags),
+    })
 }
 
 /// A random raft id. In messages, 0 means "no node".
@@ -230,20 +321,35 @@ fn new_raft_id() -> u64 {
 }
 
 /// Checks that a node of this name and address can join the cluster of `response`, and returns its ids there.
-fn ids_for_joining(response: &HostResponse, name: &str, listening: &Listening) -> Result<Ids, Failure> {
+fn ids_for_joining(
+    response: &HostResponse,
+    name: &str,
+    listening: &Listening,
+) -> Result<Ids, Failure> {
     let joined = &response.cluster;
     listen::check_reach(listening, joined)?;
     join::check_name(joined, name, None)?;
-    let old = joined.members.iter().find(|member| member.name == name).filter(|_| faults::raft_id_is_kept());
+    let old = joined
+        .members
+        .iter()
+        .find(|member| member.name == name)
+        .filter(|_| faults::raft_id_is_kept());
     let raft_id = old.map_or_else(new_raft_id, |old| old.raft_id);
-    Ok(Ids { cluster_id: joined.cluster_id, database_id: joined.database_id, raft_id })
+    Ok(Ids {
+        cluster_id: joined.cluster_id,
+        database_id: joined.database_id,
+        raft_id,
+    })
 }
 
 /// Rejects a `--name` that differs from the name stored in the directory.
 fn check_name(config: &ServeConfig, remembered: &str) -> Result<(), Failure> {
     match &config.name {
         Some(name) if name != remembered => Err(Failure::new(
-            format!("{} is the directory of {remembered}, not of {name}", config.dir.display()),
+            format!(
+                "{} is the directory of {remembered}, not of {name}",
+                config.dir.display()
+            ),
             "a directory always belongs to the node that created it",
             "omit --name, or give --dir the directory of that node",
         )),
@@ -254,17 +360,28 @@ fn check_name(config: &ServeConfig, remembered: &str) -> Result<(), Failure> {
 /// The addresses to ask for the cluster: those from `--join`, or else the host from an interrupted first start.
 fn hosts(config: &ServeConfig, earlier: Option<&str>) -> Vec<String> {
     let named = config.hosts();
-    if named.is_empty() { earlier.map(str::to_owned).into_iter().collect() } else { named }
+    if named.is_empty() {
+        earlier.map(str::to_owned).into_iter().collect()
+    } else {
+        named
+    }
 }
 
 /// Like [`hosts`], but without this node's own address, so that all nodes can start with the same list.
-fn others(config: &ServeConfig, earlier: &str, listening: &Listening) -> Result<Vec<String>, Failure> {
+fn others(
+    config: &ServeConfig,
+    earlier: &str,
+    listening: &Listening,
+) -> Result<Vec<String>, Failure> {
     let mut hosts = hosts(config, Some(earlier));
     hosts.retain(|host| *host != listening.listen && *host != listening.advertise);
     if hosts.is_empty() {
         return Err(Failure::new(
             "this node cannot join itself",
-            format!("--join lists only {}, the address of this node", listening.advertise),
+            format!(
+                "--join lists only {}, the address of this node",
+                listening.advertise
+            ),
             "pass the address of another member; for a new cluster, use --bootstrap instead of --join",
         ));
     }

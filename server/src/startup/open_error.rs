@@ -19,14 +19,22 @@ const REFILL: &str = "if the node is part of a cluster: keep a copy of the direc
 pub fn is_damage(error: &OpenError) -> bool {
     let is_bad = match error {
         OpenError::Storage(error) | OpenError::Replay(ApplyError::Storage(error)) => {
-            let is_gone =
-                matches!(error, StorageError::Io { operation: "open" | "list", kind: ErrorKind::NotFound, .. });
+            let is_gone = matches!(
+                error,
+                StorageError::Io {
+                    operation: "open" | "list",
+                    kind: ErrorKind::NotFound,
+                    ..
+                }
+            );
             is_gone || error.damage().is_some() || error.is_unreadable()
         }
         OpenError::Meta { .. }
         | OpenError::Damaged { .. }
         | OpenError::JournalDamaged { .. }
-        | OpenError::Replay(ApplyError::PageDiffers { .. } | ApplyError::DigestDiffers { .. }) => true,
+        | OpenError::Replay(ApplyError::PageDiffers { .. } | ApplyError::DigestDiffers { .. }) => {
+            true
+        }
         _ => false,
     };
     is_bad && !error.to_string().contains("format version")
@@ -38,14 +46,25 @@ pub fn explain(dir: &Path, error: &OpenError) -> Failure {
     let next = match error {
         OpenError::Locked(_) => {
             let pid_file = dir.join(PID_FILE);
-            let next = format!("stop that process (its id is in {}), or give another --dir", pid_file.display());
-            return Failure::new(what, "another process has it open: only one process can use a directory", next);
+            let next = format!(
+                "stop that process (its id is in {}), or give another --dir",
+                pid_file.display()
+            );
+            return Failure::new(
+                what,
+                "another process has it open: only one process can use a directory",
+                next,
+            );
         }
-        OpenError::Missing(_) | OpenError::Exists(_) | OpenError::Options(_) => "check the path given to --dir",
+        OpenError::Missing(_) | OpenError::Exists(_) | OpenError::Options(_) => {
+            "check the path given to --dir"
+        }
         OpenError::Storage(inner) if inner.is_no_space() => {
             "free space on that file system, or raise the quota or `ulimit -f`, and start again"
         }
-        OpenError::Storage(StorageError::Io { .. }) => "check the permissions and the disk, and start again",
+        OpenError::Storage(StorageError::Io { .. }) => {
+            "check the permissions and the disk, and start again"
+        }
         _ => REFILL,
     };
     Failure::new(what, error, next)
@@ -66,14 +85,25 @@ mod tests {
 
     #[test]
     fn an_unknown_version_or_a_denied_permission_is_not_damage() {
-        let meta = |what: &str| OpenError::Meta { file: "node.meta".into(), what: what.to_owned() };
+        let meta = |what: &str| OpenError::Meta {
+            file: "node.meta".into(),
+            what: what.to_owned(),
+        };
         assert!(is_damage(&meta("both slots are torn")));
-        assert!(!is_damage(&meta("a format version that this program does not know; use the program that wrote it")));
-        assert!(is_damage(&StorageError::corrupted("data", 0, "no superblock".to_owned()).into()));
+        assert!(!is_damage(&meta(
+            "a format version that this program does not know; use the program that wrote it"
+        )));
+        assert!(is_damage(
+            &StorageError::corrupted("data", 0, "no superblock".to_owned()).into()
+        ));
         let refused = std::io::Error::from(std::io::ErrorKind::PermissionDenied);
-        assert!(!is_damage(&StorageError::io("data", 0, "open", &refused).into()));
+        assert!(!is_damage(
+            &StorageError::io("data", 0, "open", &refused).into()
+        ));
         assert!(!is_damage(&OpenError::Locked("dir".into())));
         let gone = std::io::Error::from(ErrorKind::NotFound);
-        assert!(is_damage(&StorageError::io("g1/data", 0, "open", &gone).into()));
+        assert!(is_damage(
+            &StorageError::io("g1/data", 0, "open", &gone).into()
+        ));
     }
 }

@@ -93,36 +93,65 @@ struct RefillMarker {
 
 /// Sets the damaged files aside if the peers can seed this node, and returns the new `first-start` file. Changes
 /// nothing if a check fails.
-pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<FirstStartFile, Failure> {
+pub async fn begin(
+    config: &ServeConfig,
+    disk: &dyn Disk,
+    why: &str,
+) -> Result<FirstStartFile, Failure> {
     let dir = &config.dir;
     let is_outdated = why.starts_with(NO_SPACE_FOR_TWO_COPIES);
-    let state = if is_outdated { "outdated" } else { "damaged beyond repair" };
+    let state = if is_outdated {
+        "outdated"
+    } else {
+        "damaged beyond repair"
+    };
     let what = || format!("the directory {} is {state}", dir.display());
-    let refuse = |more: String, next: &str| Failure::new(what(), format!("{why}; {more}; nothing was changed"), next);
+    let refuse = |more: String, next: &str| {
+        Failure::new(what(), format!("{why}; {more}; nothing was changed"), next)
+    };
     let Some(known) = ClusterFile::read(disk, dir) else {
-        return Err(refuse("the node's identity is unreadable".to_owned(), UNKNOWN));
+        return Err(refuse(
+            "the node's identity is unreadable".to_owned(),
+            UNKNOWN,
+        ));
     };
     super::check_name(config, &known.name)?;
     let hosts = others(config, &known);
     if hosts.is_empty() {
-        return Err(refuse("it knows of no other node that could refill it".to_owned(), ALONE));
+        return Err(refuse(
+            "it knows of no other node that could refill it".to_owned(),
+            ALONE,
+        ));
     }
     let _lock = lock(disk, dir)?;
     warn!(dir = %dir.display(), why, "the directory is {state}; asking the other nodes for a refill");
-    let others = wait_for_quorum(&known, &hosts, join_timeout(config)).await.map_err(|more| refuse(more, ALONE))?;
+    let others = wait_for_quorum(&known, &hosts, join_timeout(config))
+        .await
+        .map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others.cluster).map_err(|more| {
         let next = "if it was removed from the cluster, remove the directory; to join again, start the node with a new \
                     directory, its --name and --join";
         refuse(more, next)
     })?;
-    let pages = others.cluster.members.iter().map(|member| member.page_count).max().unwrap_or(0);
+    let pages = others
+        .cluster
+        .members
+        .iter()
+        .map(|member| member.page_count)
+        .max()
+        .unwrap_or(0);
     // Include the reserve and the high mark: with less space, this node would make the cluster reject writes.
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
-    let marks = config.fitted().space(config.space()?, free, pages * PAGE_BYTES);
+    let marks = config
+        .fitted()
+        .space(config.space()?, free, pages * PAGE_BYTES);
     let needed = pages * PAGE_BYTES + JOURNAL_BYTES + marks.reserve_bytes + marks.high_bytes;
     if free < needed && !is_outdated {
-        let more =
-            format!("a refill needs {} MiB besides the damaged files, and {} are free", needed >> 20, free >> 20);
+        let more = format!(
+            "a refill needs {} MiB besides the damaged files, and {} are free",
+            needed >> 20,
+            free >> 20
+        );
         let next = "the other nodes have all committed data: free some space (older `damaged-N` folders can be removed), \
                     or move the directory away and start the node with its --name and --join";
         return Err(refuse(more, next));
@@ -132,13 +161,28 @@ pub async fn begin(config: &ServeConfig, disk: &dyn Disk, why: &str) -> Result<F
     small_file::write_json(disk, dir, cluster_file::FILE, &known).map_err(cannot)?;
     let flags = FirstStart {
         name: known.name,
-        listen: config.listen.as_ref().map_or(known.listen, ToString::to_string),
-        advertise: config.advertise.as_ref().or(config.listen.as_ref()).map_or(known.advertise, ToString::to_string),
+        listen: config
+            .listen
+            .as_ref()
+            .map_or(known.listen, ToString::to_string),
+        advertise: config
+            .advertise
+            .as_ref()
+            .or(config.listen.as_ref())
+            .map_or(known.advertise, ToString::to_string),
         how: How::Join(others.host),
         join_as: None,
     };
-    let first_start = FirstStartFile { flags, is_refill: true, is_founding: false };
-    let mark = RefillMarker { to: free_name(disk, dir).map_err(cannot)?, first_start, is_outdated };
+    let first_start = FirstStartFile {
+        flags,
+        is_refill: true,
+        is_founding: false,
+    };
+    let mark = RefillMarker {
+        to: free_name(disk, dir).map_err(cannot)?,
+        first_start,
+        is_outdated,
+    };
     small_file::write_json(disk, dir, MARK, &mark).map_err(cannot)?;
     move_all(disk, dir, mark)
 }
@@ -154,10 +198,16 @@ pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, why: &str) {
 }
 
 /// Finds the node's own cluster after its files were set aside. `host` is the member that responded at that time.
-pub(super) async fn ask(config: &ServeConfig, disk: &dyn Disk, host: &str) -> Result<HostResponse, Failure> {
+pub(super) async fn ask(
+    config: &ServeConfig,
+    disk: &dyn Disk,
+    host: &str,
+) -> Result<HostResponse, Failure> {
     // The file `cluster` is not set aside, and stays unchanged until the node is a member again.
     let known = ClusterFile::read(disk, &config.dir);
-    let mut hosts = known.as_ref().map_or_else(|| super::hosts(config, None), |known| others(config, known));
+    let mut hosts = known
+        .as_ref()
+        .map_or_else(|| super::hosts(config, None), |known| others(config, known));
     hosts.insert(0, host.to_owned());
     let cluster = known.as_ref().and_then(ClusterFile::cluster);
     let joined = join::ask_for(&hosts, join_timeout(config), cluster).await?;
@@ -166,7 +216,10 @@ pub(super) async fn ask(config: &ServeConfig, disk: &dyn Disk, host: &str) -> Re
     }
     Err(Failure::new(
         format!("cannot refill the directory {}", config.dir.display()),
-        format!("{} belongs to another cluster now, and no node of its own answers", joined.host),
+        format!(
+            "{} belongs to another cluster now, and no node of its own answers",
+            joined.host
+        ),
         "start the other nodes of its cluster, and pass the address of one with --join HOST:PORT",
     ))
 }
@@ -188,8 +241,16 @@ pub fn resume(disk: &dyn Disk, dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let _lock = lock(disk, dir)?;
-    let vanished = || cannot(StorageError::corrupted(dir.join(MARK), 0, "another process removed it"));
-    let mark = small_file::read_json(disk, dir, MARK).map_err(cannot)?.ok_or_else(vanished)?;
+    let vanished = || {
+        cannot(StorageError::corrupted(
+            dir.join(MARK),
+            0,
+            "another process removed it",
+        ))
+    };
+    let mark = small_file::read_json(disk, dir, MARK)
+        .map_err(cannot)?
+        .ok_or_else(vanished)?;
     move_all(disk, dir, mark).map(drop)
 }
 
@@ -202,14 +263,22 @@ pub(crate) fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
     let next = "move the directory away, and start the node in a new one with its --name and --join; the other nodes \
                 have all committed data";
-    Failure::new(format!("cannot set the damaged files in {} aside", dir.display()), error, next)
+    Failure::new(
+        format!("cannot set the damaged files in {} aside", dir.display()),
+        error,
+        next,
+    )
 }
 
 fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStartFile, Failure> {
     let moved = || -> Result<(), StorageError> {
         let to = dir.join(&mark.to);
         disk.create_dir_all(&to)?;
-        for name in disk.list_dir(dir)?.iter().filter(|name| is_engine_file(name)) {
+        for name in disk
+            .list_dir(dir)?
+            .iter()
+            .filter(|name| is_engine_file(name))
+        {
             disk.rename(&dir.join(name), &to.join(name))?;
         }
         disk.sync_dir(&to)?;
@@ -236,13 +305,17 @@ fn is_engine_file(name: &str) -> bool {
 
 /// Whether `name` is a folder of damaged files.
 pub fn is_aside(name: &str) -> bool {
-    name.strip_prefix(ASIDE).is_some_and(|rest| rest.parse::<u64>().is_ok())
+    name.strip_prefix(ASIDE)
+        .is_some_and(|rest| rest.parse::<u64>().is_ok())
 }
 
 fn free_name(disk: &dyn Disk, dir: &Path) -> Result<String, StorageError> {
     let taken = disk.list_dir(dir)?;
     let names = (1u64..).map(|number| format!("{ASIDE}{number}"));
-    Ok(names.into_iter().find(|name| !taken.contains(name)).expect("there is always another number"))
+    Ok(names
+        .into_iter()
+        .find(|name| !taken.contains(name))
+        .expect("there is always another number"))
 }
 
 /// Logs that each folder of damaged files can be removed. Call this once the node has caught up.
@@ -265,16 +338,30 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
 }
 
 /// Waits until the peers have a leader and a quorum without this node. The error explains why they do not.
-async fn wait_for_quorum(known: &ClusterFile, hosts: &[String], timeout: Duration) -> Result<HostResponse, String> {
+async fn wait_for_quorum(
+    known: &ClusterFile,
+    hosts: &[String],
+    timeout: Duration,
+) -> Result<HostResponse, String> {
     let until = Instant::now() + timeout;
     let mut committed = None;
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let others = join::ask_for(hosts, left, known.cluster()).await;
-        let others =
-            others.map_err(|_| format!("no other node of its cluster answers (asked: {})", hosts.join(", ")))?;
-        if known.cluster().is_none_or(|cluster| cluster.0 != others.cluster.cluster_id) {
-            return Err(format!("{} belongs to another cluster, and no node of its own answers", others.host));
+        let others = others.map_err(|_| {
+            format!(
+                "no other node of its cluster answers (asked: {})",
+                hosts.join(", ")
+            )
+        })?;
+        if known
+            .cluster()
+            .is_none_or(|cluster| cluster.0 != others.cluster.cluster_id)
+        {
+            return Err(format!(
+                "{} belongs to another cluster, and no node of its own answers",
+                others.host
+            ));
         }
         if others.is_led && quorum_applies(&others.cluster.members, &mut committed) {
             return Ok(others);
@@ -291,21 +378,39 @@ async fn wait_for_quorum(known: &ClusterFile, hosts: &[String], timeout: Duratio
 /// Whether a quorum has applied the log up to `committed`, which the first call sets to the highest known commit index.
 fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
     let index = |at: Option<Position>| at.map_or(0, |at| at.index);
-    let newest = members.iter().map(|member| index(member.committed).max(index(member.applied))).max();
+    let newest = members
+        .iter()
+        .map(|member| index(member.committed).max(index(member.applied)))
+        .max();
     let wanted = *committed.get_or_insert(newest.unwrap_or(0));
     let voters = members.iter().filter(|member| member.voter);
-    voters.clone().filter(|voter| !voter.unreachable && index(voter.applied) >= wanted).count() > voters.count() / 2
+    voters
+        .clone()
+        .filter(|voter| !voter.unreachable && index(voter.applied) >= wanted)
+        .count()
+        > voters.count() / 2
 }
 
 /// Checks that the cluster lists this node, under the same name, as an unreachable member.
 fn check_member(known: &ClusterFile, others: &Joined) -> Result<(), String> {
-    match others.members.iter().find(|member| member.raft_id == known.raft_id) {
-        Some(member) if member.name != known.name => {
-            Err(format!("its cluster knows it as {}, and the directory as {}", member.name, known.name))
-        }
-        Some(member) if !member.unreachable => Err(format!("another process runs as this node, at {}", member.address)),
+    match others
+        .members
+        .iter()
+        .find(|member| member.raft_id == known.raft_id)
+    {
+        Some(member) if member.name != known.name => Err(format!(
+            "its cluster knows it as {}, and the directory as {}",
+            member.name, known.name
+        )),
+        Some(member) if !member.unreachable => Err(format!(
+            "another process runs as this node, at {}",
+            member.address
+        )),
         Some(_) => Ok(()),
-        None => Err(format!("{} is no longer a member of its cluster", known.name)),
+        None => Err(format!(
+            "{} is no longer a member of its cluster",
+            known.name
+        )),
     }
 }
 
@@ -325,7 +430,13 @@ mod tests {
         small_file::write(&RealDisk::new(), dir.path(), MARK, mark).unwrap();
         std::fs::create_dir(dir.path().join("damaged-1")).unwrap();
         for (number, name) in FILES.iter().enumerate() {
-            std::fs::write(dir.path().join(if number < moved { "damaged-1" } else { "." }).join(name), name).unwrap();
+            std::fs::write(
+                dir.path()
+                    .join(if number < moved { "damaged-1" } else { "." })
+                    .join(name),
+                name,
+            )
+            .unwrap();
         }
         dir
     }
@@ -343,19 +454,36 @@ mod tests {
             resume(&RealDisk::new(), dir.path()).unwrap();
             assert_eq!(names(dir.path()), ["damaged-1", "first-start", "lock"]);
             assert_eq!(names(&dir.path().join("damaged-1")), FILES);
-            let file = small_file::read_json::<FirstStartFile>(&RealDisk::new(), dir.path(), first_start::FILE);
+            let file = small_file::read_json::<FirstStartFile>(
+                &RealDisk::new(),
+                dir.path(),
+                first_start::FILE,
+            );
             assert!(file.unwrap().unwrap().is_refill);
         }
     }
 
     #[test]
     fn a_follower_that_stops_at_the_same_frame_is_no_reason_to_refill() {
-        let at =
-            |index| NodeStatus { voter: true, applied: Some(Position { term: 1, index }), ..NodeStatus::default() };
-        let this = NodeStatus { voter: true, unreachable: true, ..NodeStatus::default() };
+        let at = |index| NodeStatus {
+            voter: true,
+            applied: Some(Position { term: 1, index }),
+            ..NodeStatus::default()
+        };
+        let this = NodeStatus {
+            voter: true,
+            unreachable: true,
+            ..NodeStatus::default()
+        };
         let mut committed = None;
-        assert!(!quorum_applies(&[this.clone(), at(9), at(8)], &mut committed));
-        assert!(quorum_applies(&[this, at(20), at(9)], &mut committed), "it only lagged");
+        assert!(!quorum_applies(
+            &[this.clone(), at(9), at(8)],
+            &mut committed
+        ));
+        assert!(
+            quorum_applies(&[this, at(20), at(9)], &mut committed),
+            "it only lagged"
+        );
     }
 
     #[test]

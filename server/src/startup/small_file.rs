@@ -15,7 +15,12 @@ use serde::de::DeserializeOwned;
 const MAX_BYTES: u64 = 64 << 10;
 
 /// Creates or replaces `DIR/name`. The file is durable on return.
-pub fn write(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> Result<(), StorageError> {
+pub fn write(
+    disk: &dyn Disk,
+    directory: &Path,
+    name: &str,
+    content: &[u8],
+) -> Result<(), StorageError> {
     let fresh = directory.join(format!("{name}.new"));
     if disk.exists(&fresh)? {
         disk.remove_file(&fresh)?;
@@ -28,7 +33,11 @@ pub fn write(disk: &dyn Disk, directory: &Path, name: &str, content: &[u8]) -> R
 }
 
 /// Reads `DIR/name`; `None` if it does not exist.
-pub fn read(disk: &dyn Disk, directory: &Path, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+pub fn read(
+    disk: &dyn Disk,
+    directory: &Path,
+    name: &str,
+) -> Result<Option<Vec<u8>>, StorageError> {
     let path = directory.join(name);
     if !disk.exists(&path)? {
         return Ok(None);
@@ -36,7 +45,11 @@ pub fn read(disk: &dyn Disk, directory: &Path, name: &str) -> Result<Option<Vec<
     let file = disk.open(&path, OpenMode::Read)?;
     let length = file.len()?;
     if length > MAX_BYTES {
-        return Err(StorageError::corrupted(path, 0, format!("it has {length} bytes, more than {MAX_BYTES}")));
+        return Err(StorageError::corrupted(
+            path,
+            0,
+            format!("it has {length} bytes, more than {MAX_BYTES}"),
+        ));
     }
     let mut content = vec![0; length as usize];
     file.read_exact_at(&mut content, 0)?;
@@ -44,8 +57,18 @@ pub fn read(disk: &dyn Disk, directory: &Path, name: &str) -> Result<Option<Vec<
 }
 
 /// Writes `value` to `DIR/name` as JSON. The file is durable on return.
-pub(crate) fn write_json(disk: &dyn Disk, dir: &Path, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
-    write(disk, dir, name, &serde_json::to_vec_pretty(value).expect("strings and numbers always serialize"))
+pub(crate) fn write_json(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<(), StorageError> {
+    write(
+        disk,
+        dir,
+        name,
+        &serde_json::to_vec_pretty(value).expect("strings and numbers always serialize"),
+    )
 }
 
 /// Reads `DIR/name` as JSON; `None` if it does not exist. Invalid JSON is reported as corruption.
@@ -54,7 +77,9 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     dir: &Path,
     name: &str,
 ) -> Result<Option<T>, StorageError> {
-    let parsed = read(disk, dir, name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+    let parsed = read(disk, dir, name)?
+        .map(|bytes| serde_json::from_slice(&bytes))
+        .transpose();
     parsed.map_err(|error| StorageError::corrupted(dir.join(name), 0, error.to_string()))
 }
 

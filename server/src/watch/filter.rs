@@ -4,12 +4,14 @@ use std::collections::HashMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use calamus_engine::replica::feed::{Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds};
+use calamus_engine::replica::feed::{
+    Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds,
+};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
-    DeleteChange, DeleteRangeChange, KeyBounds, PreviousValue, PutChange, TreeCreated, TreeDropped, TreeRenamed,
-    ValueChange, ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
+    DeleteChange, DeleteRangeChange, KeyBounds, PreviousValue, PutChange, TreeCreated, TreeDropped,
+    TreeRenamed, ValueChange, ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
 };
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::previous;
@@ -39,7 +41,12 @@ pub struct Filter {
 impl Filter {
     /// Builds the messages for `new`, the changes of `frame` that the watcher has not seen. `follows` is the last txn
     /// id that the client has received.
-    pub fn messages(&self, frame: &FrameChanges, new: &[Change], follows: u64) -> Vec<WatchTransaction> {
+    pub fn messages(
+        &self,
+        frame: &FrameChanges,
+        new: &[Change],
+        follows: u64,
+    ) -> Vec<WatchTransaction> {
         let mut messages: Vec<WatchTransaction> = Vec::new();
         let mut previous_txn = follows;
         for of_txn in new.chunk_by(|a, b| a.txn == b.txn) {
@@ -75,7 +82,10 @@ impl Filter {
             let name = &frame.trees()[usize::from(change.tree)];
             let next = tree_indexes.len();
             let tree = *tree_indexes.entry(change.tree).or_insert(next);
-            let change = WatchChange { tree: tree as u32, kind: Some(kind) };
+            let change = WatchChange {
+                tree: tree as u32,
+                kind: Some(kind),
+            };
             // Allow for the field tag, the length prefix and one copy of the tree name.
             let size = change.encoded_len() + 8 + name.len();
             if bytes + size > max_bytes && !message.changes.is_empty() {
@@ -83,7 +93,9 @@ impl Filter {
                 messages.push(std::mem::replace(&mut message, template.clone()));
                 bytes = 0;
                 // Repeat the tree names, so that each message is self-contained.
-                message.trees.clone_from(&messages.last().expect("pushed just now").trees);
+                message
+                    .trees
+                    .clone_from(&messages.last().expect("pushed just now").trees);
             }
             bytes += size;
             if tree == message.trees.len() {
@@ -96,16 +108,24 @@ impl Filter {
 
     /// Builds one batch of the matching changes in `new`, whatever its size.
     pub fn batch(&self, frame: &FrameChanges, new: &[Change]) -> WatchBatch {
-        let mut batch = WatchBatch { wall_time_micros: frame.wall_time_micros(), ..WatchBatch::default() };
+        let mut batch = WatchBatch {
+            wall_time_micros: frame.wall_time_micros(),
+            ..WatchBatch::default()
+        };
         let (mut tree_indexes, mut keys_and_values) = (vec![None; frame.trees().len()], Vec::new());
         for (change, kind) in self.select(frame, new) {
             if batch.txn_ids.last() != Some(&change.txn.0) {
                 batch.txn_ids.push(change.txn.0);
                 batch.change_counts.push(0);
             }
-            *batch.change_counts.last_mut().expect("each transaction has a count") += 1;
+            *batch
+                .change_counts
+                .last_mut()
+                .expect("each transaction has a count") += 1;
             let tree = *tree_indexes[usize::from(change.tree)].get_or_insert_with(|| {
-                batch.trees.push(frame.trees()[usize::from(change.tree)].clone());
+                batch
+                    .trees
+                    .push(frame.trees()[usize::from(change.tree)].clone());
                 batch.trees.len() as u32 - 1
             });
             match kind {
@@ -117,29 +137,59 @@ impl Filter {
                 }
                 other => {
                     batch.put_trees.push(0);
-                    batch.other_changes.push(WatchChange { tree, kind: Some(other) });
+                    batch.other_changes.push(WatchChange {
+                        tree,
+                        kind: Some(other),
+                    });
                 }
             }
         }
-        WatchBatch { keys_and_values: keys_and_values.concat().into(), ..batch }
+        WatchBatch {
+            keys_and_values: keys_and_values.concat().into(),
+            ..batch
+        }
     }
 
     /// The matching changes as messages. A previous value comes with the change that replaced it, and only with that.
-    fn select<'a>(&'a self, frame: &'a FrameChanges, new: &'a [Change]) -> impl Iterator<Item = (&'a Change, Kind)> {
-        let wanted = new.iter().enumerate().filter(|(_, change)| self.wants(frame, change));
+    fn select<'a>(
+        &'a self,
+        frame: &'a FrameChanges,
+        new: &'a [Change],
+    ) -> impl Iterator<Item = (&'a Change, Kind)> {
+        let wanted = new
+            .iter()
+            .enumerate()
+            .filter(|(_, change)| self.wants(frame, change));
         wanted.flat_map(move |(at, change)| {
-            let before = self.previous.then(|| previous::before(frame, new, at)).flatten();
-            let before = before.map(|(version, value)| PreviousValue { version, value: self.value(value) });
+            let before = self
+                .previous
+                .then(|| previous::before(frame, new, at))
+                .flatten();
+            let before = before.map(|(version, value)| PreviousValue {
+                version,
+                value: self.value(value),
+            });
             let mut kind = self.kind(&change.kind);
             if let Kind::Put(PutChange { value, .. }) = &mut kind {
-                *value = calamus_etcd::value_of(&frame.trees()[usize::from(change.tree)], std::mem::take(value));
+                *value = calamus_etcd::value_of(
+                    &frame.trees()[usize::from(change.tree)],
+                    std::mem::take(value),
+                );
             }
-            before.map(Kind::Previous).into_iter().chain([kind]).map(move |kind| (change, kind))
+            before
+                .map(Kind::Previous)
+                .into_iter()
+                .chain([kind])
+                .map(move |kind| (change, kind))
         })
     }
 
     fn value(&self, value: &ChangedValue) -> Bytes {
-        if self.keys_only { Bytes::new() } else { value.to_bytes() }
+        if self.keys_only {
+            Bytes::new()
+        } else {
+            value.to_bytes()
+        }
     }
 
     /// Whether a change of `frame` matches.
@@ -187,7 +237,10 @@ impl Filter {
             deleted.start_excluded = false;
         }
         if let Some(end) = self.range.end()
-            && deleted.end.as_ref().is_none_or(|deleted| deleted[..] >= *end)
+            && deleted
+                .end
+                .as_ref()
+                .is_none_or(|deleted| deleted[..] >= *end)
         {
             deleted.end = Some(Bytes::copy_from_slice(end));
             deleted.end_included = false;
@@ -197,21 +250,32 @@ impl Filter {
 
     fn kind(&self, kind: &ChangeKind) -> Kind {
         // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
-        let member = |key: &Bytes, value: &ChangedValue| ValueChange { key: key.clone(), value: value.to_bytes() };
+        let member = |key: &Bytes, value: &ChangedValue| ValueChange {
+            key: key.clone(),
+            value: value.to_bytes(),
+        };
         match kind {
-            ChangeKind::Put { key, value } => Kind::Put(PutChange { key: key.clone(), value: self.value(value) }),
+            ChangeKind::Put { key, value } => Kind::Put(PutChange {
+                key: key.clone(),
+                value: self.value(value),
+            }),
             ChangeKind::Delete { key } => Kind::Delete(DeleteChange { key: key.clone() }),
-            ChangeKind::DeleteRange { range } => {
-                Kind::DeleteRange(DeleteRangeChange { range: Some(self.clip(bounds(range))) })
-            }
-            ChangeKind::CreateTree { multi } => Kind::TreeCreated(TreeCreated { many_values: *multi }),
+            ChangeKind::DeleteRange { range } => Kind::DeleteRange(DeleteRangeChange {
+                range: Some(self.clip(bounds(range))),
+            }),
+            ChangeKind::CreateTree { multi } => Kind::TreeCreated(TreeCreated {
+                many_values: *multi,
+            }),
             ChangeKind::DropTree => Kind::TreeDropped(TreeDropped {}),
-            ChangeKind::RenameTree { new_name } => Kind::TreeRenamed(TreeRenamed { new_name: new_name.clone() }),
+            ChangeKind::RenameTree { new_name } => Kind::TreeRenamed(TreeRenamed {
+                new_name: new_name.clone(),
+            }),
             ChangeKind::AddValue { key, value } => Kind::ValueAdded(member(key, value)),
             ChangeKind::RemoveValue { key, value } => Kind::ValueRemoved(member(key, value)),
-            ChangeKind::RemoveValues { key, range } => {
-                Kind::ValuesRemoved(ValuesRemoved { key: key.clone(), range: Some(bounds(range)) })
-            }
+            ChangeKind::RemoveValues { key, range } => Kind::ValuesRemoved(ValuesRemoved {
+                key: key.clone(),
+                range: Some(bounds(range)),
+            }),
         }
     }
 }
@@ -227,7 +291,12 @@ fn bounds(range: &Bounds) -> KeyBounds {
         Bound::Excluded(end) => (Some(end.clone()), false),
         Bound::Unbounded => (None, false),
     };
-    KeyBounds { start, start_excluded, end, end_included }
+    KeyBounds {
+        start,
+        start_excluded,
+        end,
+        end_included,
+    }
 }
 
 #[cfg(test)]

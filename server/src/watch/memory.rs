@@ -28,5 +28,8 @@ pub fn memory_of(frames: &[Arc<SharedFrame>], place: &FeedPlace) -> usize {
 }
 
 pub async fn turn_to_read() -> SemaphorePermit<'static> {
-    READS.acquire().await.expect("the semaphore is never closed")
+    READS
+        .acquire()
+        .await
+        .expect("the semaphore is never closed")
 }

@@ -31,7 +31,11 @@ impl Pace {
     /// Reserves time for a turn that has just passed `txns` transactions, and returns its pause. `sent` is whether any matched.
     pub fn after_turn(&self, txns: u64, sent: bool) -> Duration {
         let workers = tokio::runtime::Handle::current().metrics().num_workers() as u32;
-        self.reserve(if sent { MESSAGE } else { NO_MATCH } / workers, txns, Instant::now())
+        self.reserve(
+            if sent { MESSAGE } else { NO_MATCH } / workers,
+            txns,
+            Instant::now(),
+        )
     }
 
     fn reserve(&self, length: Duration, txns: u64, now: Instant) -> Duration {
@@ -50,14 +54,29 @@ mod tests {
     #[test]
     fn only_a_full_schedule_makes_watchers_pause() {
         let (pace, start) = (Pace::default(), Instant::now());
-        let burst =
-            |turns, millis| (0..turns).map(|_| pace.reserve(MESSAGE, 64, start + Duration::from_millis(millis))).max();
+        let burst = |turns, millis| {
+            (0..turns)
+                .map(|_| pace.reserve(MESSAGE, 64, start + Duration::from_millis(millis)))
+                .max()
+        };
         for tenth in 0..100 {
             assert_eq!(burst(40, tenth * 100), Some(Duration::ZERO));
         }
-        assert_eq!(burst(110, 20_000), Some(MESSAGE * 10), "idle time earns a limited credit");
+        assert_eq!(
+            burst(110, 20_000),
+            Some(MESSAGE * 10),
+            "idle time earns a limited credit"
+        );
         assert_eq!(burst(10_000, 20_000), Some(MAX_PAUSE));
-        assert_eq!(pace.reserve(MESSAGE, 1, start + Duration::from_secs(20)), Duration::ZERO, "a lone transaction");
-        assert_eq!(burst(1, 20_102), Some(Duration::ZERO), "an overload leaves no debt");
+        assert_eq!(
+            pace.reserve(MESSAGE, 1, start + Duration::from_secs(20)),
+            Duration::ZERO,
+            "a lone transaction"
+        );
+        assert_eq!(
+            burst(1, 20_102),
+            Some(Duration::ZERO),
+            "an overload leaves no debt"
+        );
     }
 }

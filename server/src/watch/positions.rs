@@ -14,7 +14,11 @@ impl Positions {
     /// Adds a watcher, which has no lag until it has a position.
     pub fn register(self: &Arc<Self>) -> Passed {
         let txn_id = Arc::new(AtomicU64::new(u64::MAX));
-        Passed { key: self.0.lock().insert(txn_id.clone()), txn_id, all: self.clone() }
+        Passed {
+            key: self.0.lock().insert(txn_id.clone()),
+            txn_id,
+            all: self.clone(),
+        }
     }
 
     pub fn count(&self) -> usize {
@@ -22,7 +26,11 @@ impl Positions {
     }
 
     pub fn oldest(&self) -> Option<u64> {
-        self.0.lock().iter().map(|(_, txn_id)| txn_id.load(Relaxed)).min()
+        self.0
+            .lock()
+            .iter()
+            .map(|(_, txn_id)| txn_id.load(Relaxed))
+            .min()
     }
 }
 

@@ -35,7 +35,10 @@ pub struct SharedFrame {
 
 impl SharedFrame {
     pub fn new(changes: FrameChanges) -> Arc<SharedFrame> {
-        Arc::new(SharedFrame { changes, kept: Mutex::default() })
+        Arc::new(SharedFrame {
+            changes,
+            kept: Mutex::default(),
+        })
     }
 
     /// The size of the frame in the journal.
@@ -47,15 +50,32 @@ impl SharedFrame {
     pub fn batch(&self, filter: &Arc<Filter>, new: usize) -> Option<EncodedBatch> {
         let changes = self.changes.last(new);
         // Narrow filters seldom match, and then need no lock.
-        let last_txn = changes.iter().rfind(|change| filter.wants(&self.changes, change))?.txn.0;
+        let last_txn = changes
+            .iter()
+            .rfind(|change| filter.wants(&self.changes, change))?
+            .txn
+            .0;
         let mut kept = self.kept.lock();
-        if let Some(same) = kept.iter().find(|kept| kept.new == new && kept.filter.upgrade().as_ref() == Some(filter)) {
+        if let Some(same) = kept
+            .iter()
+            .find(|kept| kept.new == new && kept.filter.upgrade().as_ref() == Some(filter))
+        {
             return Some(same.batch.clone());
         }
-        let batch = EncodedBatch { bytes: filter.batch(&self.changes, changes).encode_to_vec().into(), last_txn };
-        let kept_bytes: usize = kept.iter().map(|kept| size_of::<KeptBatch>() + kept.batch.bytes.len()).sum();
+        let batch = EncodedBatch {
+            bytes: filter.batch(&self.changes, changes).encode_to_vec().into(),
+            last_txn,
+        };
+        let kept_bytes: usize = kept
+            .iter()
+            .map(|kept| size_of::<KeptBatch>() + kept.batch.bytes.len())
+            .sum();
         if kept_bytes + batch.bytes.len() <= KEPT_FACTOR * self.bytes() {
-            kept.push(KeptBatch { filter: Arc::downgrade(filter), new, batch: batch.clone() });
+            kept.push(KeptBatch {
+                filter: Arc::downgrade(filter),
+                new,
+                batch: batch.clone(),
+            });
         }
         Some(batch)
     }

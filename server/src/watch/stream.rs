@@ -12,8 +12,9 @@ use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    Consistency, WatchBatchList, WatchBatchesRequest, WatchBatchesResponse, WatchBegin, WatchEnd, WatchNotHeld,
-    WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest, WatchResponse, watch_end,
+    Consistency, WatchBatchList, WatchBatchesRequest, WatchBatchesResponse, WatchBegin, WatchEnd,
+    WatchNotHeld, WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest, WatchResponse,
+    watch_end,
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
@@ -69,7 +70,10 @@ impl Outlet {
     async fn send(&self, event: Result<Event, Status>) -> Result<(), StreamEnd> {
         let message = event.map(|event| WatchResponse { event: Some(event) });
         match self {
-            Outlet::Single(sender) => sender.send(message).await.map_err(|_| StreamEnd::Disconnected),
+            Outlet::Single(sender) => sender
+                .send(message)
+                .await
+                .map_err(|_| StreamEnd::Disconnected),
             Outlet::Batched(sender) => send_content(sender, message.map(Content::Single)).await,
         }
     }
@@ -91,9 +95,17 @@ impl Outlet {
     }
 }
 
-async fn send_content(sender: &BatchSender, content: Result<Content, Status>) -> Result<(), StreamEnd> {
-    let message = content.map(|content| WatchBatchesResponse { content: Some(content) });
-    sender.send(message).await.map_err(|_| StreamEnd::Disconnected)
+async fn send_content(
+    sender: &BatchSender,
+    content: Result<Content, Status>,
+) -> Result<(), StreamEnd> {
+    let message = content.map(|content| WatchBatchesResponse {
+        content: Some(content),
+    });
+    sender
+        .send(message)
+        .await
+        .map_err(|_| StreamEnd::Disconnected)
 }
 
 /// Why a stream ends.
@@ -108,12 +120,21 @@ enum StreamEnd {
 impl Watches {
     /// Creates the watch service for `node`.
     pub fn new(node: Node) -> Watches {
-        Watches { node, tip: SharedTip::default(), pace: Arc::default(), positions: Arc::default(), clips: false }
+        Watches {
+            node,
+            tip: SharedTip::default(),
+            pace: Arc::default(),
+            positions: Arc::default(),
+            clips: false,
+        }
     }
 
     /// With `clips`, its watches see of a range delete only the part within their own range.
     pub(crate) fn clipping(&self, clips: bool) -> Watches {
-        Watches { clips, ..self.clone() }
+        Watches {
+            clips,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -122,7 +143,9 @@ impl Watches {
 
     /// The number of applied transactions that the slowest watcher has not passed.
     pub(crate) fn largest_lag(&self) -> u64 {
-        self.positions.oldest().map_or(0, |oldest| self.node.engine().applied().txn_id.0.saturating_sub(oldest))
+        self.positions.oldest().map_or(0, |oldest| {
+            self.node.engine().applied().txn_id.0.saturating_sub(oldest)
+        })
     }
 
     /// Starts a watch. An unusable start position is reported within the stream.
@@ -134,9 +157,14 @@ impl Watches {
     }
 
     /// As [`Self::start`], within the memory of `account`.
-    pub(crate) async fn start_within(&self, account: &Account, request: WatchRequest) -> Result<WatchStream, TxnError> {
+    pub(crate) async fn start_within(
+        &self,
+        account: &Account,
+        request: WatchRequest,
+    ) -> Result<WatchStream, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(account, request, false, Outlet::Single(sender)).await?;
+        self.spawn(account, request, false, Outlet::Single(sender))
+            .await?;
         Ok(ReceiverStream::new(receiver))
     }
 
@@ -147,7 +175,13 @@ impl Watches {
         request: WatchBatchesRequest,
     ) -> Result<ReceiverStream<Result<WatchBatchesResponse, Status>>, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(account, request.watch.unwrap_or_default(), request.previous, Outlet::Batched(sender)).await?;
+        self.spawn(
+            account,
+            request.watch.unwrap_or_default(),
+            request.previous,
+            Outlet::Batched(sender),
+        )
+        .await?;
         Ok(ReceiverStream::new(receiver))
     }
 
@@ -158,30 +192,56 @@ impl Watches {
         previous: bool,
         outlet: Outlet,
     ) -> Result<(), TxnError> {
-        let filter = Filter { clips: self.clips, ..filter_of(&request, previous)? };
+        let filter = Filter {
+            clips: self.clips,
+            ..filter_of(&request, previous)?
+        };
         let start = match request.start {
             Some(Start::Now(_)) => {
                 let (snapshot, _) = self.node.read(Consistency::Linearizable).await?;
-                Start::After(WatchPosition { txn_id: snapshot.txn_id().0, ..WatchPosition::default() })
+                Start::After(WatchPosition {
+                    txn_id: snapshot.txn_id().0,
+                    ..WatchPosition::default()
+                })
             }
             Some(start) => start,
             None => {
-                return Err(TxnError::invalid(reason::BAD_OPERATION, "a watch needs a start: now, after or oldest"));
+                return Err(TxnError::invalid(
+                    reason::BAD_OPERATION,
+                    "a watch needs a start: now, after or oldest",
+                ));
             }
         };
         // Hold the tip before resolving the position, so that the tip sees every later commit.
         let engine = self.node.engine();
         let tip = self.tip.hold(engine).map_err(|error| {
-            TxnError::not_committed(reason::OVERLOADED, format!("no thread can be started for watches: {error}"))
+            TxnError::not_committed(
+                reason::OVERLOADED,
+                format!("no thread can be started for watches: {error}"),
+            )
         })?;
         let heartbeat = match request.heartbeat_ms {
             0 => HEARTBEAT,
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
-        let (node, pace, passed) = (self.node.clone(), self.pace.clone(), self.positions.register());
+        let (node, pace, passed) = (
+            self.node.clone(),
+            self.pace.clone(),
+            self.positions.register(),
+        );
         let account = account.clone();
         tokio::spawn(
-            Watcher { node, account, filter: Arc::new(filter), tip, pace, passed, heartbeat, outlet }.run(start),
+            Watcher {
+                node,
+                account,
+                filter: Arc::new(filter),
+                tip,
+                pace,
+                passed,
+                heartbeat,
+                outlet,
+            }
+            .run(start),
         );
         Ok(())
     }
@@ -189,9 +249,9 @@ impl Watches {
 
 fn filter_of(request: &WatchRequest, previous: bool) -> Result<Filter, TxnError> {
     let tree = Some(request.tree.clone()).filter(|tree| !tree.is_empty());
-    if let Some(name) =
-        tree.as_deref().filter(|name| !(request.include_system && name.starts_with('$') || *name == calamus_etcd::KEYS))
-    {
+    if let Some(name) = tree.as_deref().filter(|name| {
+        !(request.include_system && name.starts_with('$') || *name == calamus_etcd::KEYS)
+    }) {
         validate::check_tree(name).map_err(|(word, text)| TxnError::invalid(word, text))?;
     }
     let range = KeyRange::from_message(request.range.as_ref())
@@ -226,8 +286,12 @@ impl Watcher {
                 if let watch_end::Why::NotHeld(not_held) = &mut why {
                     // Other members may still hold the position.
                     let this = self.node.engine().identity().raft_id.0;
-                    not_held.members =
-                        self.node.members().into_iter().filter(|member| member.raft_id != this).collect();
+                    not_held.members = self
+                        .node
+                        .members()
+                        .into_iter()
+                        .filter(|member| member.raft_id != this)
+                        .collect();
                 }
                 Ok(Event::End(WatchEnd { why: Some(why) }))
             }
@@ -238,7 +302,9 @@ impl Watcher {
     }
 
     async fn follow(&self, start: Start) -> Result<Infallible, StreamEnd> {
-        let mut place = self.blocking(move |engine| resolve_start(engine, &start)).await??;
+        let mut place = self
+            .blocking(move |engine| resolve_start(engine, &start))
+            .await??;
         let mut reached = self.tip.reached();
         let begin = WatchBegin {
             position: Some(position(self.node.engine(), place.through())),
@@ -264,12 +330,17 @@ impl Watcher {
                 Outlet::Batched(_) if frames.is_empty() => {}
                 Outlet::Batched(sender) => {
                     // A full read means that the turn is not over: more frames are probably waiting.
-                    let full = frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
-                    self.send_batches(sender, &mut place, frames, &mut last_sent).await?;
+                    let full =
+                        frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
+                    self.send_batches(sender, &mut place, frames, &mut last_sent)
+                        .await?;
                     self.end_turn(memory).await?;
                     if !full {
-                        let txns = place.through().0 - std::mem::replace(&mut turn_start, place.through().0);
-                        self.tip.pause(self.pace.after_turn(txns, last_sent != before)).await;
+                        let txns = place.through().0
+                            - std::mem::replace(&mut turn_start, place.through().0);
+                        self.tip
+                            .pause(self.pace.after_turn(txns, last_sent != before))
+                            .await;
                     }
                 }
             }
@@ -278,7 +349,10 @@ impl Watcher {
             }
             if Instant::now() >= beat {
                 last_sent = place.through().0;
-                let progress = WatchProgress { txn_id: last_sent, read_point: Some(self.node.local_point()) };
+                let progress = WatchProgress {
+                    txn_id: last_sent,
+                    read_point: Some(self.node.local_point()),
+                };
                 self.send(Event::Progress(progress)).await?;
                 beat = Instant::now() + self.heartbeat;
             }
@@ -312,7 +386,11 @@ impl Watcher {
 
     /// Returns the memory of a turn once its last message is encoded. The account counts the encoded bytes by itself.
     async fn end_turn(&self, memory: Reservation) -> Result<(), StreamEnd> {
-        if memory.is_empty() { Ok(()) } else { self.outlet.emptied().await }
+        if memory.is_empty() {
+            Ok(())
+        } else {
+            self.outlet.emptied().await
+        }
     }
 
     /// Returns the next frames from the tip or the journal. If there are none yet, waits for a commit or for `beat` and
@@ -334,7 +412,11 @@ impl Watcher {
                 let _reading = memory::turn_to_read().await;
                 let frames = self.blocking(move |engine| read(engine, &from)).await??;
                 // Frames before the tip are always readable unless the journal is closed.
-                if frames.is_empty() { Err(stopping()) } else { Ok(frames) }
+                if frames.is_empty() {
+                    Err(stopping())
+                } else {
+                    Ok(frames)
+                }
             }
             RingLookup::Pending => {
                 if let Some(TipEnded::Failed(why)) = ended {
@@ -361,13 +443,19 @@ impl Watcher {
     ) -> Result<(), StreamEnd> {
         let mut frames = frames.into_iter();
         while frames.len() > 0 {
-            let mut list = WatchBatchList { follows: *last_sent, batches: Vec::new() };
+            let mut list = WatchBatchList {
+                follows: *last_sent,
+                batches: Vec::new(),
+            };
             let (mut bytes, mut too_large) = (0, None);
             while bytes < READ_BYTES
                 && let Some(frame) = frames.next()
             {
                 let new = place.take(&frame.changes).map_err(ended)?.len();
-                let Some(batch) = self.convert(&frame, move |frame, filter| frame.batch(filter, new)).await? else {
+                let Some(batch) = self
+                    .convert(&frame, move |frame, filter| frame.batch(filter, new))
+                    .await?
+                else {
                     continue;
                 };
                 if batch.bytes.len() > MAX_BATCH_BYTES {
@@ -389,10 +477,16 @@ impl Watcher {
     }
 
     /// Sends a message for each matching transaction in the last `new` changes of a frame. Updates `last_sent`.
-    async fn send_singly(&self, frame: &Arc<SharedFrame>, new: usize, last_sent: &mut u64) -> Result<(), StreamEnd> {
+    async fn send_singly(
+        &self,
+        frame: &Arc<SharedFrame>,
+        new: usize,
+        last_sent: &mut u64,
+    ) -> Result<(), StreamEnd> {
         let follows = *last_sent;
-        let messages =
-            self.convert(frame, move |frame, filter| filter.messages(&frame.changes, frame.changes.last(new), follows));
+        let messages = self.convert(frame, move |frame, filter| {
+            filter.messages(&frame.changes, frame.changes.last(new), follows)
+        });
         for transaction in messages.await? {
             *last_sent = transaction.txn_id;
             self.send(Event::Transaction(transaction)).await?;
@@ -423,10 +517,13 @@ impl Watcher {
         work: impl FnOnce(&Engine) -> T + Send + 'static,
     ) -> Result<T, StreamEnd> {
         let engine = self.node.engine().clone();
-        tokio::task::spawn_blocking(move || work(&engine)).await.map_err(|_| {
-            let what = "the watch failed inside the node; see its log, and watch on another node";
-            StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, what))
-        })
+        tokio::task::spawn_blocking(move || work(&engine))
+            .await
+            .map_err(|_| {
+                let what =
+                    "the watch failed inside the node; see its log, and watch on another node";
+                StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, what))
+            })
     }
 }
 
@@ -436,39 +533,63 @@ fn stopping() -> StreamEnd {
 }
 
 fn unreadable(why: &dyn std::fmt::Display) -> StreamEnd {
-    let text = format!("this node cannot read its journal: {why}; watch on another node, from the last position");
+    let text = format!(
+        "this node cannot read its journal: {why}; watch on another node, from the last position"
+    );
     StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, text))
 }
 
 fn position(engine: &Engine, txn_id: TxnId) -> WatchPosition {
     let database_id = engine.database_id().to_string();
-    WatchPosition { database_id, timeline: engine.timeline().0, txn_id: txn_id.0 }
+    WatchPosition {
+        database_id,
+        timeline: engine.timeline().0,
+        txn_id: txn_id.0,
+    }
 }
 
 /// Resolves the start position in this node's journal.
 fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd> {
-    let Start::After(after) = start else { return engine.feed_oldest().map_err(|error| of_feed(engine, error)) };
+    let Start::After(after) = start else {
+        return engine.feed_oldest().map_err(|error| of_feed(engine, error));
+    };
     let timeline = engine.timeline();
-    let same_database = after.database_id.is_empty() || after.database_id == engine.database_id().to_string();
+    let same_database =
+        after.database_id.is_empty() || after.database_id == engine.database_id().to_string();
     if same_database && (after.timeline == 0 || after.timeline == timeline.0) {
-        return engine.feed_after(TxnId(after.txn_id)).map_err(|error| of_feed(engine, error));
+        return engine
+            .feed_after(TxnId(after.txn_id))
+            .map_err(|error| of_feed(engine, error));
     }
-    let forked = if same_database { engine.forked_from(Timeline(after.timeline)) } else { Ok(None) };
+    let forked = if same_database {
+        engine.forked_from(Timeline(after.timeline))
+    } else {
+        Ok(None)
+    };
     let forked = forked.map_err(|error| {
-        StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, format!("the timelines cannot be read: {error}")))
+        StreamEnd::Failed(TxnError::not_committed(
+            reason::STORAGE,
+            format!("the timelines cannot be read: {error}"),
+        ))
     })?;
-    Err(StreamEnd::Rejected(watch_end::Why::OtherTimeline(WatchOtherTimeline {
-        database_id: engine.database_id().to_string(),
-        timeline: timeline.0,
-        forked_at_txn: forked.map(|txn_id| txn_id.0),
-        applied_txn: engine.applied().txn_id.0,
-    })))
+    Err(StreamEnd::Rejected(watch_end::Why::OtherTimeline(
+        WatchOtherTimeline {
+            database_id: engine.database_id().to_string(),
+            timeline: timeline.0,
+            forked_at_txn: forked.map(|txn_id| txn_id.0),
+            applied_txn: engine.applied().txn_id.0,
+        },
+    )))
 }
 
 /// Reads and decodes frames from the journal.
 fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
-    let frames = engine.committed_frames(from, READ_BYTES).map_err(|error| of_feed(engine, error))?;
-    let decoded = frames.into_iter().map(|frame| FrameChanges::decode(frame).map(SharedFrame::new));
+    let frames = engine
+        .committed_frames(from, READ_BYTES)
+        .map_err(|error| of_feed(engine, error))?;
+    let decoded = frames
+        .into_iter()
+        .map(|frame| FrameChanges::decode(frame).map(SharedFrame::new));
     decoded.collect::<Result<_, _>>().map_err(|error| {
         warn!(%error, "a frame cannot be read as changes");
         unreadable(&error)
@@ -479,7 +600,10 @@ fn of_feed(engine: &Engine, error: FeedError) -> StreamEnd {
     match error {
         FeedError::NotHeld { oldest, .. } => {
             let oldest = Some(position(engine, oldest));
-            StreamEnd::Rejected(watch_end::Why::NotHeld(WatchNotHeld { oldest, members: Vec::new() }))
+            StreamEnd::Rejected(watch_end::Why::NotHeld(WatchNotHeld {
+                oldest,
+                members: Vec::new(),
+            }))
         }
         // Seeding may have replaced the log. The client restarts from its position, which is then validated again.
         other => ended(other),

@@ -90,11 +90,20 @@ impl SharedTip {
         }
         let next = first_unstable_index(engine);
         let tail = engine.tail(next);
-        let (reached, _) = watch::channel(TipPosition { before: next, ended: None });
-        let tip =
-            Arc::new(Tip { ring: Mutex::default(), reached, turned: Notify::new(), closer: Mutex::new(tail.closer()) });
+        let (reached, _) = watch::channel(TipPosition {
+            before: next,
+            ended: None,
+        });
+        let tip = Arc::new(Tip {
+            ring: Mutex::default(),
+            reached,
+            turned: Notify::new(),
+            closer: Mutex::new(tail.closer()),
+        });
         let (engine, weak) = (engine.clone(), Arc::downgrade(&tip));
-        std::thread::Builder::new().name("watch-tip".to_owned()).spawn(move || follow(&engine, tail, &weak))?;
+        std::thread::Builder::new()
+            .name("watch-tip".to_owned())
+            .spawn(move || follow(&engine, tail, &weak))?;
         *current = Arc::downgrade(&tip);
         Ok(tip)
     }
@@ -115,7 +124,9 @@ fn follow(engine: &Engine, mut tail: JournalTail, tip: &Weak<Tip>) {
             Ok(Some(frame)) => match FrameChanges::decode(frame) {
                 Ok(changes) => tip.push(changes),
                 // An applied frame must decode, so this is a bug. Skipping the frame would lose changes.
-                Err(error) => return tip.fail(format!("a frame cannot be read as changes: {error}")),
+                Err(error) => {
+                    return tip.fail(format!("a frame cannot be read as changes: {error}"));
+                }
             },
             Ok(None) => return tip.end(TipEnded::Closed),
             Err(TailError::Storage(error)) => {
@@ -141,18 +152,32 @@ impl Tip {
     pub fn lookup(&self, next: LogIndex, max_bytes: usize) -> RingLookup {
         let ring = self.ring.lock();
         let before = self.reached.borrow().before;
-        let first = ring.frames.front().map(|frame| frame.changes.frame().log_id().index);
+        let first = ring
+            .frames
+            .front()
+            .map(|frame| frame.changes.frame().log_id().index);
         match first {
             Some(first) if first <= next => {
-                let from = usize::try_from(next.0 - first.0).unwrap_or(usize::MAX).min(ring.frames.len());
+                let from = usize::try_from(next.0 - first.0)
+                    .unwrap_or(usize::MAX)
+                    .min(ring.frames.len());
                 let mut bytes = 0;
                 let fits = |frame: &&Arc<SharedFrame>| {
                     let below_limit = bytes < max_bytes;
                     bytes += frame.bytes();
                     below_limit
                 };
-                let found: Vec<_> = ring.frames.range(from..).take_while(fits).cloned().collect();
-                if found.is_empty() { RingLookup::Pending } else { RingLookup::Frames(found) }
+                let found: Vec<_> = ring
+                    .frames
+                    .range(from..)
+                    .take_while(fits)
+                    .cloned()
+                    .collect();
+                if found.is_empty() {
+                    RingLookup::Pending
+                } else {
+                    RingLookup::Frames(found)
+                }
             }
             _ if before <= next => RingLookup::Pending,
             _ => RingLookup::Older,
@@ -200,7 +225,8 @@ impl Tip {
     }
 
     fn end(&self, why: TipEnded) {
-        self.reached.send_modify(|reached| reached.ended = Some(why));
+        self.reached
+            .send_modify(|reached| reached.ended = Some(why));
     }
 }
 

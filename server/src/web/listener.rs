@@ -28,14 +28,22 @@ const LIFETIME: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts to serve at `addresses`. The caller sets the returned monitor as soon as the node runs.
-pub async fn start(addresses: &[(Endpoint, Option<Tls>)]) -> Result<Arc<OnceLock<Arc<Monitor>>>, Failure> {
+pub async fn start(
+    addresses: &[(Endpoint, Option<Tls>)],
+) -> Result<Arc<OnceLock<Arc<Monitor>>>, Failure> {
     let monitor = Arc::<OnceLock<_>>::default();
     for (address, tls) in addresses {
         let unusable = |error| {
             let next = "give --metrics-listen a free port on an address of this machine";
-            Failure::new(format!("cannot listen on {address} for metrics"), error, next)
+            Failure::new(
+                format!("cannot listen on {address} for metrics"),
+                error,
+                next,
+            )
         };
-        let listener = TcpListener::bind(address.as_str()).await.map_err(unusable)?;
+        let listener = TcpListener::bind(address.as_str())
+            .await
+            .map_err(unusable)?;
         tracing::info!(address = %listener.local_addr().map_err(unusable)?, "serving metrics and probes");
         tokio::spawn(accept(listener, tls.clone(), monitor.clone()));
     }
@@ -49,27 +57,41 @@ async fn accept(listener: TcpListener, tls: Option<Tls>, monitor: Arc<OnceLock<A
             connections.join_next().await;
         }
         match listener.accept().await {
-            Ok((socket, _)) => {
-                drop(connections.spawn(tokio::time::timeout(LIFETIME, serve(socket, tls.clone(), monitor.clone()))))
-            }
+            Ok((socket, _)) => drop(connections.spawn(tokio::time::timeout(
+                LIFETIME,
+                serve(socket, tls.clone(), monitor.clone()),
+            ))),
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
 async fn secure(socket: TcpStream, tls: Option<Tls>) -> std::io::Result<Box<dyn Transport>> {
-    let Some(tls) = tls else { return Ok(Box::new(socket)) };
+    let Some(tls) = tls else {
+        return Ok(Box::new(socket));
+    };
     let ends = (socket.peer_addr()?, socket.local_addr()?);
     let deadline = tokio::time::Instant::now() + LIFETIME / 2;
-    Ok(Box::new(accept_tls(&tls, socket, Http::One, ends, deadline).await?))
+    Ok(Box::new(
+        accept_tls(&tls, socket, Http::One, ends, deadline).await?,
+    ))
 }
 
 async fn serve(socket: TcpStream, tls: Option<Tls>, monitor: Arc<OnceLock<Arc<Monitor>>>) {
-    let Ok(socket) = secure(socket, tls).await else { return };
+    let Ok(socket) = secure(socket, tls).await else {
+        return;
+    };
     let monitor = &monitor;
     let answer = |request: Request<body::Incoming>| async move {
-        Ok::<_, Infallible>(pages::for_machines(monitor.get(), &request.map(drop)).await.map(Full::new))
+        Ok::<_, Infallible>(
+            pages::for_machines(monitor.get(), &request.map(drop))
+                .await
+                .map(Full::new),
+        )
     };
     // An error concerns only this client.
-    let _ = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service_fn(answer)).await;
+    let _ = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(socket), service_fn(answer))
+        .await;
 }

@@ -57,7 +57,12 @@ type Answer = Result<Response<ResponseBody>, Infallible>;
 
 impl<S> Service<Request<Body>> for Front<S>
 where
-    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible, Future: Send + 'static> + Clone,
+    S: Service<
+            Request<Body>,
+            Response = Response<ResponseBody>,
+            Error = Infallible,
+            Future: Send + 'static,
+        > + Clone,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -68,26 +73,45 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], |value| value.as_bytes());
+        let content_type = request
+            .headers()
+            .get(CONTENT_TYPE)
+            .map_or(&[][..], |value| value.as_bytes());
         let is_web = content_type.starts_with(b"application/grpc-web");
-        if !is_web && content_type.starts_with(b"application/grpc") && request.version() == Version::HTTP_2 {
+        if !is_web
+            && content_type.starts_with(b"application/grpc")
+            && request.version() == Version::HTTP_2
+        {
             return Either::Left(self.grpc.call(request));
         }
         let answer = if let Proof::Barred(refusal) = &origin_of(&request).1.proof {
-            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, &refusal.message).map(full))).boxed()
-        } else if let Some(etcd) = self.etcd.as_ref().filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
+            std::future::ready(Ok(
+                pages::text(StatusCode::FORBIDDEN, &refusal.message).map(full)
+            ))
+            .boxed()
+        } else if let Some(etcd) = self
+            .etcd
+            .as_ref()
+            .filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
         {
             etcd.answer(request).map(Ok).boxed()
         } else if !is_web {
             let (monitor, request) = (self.monitor.clone(), request.map(drop));
             async move { Ok(pages::on_own_port(&monitor, &request).await.map(full)) }.boxed()
         } else if self.is_called_by_own_name(&request) {
-            GrpcWebLayer::new().layer(self.grpc.clone()).call(request).boxed()
+            GrpcWebLayer::new()
+                .layer(self.grpc.clone())
+                .call(request)
+                .boxed()
         } else {
             let why = "without TLS, a browser must name this node by its IP address, its advertised host or localhost";
             std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(full))).boxed()
         };
-        Either::Right(answer.map_ok(|response| response.map(ResponseBody::from)).boxed())
+        Either::Right(
+            answer
+                .map_ok(|response| response.map(ResponseBody::from))
+                .boxed(),
+        )
     }
 }
 
@@ -100,13 +124,26 @@ impl<S> Front<S> {
         if origin_of(request).1.proof.has_tls() {
             return true;
         }
-        let host_of = |address: &[u8]| Some(Authority::try_from(address).ok()?.host().to_ascii_lowercase());
+        let host_of = |address: &[u8]| {
+            Some(
+                Authority::try_from(address)
+                    .ok()?
+                    .host()
+                    .to_ascii_lowercase(),
+            )
+        };
         let named = request.headers().get(HOST).map(|host| host.as_bytes());
-        let named =
-            named.or(request.uri().authority().map(|authority| authority.as_str().as_bytes())).and_then(host_of);
+        let named = named
+            .or(request
+                .uri()
+                .authority()
+                .map(|authority| authority.as_str().as_bytes()))
+            .and_then(host_of);
         let identity = self.monitor.node.engine().identity();
-        let own =
-            [identity.advertise.as_str(), &identity.listen, "localhost"].map(|address| host_of(address.as_bytes()));
-        named.is_some_and(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || own.contains(&Some(host)))
+        let own = [identity.advertise.as_str(), &identity.listen, "localhost"]
+            .map(|address| host_of(address.as_bytes()));
+        named.is_some_and(|host| {
+            host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || own.contains(&Some(host))
+        })
     }
 }

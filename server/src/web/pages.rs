@@ -45,7 +45,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 /// Answers a request on the node's own port. Past its address's limit, the answer has no content to hold.
 pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     match origin_of(request).1.usage.begin_page() {
-        Some(ticket) => permitted(monitor, request).await.map(|content| ticket.send(content)),
+        Some(ticket) => permitted(monitor, request)
+            .await
+            .map(|content| ticket.send(content)),
         None => page(StatusCode::TOO_MANY_REQUESTS, "text/plain", ""),
     }
 }
@@ -54,19 +56,32 @@ pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page 
 async fn permitted(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     let (origin, path) = (origin_of(request).1, request.uri().path());
     if path == "/metrics"
-        && let Err(refusal) =
-            Caller::admit(&monitor.access, (origin.address, &origin.proof), &SCRAPE, request.headers())
+        && let Err(refusal) = Caller::admit(
+            &monitor.access,
+            (origin.address, &origin.proof),
+            &SCRAPE,
+            request.headers(),
+        )
     {
-        let why = if refusal.reason == reason::TLS_REQUIRED { "this node requires TLS" } else { &refusal.message };
+        let why = if refusal.reason == reason::TLS_REQUIRED {
+            "this node requires TLS"
+        } else {
+            &refusal.message
+        };
         return text(
             StatusCode::FORBIDDEN,
             &format!("{why}\nscrape with a user's certificate, or use --metrics-listen"),
         );
     }
-    match FILES.iter().find(|(file, ..)| *file == path).filter(|_| only_reads(request)) {
-        Some(_) if matches!(origin.proof, Proof::Plain) && !monitor.access.allows_plain() => {
-            text(StatusCode::FORBIDDEN, "this node requires TLS: open the same address with https://")
-        }
+    match FILES
+        .iter()
+        .find(|(file, ..)| *file == path)
+        .filter(|_| only_reads(request))
+    {
+        Some(_) if matches!(origin.proof, Proof::Plain) && !monitor.access.allows_plain() => text(
+            StatusCode::FORBIDDEN,
+            "this node requires TLS: open the same address with https://",
+        ),
         Some((_, content_type, content)) => page(StatusCode::OK, content_type, *content),
         None => for_machines(Some(monitor), request).await,
     }
@@ -78,9 +93,13 @@ pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>)
         return answer;
     }
     if !only_reads(request) {
-        let mut refusal =
-            text(StatusCode::METHOD_NOT_ALLOWED, "pages take GET; a gRPC call needs its content type and HTTP/2");
-        refusal.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+        let mut refusal = text(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "pages take GET; a gRPC call needs its content type and HTTP/2",
+        );
+        refusal
+            .headers_mut()
+            .insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
         return refusal;
     }
     match (request.uri().path(), monitor) {
@@ -89,7 +108,10 @@ pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>)
         ("/readyz" | "/metrics", None) => probes::opening(),
         ("/readyz", Some(monitor)) => probes::readiness(monitor),
         ("/metrics", Some(monitor)) => metrics(monitor, request).await,
-        _ => text(StatusCode::NOT_FOUND, "there is no such page; try /metrics, /livez or /readyz"),
+        _ => text(
+            StatusCode::NOT_FOUND,
+            "there is no such page; try /metrics, /livez or /readyz",
+        ),
     }
 }
 
@@ -101,11 +123,17 @@ async fn metrics(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     if monitor.calls.now().is_none() {
         return text(StatusCode::NOT_FOUND, "this node runs with --no-metrics");
     }
-    let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    let accept = request
+        .headers()
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok());
     let format = Format::accepted_by(accept.unwrap_or_default());
     match monitor.read(move |monitor| monitor.metrics(format)).await {
         Some(metrics) => page(StatusCode::OK, format.content_type(), metrics),
-        None => text(StatusCode::SERVICE_UNAVAILABLE, "the metrics cannot be read now; the node's log may say why"),
+        None => text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the metrics cannot be read now; the node's log may say why",
+        ),
     }
 }
 

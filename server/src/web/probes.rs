@@ -26,7 +26,11 @@ pub async fn as_etcd(monitor: Option<&Arc<Monitor>>, request: &Request<()>) -> O
         return None;
     }
     let not_ready = monitor.not_ready.lock().clone();
-    Some(probe.answer(etcd, request.method(), not_ready.as_deref()).await)
+    Some(
+        probe
+            .answer(etcd, request.method(), not_ready.as_deref())
+            .await,
+    )
 }
 
 /// Calamus' own `/readyz`.
@@ -36,7 +40,9 @@ pub fn readiness(monitor: &Monitor) -> Page {
         return not_ready(&why);
     }
     if monitor.etcd.get().is_some_and(Etcd::is_marked_corrupt) {
-        return not_ready("etcd's alarm CORRUPT is raised, so its keys are not served; `etcdctl alarm disarm` ends it");
+        return not_ready(
+            "etcd's alarm CORRUPT is raised, so its keys are not served; `etcdctl alarm disarm` ends it",
+        );
     }
     text(StatusCode::OK, "ready")
 }
@@ -47,5 +53,8 @@ pub fn opening() -> Page {
 }
 
 fn not_ready(why: &str) -> Page {
-    text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {why}"))
+    text(
+        StatusCode::SERVICE_UNAVAILABLE,
+        &format!("not ready: {why}"),
+    )
 }

@@ -21,7 +21,10 @@ fn refused(arguments: &[&str], code: i32, words: &[&str]) {
     let text = stderr(&output);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
     for word in words {
-        assert!(text.contains(word), "{arguments:?} does not say `{word}`: {text}");
+        assert!(
+            text.contains(word),
+            "{arguments:?} does not say `{word}`: {text}"
+        );
     }
     assert!(!text.contains("panicked"), "{arguments:?}: {text}");
 }
@@ -36,20 +39,47 @@ fn malformed_command_lines() {
         (&[], &["Usage"]),
         (&["srve"], &["srve"]),
         (&["serve"], &["--dir"]),
-        (&["serve", "--dir", dir, "--listen", "7001"], &["--listen", "HOST:PORT", "127.0.0.1:7001"]),
-        (&["serve", "--dir", dir, "--listen", "h:99999"], &["--listen", "65535"]),
-        (&["serve", "--dir", dir, "--advertise", ":1"], &["--advertise", "host is empty"]),
-        (&["serve", "--dir", dir, "--join", "https://a:1"], &["--join", "HOST:PORT", "TLS"]),
-        (&["serve", "--dir", dir, "--name", "a/b"], &["--name", "letters"]),
-        (&["serve", "--dir", dir, "--name", &long_name], &["--name", "64"]),
-        (&["serve", "--dir", dir, "--bootstrap", "--join", "a:1"], &["--bootstrap", "--join"]),
+        (
+            &["serve", "--dir", dir, "--listen", "7001"],
+            &["--listen", "HOST:PORT", "127.0.0.1:7001"],
+        ),
+        (
+            &["serve", "--dir", dir, "--listen", "h:99999"],
+            &["--listen", "65535"],
+        ),
+        (
+            &["serve", "--dir", dir, "--advertise", ":1"],
+            &["--advertise", "host is empty"],
+        ),
+        (
+            &["serve", "--dir", dir, "--join", "https://a:1"],
+            &["--join", "HOST:PORT", "TLS"],
+        ),
+        (
+            &["serve", "--dir", dir, "--name", "a/b"],
+            &["--name", "letters"],
+        ),
+        (
+            &["serve", "--dir", dir, "--name", &long_name],
+            &["--name", "64"],
+        ),
+        (
+            &["serve", "--dir", dir, "--bootstrap", "--join", "a:1"],
+            &["--bootstrap", "--join"],
+        ),
         (&["serve", "--dir", dir, "--workers", "0"], &["--workers"]),
         (&["serve", "--dir", dir, "--log", "=="], &["--log", "=="]),
-        (&["serve", "--dir", dir, "--election-timeout-ms", "1"], &["--election-timeout-ms"]),
+        (
+            &["serve", "--dir", dir, "--election-timeout-ms", "1"],
+            &["--election-timeout-ms"],
+        ),
         (&["dev", "--nodes", "0"], &["--nodes"]),
         (&["dev", "--nodes", "10"], &["--nodes"]),
         (&["cluster"], &["status"]),
-        (&["cluster", "status", "--endpoints", "x"], &["--endpoints", "HOST:PORT"]),
+        (
+            &["cluster", "status", "--endpoints", "x"],
+            &["--endpoints", "HOST:PORT"],
+        ),
         (&["cluster", "add", "x"], &["ADDRESS", "HOST:PORT"]),
         (&["check"], &["DIR"]),
         (&["journal", dir, "--from", "-1"], &["-1"]),
@@ -57,17 +87,38 @@ fn malformed_command_lines() {
     for (arguments, words) in cases {
         refused(arguments, USAGE, words);
     }
-    assert_eq!(content(temp.path()), [], "a malformed command line must create no files");
+    assert_eq!(
+        content(temp.path()),
+        [],
+        "a malformed command line must create no files"
+    );
 }
 
 #[test]
 fn contradictory_free_space_thresholds_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let start = ["serve", "--dir", text(&dir), "--bootstrap", "--name", "n1", "--listen", "127.0.0.1:0"];
+    let start = [
+        "serve",
+        "--dir",
+        text(&dir),
+        "--bootstrap",
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+    ];
     let marks = ["--space-low-mib", "200", "--space-high-mib", "100"];
-    refused(&[&start[..], &marks[..]].concat(), FAILED, &["--space-high-mib", "100 MiB", "200 MiB", "next:"]);
-    assert_eq!(content(temp.path()), [], "a rejected start must create no files");
+    refused(
+        &[&start[..], &marks[..]].concat(),
+        FAILED,
+        &["--space-high-mib", "100 MiB", "200 MiB", "next:"],
+    );
+    assert_eq!(
+        content(temp.path()),
+        [],
+        "a rejected start must create no files"
+    );
 }
 
 #[test]
@@ -75,17 +126,65 @@ fn a_first_start_without_the_required_flags_creates_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let at = text(&dir);
-    refused(&["serve", "--dir", at], FAILED, &["--bootstrap or --join", at, "first start"]);
-    refused(&["serve", "--dir", at, "--bootstrap", "--listen", "127.0.0.1:0"], FAILED, &["--name is missing"]);
-    refused(&["serve", "--dir", at, "--bootstrap", "--name", "n1"], FAILED, &["--listen is missing"]);
-    let everywhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "0.0.0.0:0"];
+    refused(
+        &["serve", "--dir", at],
+        FAILED,
+        &["--bootstrap or --join", at, "first start"],
+    );
+    refused(
+        &[
+            "serve",
+            "--dir",
+            at,
+            "--bootstrap",
+            "--listen",
+            "127.0.0.1:0",
+        ],
+        FAILED,
+        &["--name is missing"],
+    );
+    refused(
+        &["serve", "--dir", at, "--bootstrap", "--name", "n1"],
+        FAILED,
+        &["--listen is missing"],
+    );
+    let everywhere = [
+        "serve",
+        "--dir",
+        at,
+        "--bootstrap",
+        "--name",
+        "n1",
+        "--listen",
+        "0.0.0.0:0",
+    ];
     refused(&everywhere, FAILED, &["--advertise"]);
     // The resolver rejects an empty label without sending a query.
-    let nowhere = ["serve", "--dir", at, "--bootstrap", "--name", "n1", "--listen", "no..host.invalid:1"];
+    let nowhere = [
+        "serve",
+        "--dir",
+        at,
+        "--bootstrap",
+        "--name",
+        "n1",
+        "--listen",
+        "no..host.invalid:1",
+    ];
     refused(&nowhere, FAILED, &["no..host.invalid"]);
     let unused = free_address();
-    let join =
-        ["serve", "--dir", at, "--name", "n1", "--listen", "127.0.0.1:0", "--join", &unused, "--join-wait-s", "0"];
+    let join = [
+        "serve",
+        "--dir",
+        at,
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+        "--join",
+        &unused,
+        "--join-wait-s",
+        "0",
+    ];
     refused(&join, FAILED, &[&unused, "check the address after --join"]);
     assert!(!dir.exists(), "no directory was made");
 }
@@ -100,7 +199,16 @@ fn wrong_directories() {
     fs::write(foreign.join("holiday.jpg"), "x").unwrap();
     let before = content(temp.path());
     for (dir, words) in [(&file, "file"), (&foreign, "holiday.jpg")] {
-        let start = ["serve", "--dir", text(dir), "--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"];
+        let start = [
+            "serve",
+            "--dir",
+            text(dir),
+            "--name",
+            "n1",
+            "--listen",
+            "127.0.0.1:0",
+            "--bootstrap",
+        ];
         refused(&start, FAILED, &[text(dir), words, "next:"]);
         refused(&["check", text(dir)], FAILED, &[text(dir), "next:"]);
         refused(&["journal", text(dir)], FAILED, &[text(dir), "next:"]);
@@ -117,39 +225,94 @@ fn a_port_in_use() {
     let dir = temp.path().join("n1");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let start = ["serve", "--dir", text(&dir), "--name", "n1", "--listen", &address, "--bootstrap"];
-    refused(&start, FAILED, &[&address, "another process has port", "--listen"]);
+    let start = [
+        "serve",
+        "--dir",
+        text(&dir),
+        "--name",
+        "n1",
+        "--listen",
+        &address,
+        "--bootstrap",
+    ];
+    refused(
+        &start,
+        FAILED,
+        &[&address, "another process has port", "--listen"],
+    );
     assert!(!dir.exists(), "no directory was made");
 }
 
 #[test]
 fn unreachable_endpoints() {
     let unused = free_address();
-    refused(&["cluster", "status", "--endpoints", &unused], FAILED, &[&unused, "--endpoints"]);
-    refused(&["cluster", "remove", "n1", "--endpoints", &unused], FAILED, &["n1", &unused]);
+    refused(
+        &["cluster", "status", "--endpoints", &unused],
+        FAILED,
+        &[&unused, "--endpoints"],
+    );
+    refused(
+        &["cluster", "remove", "n1", "--endpoints", &unused],
+        FAILED,
+        &["n1", &unused],
+    );
 }
 
 #[test]
 fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, other) = (temp.path().join("n1"), temp.path().join("other"));
-    let mut node = Node::start(&dir, &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"]);
+    let mut node = Node::start(
+        &dir,
+        &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"],
+    );
     let mut second = Node::bootstrap(&other, "n1");
 
     let pid = node.process.id().to_string();
-    refused(&["serve", "--dir", text(&dir)], FAILED, &[text(&dir), "another process", "pid"]);
-    assert_eq!(fs::read_to_string(dir.join("pid")).unwrap().trim(), pid, "the pid file must not change");
+    refused(
+        &["serve", "--dir", text(&dir)],
+        FAILED,
+        &[text(&dir), "another process", "pid"],
+    );
+    assert_eq!(
+        fs::read_to_string(dir.join("pid")).unwrap().trim(),
+        pid,
+        "the pid file must not change"
+    );
     refused(&["dev", "--dir", text(&dir)], FAILED, &["single node"]);
     let twin = temp.path().join("twin");
-    let taken = ["serve", "--dir", text(&twin), "--name", "n1", "--listen", "127.0.0.1:0", "--join", &node.address];
+    let taken = [
+        "serve",
+        "--dir",
+        text(&twin),
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+        "--join",
+        &node.address,
+    ];
     refused(&taken, FAILED, &["name n1 is taken", &node.address]);
     assert!(!twin.exists(), "no directory was made");
-    assert_eq!(run(&["cluster", "status", "--endpoints", &node.address]).status.code(), Some(DONE));
+    assert_eq!(
+        run(&["cluster", "status", "--endpoints", &node.address])
+            .status
+            .code(),
+        Some(DONE)
+    );
 
     node.process.stop(Signal::TERM);
-    refused(&["serve", "--dir", text(&dir), "--name", "n2"], FAILED, &["n1", "n2", "--name"]);
+    refused(
+        &["serve", "--dir", text(&dir), "--name", "n2"],
+        FAILED,
+        &["n1", "n2", "--name"],
+    );
     let wrong = ["serve", "--dir", text(&dir), "--join", &second.address];
-    refused(&wrong, FAILED, &["another cluster", &second.address, "--join"]);
+    refused(
+        &wrong,
+        FAILED,
+        &["another cluster", &second.address, "--join"],
+    );
     second.process.stop(Signal::TERM);
     // The rejected starts have not changed the node.
     let mut again = Node::start(&dir, &[]);
@@ -170,7 +333,11 @@ fn a_damaged_directory() {
     bad.iter_mut().step_by(16).for_each(|byte| *byte ^= 0x40);
     fs::write(&meta, &bad).unwrap();
     let before = content(&dir);
-    refused(&["serve", "--dir", text(&dir)], FAILED, &["node.meta", "--join"]);
+    refused(
+        &["serve", "--dir", text(&dir)],
+        FAILED,
+        &["node.meta", "--join"],
+    );
     assert_eq!(content(&dir), before, "nothing was changed");
     fs::write(&meta, &good).unwrap();
     let mut node = Node::start(&dir, &[]);
@@ -180,11 +347,19 @@ fn a_damaged_directory() {
 /// Runs the binary with `input` piped to stdin. Returns the exit code and stdout.
 fn piped(arguments: &[&str], input: &str) -> (i32, String) {
     let mut command = calamus(arguments);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     // The process may exit before it has read all input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    (
+        output.status.code().unwrap(),
+        String::from_utf8(output.stdout).unwrap(),
+    )
 }
 
 #[test]
@@ -192,21 +367,40 @@ fn piped_documents_round_trip() {
     let temp = tempfile::tempdir().unwrap();
     let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let at = |line: &str, input: &str| {
-        let line: Vec<&str> = line.split(' ').chain(["--endpoints", &node.address]).collect();
+        let line: Vec<&str> = line
+            .split(' ')
+            .chain(["--endpoints", &node.address])
+            .collect();
         piped(&line, input)
     };
     let documents = "{\"id\":18446744073709551616,\"n\":1.50}\n{\"id\":\"a\",\"says\":\"\\\"Grüessech\\\"\\n\"}\n";
     for (file, tree) in [("-", "t"), ("/dev/stdin", "u")] {
         let (code, said) = at(&format!("load {file} --tree {tree} --key id"), documents);
-        assert!(code == DONE && said.contains("documents          2 "), "{said}");
-        assert_eq!(at(&format!("scan {tree} --jsonl"), ""), (DONE, documents.to_owned()));
+        assert!(
+            code == DONE && said.contains("documents          2 "),
+            "{said}"
+        );
+        assert_eq!(
+            at(&format!("scan {tree} --jsonl"), ""),
+            (DONE, documents.to_owned())
+        );
     }
     // A duplicate key is counted and reported with both line numbers.
-    let (_, said) = at("load --tree v --key id", &format!("{documents}{{\"id\":\"a\"}}\n"));
-    assert!(said.contains("1 replaced an earlier one: a (line 3 after line 2)"), "{said}");
+    let (_, said) = at(
+        "load --tree v --key id",
+        &format!("{documents}{{\"id\":\"a\"}}\n"),
+    );
+    assert!(
+        said.contains("1 replaced an earlier one: a (line 3 after line 2)"),
+        "{said}"
+    );
     // Binary data round-trips too.
     at("put t ff00 fe --hex", "");
-    assert_eq!(at("scan t --jsonl", ""), (FAILED, documents.to_owned()), "one value is not JSON");
+    assert_eq!(
+        at("scan t --jsonl", ""),
+        (FAILED, documents.to_owned()),
+        "one value is not JSON"
+    );
     let entries = at("scan t --json", "").1;
     assert_eq!(at("load - --tree w --entries", &entries).0, DONE);
     assert_eq!(at("scan w --hex", ""), at("scan t --hex", ""));
@@ -215,6 +409,13 @@ fn piped_documents_round_trip() {
     let (code, said) = at("load - --tree x --key id", "");
     assert!(code == DONE && said.starts_with("stdin is empty"), "{said}");
     let position = temp.path().join("position");
-    assert_eq!(at(&format!("load - --tree x --key id --position {}", text(&position)), documents).0, USAGE);
+    assert_eq!(
+        at(
+            &format!("load - --tree x --key id --position {}", text(&position)),
+            documents
+        )
+        .0,
+        USAGE
+    );
     node.process.stop(Signal::TERM);
 }

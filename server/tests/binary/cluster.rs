@@ -24,8 +24,18 @@ fn a_hung_endpoint_is_skipped_and_a_change_without_a_quorum_returns() {
     let log = temp.path().join("cluster.log");
 
     let (code, answer) = cluster(&log, &["remove", "nobody", "--endpoints", &endpoints]);
-    assert_eq!((code, &answer["outcome"]), (Some(1), &Value::from("not_committed")), "{answer}");
-    assert!(answer["message"].as_str().unwrap().contains("no member is called"), "{answer}");
+    assert_eq!(
+        (code, &answer["outcome"]),
+        (Some(1), &Value::from("not_committed")),
+        "{answer}"
+    );
+    assert!(
+        answer["message"]
+            .as_str()
+            .unwrap()
+            .contains("no member is called"),
+        "{answer}"
+    );
     // Without a quorum, n1 either rejects the entry or appends it with an unknown outcome.
     let (code, answer) = cluster(&log, &["remove", "n2", "--endpoints", &endpoints]);
     let expected = if answer["outcome"] == "unknown" { 3 } else { 1 };
@@ -37,6 +47,13 @@ fn a_hung_endpoint_is_skipped_and_a_change_without_a_quorum_returns() {
 fn an_unreachable_cluster_is_reported_in_json() {
     let temp = tempfile::tempdir().unwrap();
     let unused = free_address();
-    let (code, answer) = cluster(&temp.path().join("log"), &["status", "--endpoints", &unused]);
-    assert_eq!((code, &answer["error"]), (Some(1), &Value::from("unreachable")), "{answer}");
+    let (code, answer) = cluster(
+        &temp.path().join("log"),
+        &["status", "--endpoints", &unused],
+    );
+    assert_eq!(
+        (code, &answer["error"]),
+        (Some(1), &Value::from("unreachable")),
+        "{answer}"
+    );
 }

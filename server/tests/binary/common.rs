@@ -26,8 +26,14 @@ pub fn calamus(arguments: &[&str]) -> Command {
 
 /// Runs the binary until it exits.
 pub fn run(arguments: &[&str]) -> Output {
-    let output = calamus(arguments).stdin(Stdio::null()).output().expect("the binary runs");
-    assert!(output.status.code().is_some(), "{arguments:?} was killed: {output:?}");
+    let output = calamus(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .expect("the binary runs");
+    assert!(
+        output.status.code().is_some(),
+        "{arguments:?} was killed: {output:?}"
+    );
     output
 }
 
@@ -35,7 +41,13 @@ pub fn run(arguments: &[&str]) -> Output {
 #[track_caller]
 pub fn run_ok(arguments: &[&str]) -> String {
     let output = run(arguments);
-    assert_eq!(output.status.code(), DONE, "{arguments:?}: {}{}", stdout(&output), stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        DONE,
+        "{arguments:?}: {}{}",
+        stdout(&output),
+        stderr(&output)
+    );
     stdout(&output)
 }
 
@@ -70,7 +82,9 @@ pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
         }
         assert!(began.elapsed() < LIMIT, "timed out: {what}");
         // Many polls start a process, so back off and leave the CPU to concurrent tests.
-        std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)));
+        std::thread::sleep(
+            (began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)),
+        );
     }
 }
 
@@ -80,7 +94,9 @@ pub fn is_alive(pid: u32) -> bool {
 
 /// The status of all members according to `endpoints`, or `None` if no node responds.
 pub fn members(endpoints: &str) -> Option<Vec<Value>> {
-    run_json(&["cluster", "status", "--endpoints", endpoints])?["nodes"].as_array().cloned()
+    run_json(&["cluster", "status", "--endpoints", endpoints])?["nodes"]
+        .as_array()
+        .cloned()
 }
 
 /// Waits until there are `count` members and all are reachable voters. Returns their status.
@@ -111,7 +127,11 @@ impl Process {
 
     /// Starts any command.
     pub fn spawn(command: Command, log: &Path) -> Process {
-        let file = File::options().create(true).append(true).open(log).expect("the log is writable");
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(log)
+            .expect("the log is writable");
         Process::spawn_with_stderr(command, file.into(), log)
     }
 
@@ -123,9 +143,16 @@ impl Process {
         // A thread reads the pipe, so that a test can wait for a line with a timeout.
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
-            BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            BufReader::new(reader)
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
         });
-        Process { child, lines, log: log.to_owned() }
+        Process {
+            child,
+            lines,
+            log: log.to_owned(),
+        }
     }
 
     pub fn id(&self) -> u32 {
@@ -136,8 +163,12 @@ impl Process {
     pub fn line<T>(&mut self, what: &str, pick: impl Fn(&str) -> Option<T>) -> T {
         let until = Instant::now() + LIMIT;
         loop {
-            let line = self.lines.recv_timeout(until.saturating_duration_since(Instant::now()));
-            if let Some(found) = pick(&line.unwrap_or_else(|error| panic!("no line with {what}: {error}"))) {
+            let line = self
+                .lines
+                .recv_timeout(until.saturating_duration_since(Instant::now()));
+            if let Some(found) =
+                pick(&line.unwrap_or_else(|error| panic!("no line with {what}: {error}")))
+            {
                 return found;
             }
         }
@@ -177,7 +208,11 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("---- log of process {} ----\n{}", self.id(), self.read_log());
+            eprintln!(
+                "---- log of process {} ----\n{}",
+                self.id(),
+                self.read_log()
+            );
         }
     }
 }
@@ -200,7 +235,9 @@ pub struct Node {
 impl Node {
     /// Waits until a started node announces its address.
     pub fn listening(mut process: Process) -> Node {
-        let address = process.line("its address", |line| Some(line.split_once(" listens on ")?.1.to_owned()));
+        let address = process.line("its address", |line| {
+            Some(line.split_once(" listens on ")?.1.to_owned())
+        });
         Node { process, address }
     }
 
@@ -233,7 +270,8 @@ impl Node {
 
     /// Waits until the node announces that it is ready.
     pub fn ready(&mut self) {
-        self.process.line("readiness", |line| line.contains(" is ready").then_some(()));
+        self.process
+            .line("readiness", |line| line.contains(" is ready").then_some(()));
     }
 
     pub fn when_ready(mut self) -> Node {
@@ -262,8 +300,16 @@ impl BackupBed {
     /// The target is the subdirectory `backups`. `schedule` is the rest of its configuration.
     pub fn new(schedule: &str) -> BackupBed {
         let temp = tempfile::tempdir().unwrap();
-        let (place, config) = (format!("file://{}/backups", text(temp.path())), temp.path().join("node.toml"));
-        let bed = BackupBed { temp, config, place, environment: Vec::new() };
+        let (place, config) = (
+            format!("file://{}/backups", text(temp.path())),
+            temp.path().join("node.toml"),
+        );
+        let bed = BackupBed {
+            temp,
+            config,
+            place,
+            environment: Vec::new(),
+        };
         bed.schedule(schedule);
         bed
     }
@@ -271,14 +317,25 @@ impl BackupBed {
     /// The target is a prefix in the bucket of `server`.
     pub fn in_bucket(server: &crate::s3::S3Server, prefix: &str) -> BackupBed {
         let place = format!("s3://{}/{prefix}", crate::s3::BUCKET);
-        let bed = BackupBed { place, environment: server.environment(), ..BackupBed::new("") };
+        let bed = BackupBed {
+            place,
+            environment: server.environment(),
+            ..BackupBed::new("")
+        };
         bed.schedule("");
         bed
     }
 
     /// Rewrites the configuration for nodes that start later.
     pub fn schedule(&self, schedule: &str) {
-        std::fs::write(&self.config, format!("[backup.targets.near]\nurl = \"{}\"\n{schedule}", self.place)).unwrap();
+        std::fs::write(
+            &self.config,
+            format!(
+                "[backup.targets.near]\nurl = \"{}\"\n{schedule}",
+                self.place
+            ),
+        )
+        .unwrap();
     }
 
     pub fn dir(&self, name: &str) -> PathBuf {
@@ -287,7 +344,14 @@ impl BackupBed {
 
     /// Starts a node on a new port and waits until it listens.
     pub fn spawn(&self, name: &str, flags: &[&str]) -> Node {
-        let own = ["--name", name, "--listen", &free_address(), "--config", text(&self.config)];
+        let own = [
+            "--name",
+            name,
+            "--listen",
+            &free_address(),
+            "--config",
+            text(&self.config),
+        ];
         Node::spawn_with(&self.dir(name), &[&own, flags].concat(), &self.environment)
     }
 
@@ -300,13 +364,18 @@ impl BackupBed {
 /// All files under a directory with their contents, sorted by path. Used to assert that nothing changed.
 pub fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
-    let Ok(entries) = std::fs::read_dir(dir) else { return found };
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return found;
+    };
     for entry in entries {
         let path = entry.expect("a directory can be listed").path();
         if path.is_dir() {
             found.extend(content(&path));
         } else {
-            found.push((path.clone(), std::fs::read(&path).expect("a file can be read")));
+            found.push((
+                path.clone(),
+                std::fs::read(&path).expect("a file can be read"),
+            ));
         }
     }
     found.sort();

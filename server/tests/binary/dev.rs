@@ -8,7 +8,9 @@ use calamus_proto::v1::{Operation, Put, TxnRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::{BINARY, LIMIT, Node, Process, calamus, is_alive, members, run, stderr, stdout, text, wait_for};
+use crate::common::{
+    BINARY, LIMIT, Node, Process, calamus, is_alive, members, run, stderr, stdout, text, wait_for,
+};
 
 /// A running `dev` on free ports, and its nodes.
 struct Dev {
@@ -28,7 +30,11 @@ impl Dev {
         command.envs(environment.to_vec());
         let mut process = Process::spawn(command, &dir.with_extension("log"));
         let started = process.line("all nodes up", |line| event(line, "started"));
-        Dev { process, started, passed: Vec::new() }
+        Dev {
+            process,
+            started,
+            passed: Vec::new(),
+        }
     }
 
     /// Returns the next event with this name. Skipped events remain available to later calls.
@@ -37,7 +43,9 @@ impl Dev {
             return self.passed.remove(at);
         }
         loop {
-            let next: Value = self.process.line(name, |line| Some(serde_json::from_str(line).expect("JSON")));
+            let next: Value = self
+                .process
+                .line(name, |line| Some(serde_json::from_str(line).expect("JSON")));
             if next["event"] == name {
                 return next;
             }
@@ -49,9 +57,14 @@ impl Dev {
     fn nodes(&self, roles: &[&str]) -> Vec<Value> {
         wait_for("all nodes in their roles", || {
             let nodes = members(self.endpoints())?;
-            let mut found: Vec<_> = nodes.iter().map(|node| node["role"].as_str().unwrap_or_default()).collect();
+            let mut found: Vec<_> = nodes
+                .iter()
+                .map(|node| node["role"].as_str().unwrap_or_default())
+                .collect();
             found.sort_unstable();
-            let good = nodes.iter().all(|node| node["unreachable"] == false && node["voter"] == true);
+            let good = nodes
+                .iter()
+                .all(|node| node["unreachable"] == false && node["voter"] == true);
             (good && found == roles).then_some(nodes)
         })
     }
@@ -60,7 +73,11 @@ impl Dev {
     fn assert_there(&self, keys: &[String]) {
         for key in keys {
             let output = run(&["get", "t", key, "--endpoints", self.endpoints()]);
-            assert!(output.status.code() == Some(0) && output.stdout == [5; 2000], "{key}: {}", stderr(&output));
+            assert!(
+                output.status.code() == Some(0) && output.stdout == [5; 2000],
+                "{key}: {}",
+                stderr(&output)
+            );
         }
     }
 
@@ -74,7 +91,10 @@ impl Dev {
 
     fn pids(&self) -> Vec<u32> {
         let nodes = self.started["nodes"].as_array().expect("a list");
-        nodes.iter().map(|node| node["process_id"].as_u64().expect("a number") as u32).collect()
+        nodes
+            .iter()
+            .map(|node| node["process_id"].as_u64().expect("a number") as u32)
+            .collect()
     }
 }
 
@@ -84,7 +104,8 @@ fn event(line: &str, name: &str) -> Option<Value> {
 }
 
 fn kill(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid as i32).expect("positive"), signal).expect("the process is there");
+    kill_process(Pid::from_raw(pid as i32).expect("positive"), signal)
+        .expect("the process is there");
 }
 
 /// Writes a key through the node at `address`. Retries while there is no leader.
@@ -94,8 +115,16 @@ async fn put(address: &str, key: &str) {
     while std::time::Instant::now() < until {
         if let Ok(mut client) = KvClient::connect(format!("http://{address}")).await {
             let (tree, key, value) = ("t".to_owned(), key.to_owned().into(), vec![5; 2000].into());
-            let put = Kind::Put(Put { tree, key, value, tree_must_exist: false });
-            let request = TxnRequest { operations: vec![Operation { kind: Some(put) }], ..TxnRequest::default() };
+            let put = Kind::Put(Put {
+                tree,
+                key,
+                value,
+                tree_must_exist: false,
+            });
+            let request = TxnRequest {
+                operations: vec![Operation { kind: Some(put) }],
+                ..TxnRequest::default()
+            };
             match client.txn(request).await {
                 Ok(_) => return,
                 Err(error) => last = Some(error),
@@ -108,18 +137,29 @@ async fn put(address: &str, key: &str) {
 
 fn assert_equal_and_clean(dir: &Path) {
     let nodes = ["n1", "n2", "n3"].map(|name| dir.join(name));
-    assert!(nodes.iter().all(|node| node.join("g1/data").exists()), "a node was seeded");
+    assert!(
+        nodes.iter().all(|node| node.join("g1/data").exists()),
+        "a node was seeded"
+    );
     calamus_harness::compare::clean_and_equal(Path::new(BINARY), &nodes).unwrap();
 }
 
 /// The hashes of a node's frames, by index.
 fn frames(dir: &Path, name: &str) -> std::collections::BTreeMap<u64, String> {
-    let output = run(&["journal", dir.join(name).to_str().expect("UTF-8"), "--frames", "--json"]);
+    let output = run(&[
+        "journal",
+        dir.join(name).to_str().expect("UTF-8"),
+        "--frames",
+        "--json",
+    ]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     let lines = String::from_utf8(output.stdout).expect("UTF-8");
     let frame = |line: &str| -> (u64, String) {
         let value: Value = serde_json::from_str(line).expect("JSON");
-        (value["index"].as_u64().expect("a number"), value["hash"].as_str().expect("text").to_owned())
+        (
+            value["index"].as_u64().expect("a number"),
+            value["hash"].as_str().expect("text").to_owned(),
+        )
     };
     lines.lines().map(frame).collect()
 }
@@ -137,18 +177,36 @@ async fn replicas_are_identical_after_a_node_is_killed_and_restarted() {
 
     // Kill the leader. The other nodes keep serving, and the printed command restarts it.
     let roles = dev.nodes(&["follower", "follower", "leader"]);
-    let leader = roles.iter().position(|node| node["role"] == "leader").unwrap();
+    let leader = roles
+        .iter()
+        .position(|node| node["role"] == "leader")
+        .unwrap();
     let name = dev.field(leader, "name").as_str().unwrap().to_owned();
     let pid_file = std::fs::read_to_string(dir.join(&name).join("pid")).unwrap();
     assert_eq!(pid_file.trim(), dev.pids()[leader].to_string());
     kill(dev.pids()[leader], Signal::KILL);
     let exited = dev.event("exited");
-    assert_eq!((&exited["name"], &exited["how"]), (&Value::from(name.as_str()), &Value::from("killed by signal 9")));
-    let other = dev.field((leader + 1) % 3, "address").as_str().unwrap().to_owned();
+    assert_eq!(
+        (&exited["name"], &exited["how"]),
+        (
+            &Value::from(name.as_str()),
+            &Value::from("killed by signal 9")
+        )
+    );
+    let other = dev
+        .field((leader + 1) % 3, "address")
+        .as_str()
+        .unwrap()
+        .to_owned();
     put(&other, "while-one-is-down").await;
     keys.push("while-one-is-down".to_owned());
     dev.event("leader");
-    let command: Vec<String> = exited["again"].as_str().unwrap().split(' ').map(str::to_owned).collect();
+    let command: Vec<String> = exited["again"]
+        .as_str()
+        .unwrap()
+        .split(' ')
+        .map(str::to_owned)
+        .collect();
     let arguments: Vec<&str> = command[1..].iter().map(String::as_str).collect();
     let mut by_hand = Process::start(&arguments, &temp.path().join("by-hand.log"));
     assert_eq!(dev.event("back")["name"], name.as_str());
@@ -161,10 +219,16 @@ async fn replicas_are_identical_after_a_node_is_killed_and_restarted() {
     assert_eq!(dev.event("equal")["nodes"], 3);
     dev.event("ended");
     assert_eq!(by_hand.wait().code(), Some(0), "{}", by_hand.read_log());
-    assert!(dev.pids().iter().all(|pid| !is_alive(*pid)), "every child has ended");
+    assert!(
+        dev.pids().iter().all(|pid| !is_alive(*pid)),
+        "every child has ended"
+    );
     assert_equal_and_clean(&dir);
     let [one, two, three] = ["n1", "n2", "n3"].map(|name| frames(&dir, name));
-    assert!(one.len() > 5 && one == two && two == three, "{one:?}\n{two:?}\n{three:?}");
+    assert!(
+        one.len() > 5 && one == two && two == three,
+        "{one:?}\n{two:?}\n{three:?}"
+    );
 
     // A second run keeps the data and the addresses.
     let mut again = Dev::start(&dir);
@@ -213,8 +277,13 @@ async fn a_wiped_node_replaces_its_old_member() {
     dev.nodes(&["follower", "follower", "leader"]);
     dev.assert_there(&["old".to_owned(), "new".to_owned()]);
     dev.process.stop(Signal::TERM);
-    let data: Vec<_> = ["n1", "n2", "n3"].map(|name| data_file(&dir.join(name))).into();
-    assert!(data[0] == data[1] && data[1] == data[2], "the data files differ");
+    let data: Vec<_> = ["n1", "n2", "n3"]
+        .map(|name| data_file(&dir.join(name)))
+        .into();
+    assert!(
+        data[0] == data[1] && data[1] == data[2],
+        "the data files differ"
+    );
 }
 
 /// Reads a node's only data file. Its path varies because seeding creates a new generation.
@@ -237,14 +306,34 @@ async fn a_node_is_unhealthy_while_it_has_no_quorum() {
     let dir = temp.path().join("cluster");
     let mut dev = Dev::start_with(&dir, &[("CALAMUS_ELECTION_TIMEOUT_MS", "200".to_owned())]);
     let address = format!("http://{}", dev.field(0, "address").as_str().unwrap());
-    let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap();
+    let channel = tonic::transport::Endpoint::from_shared(address)
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     let mut client = HealthClient::new(channel);
-    let of = |service: &str| HealthCheckRequest { service: service.to_owned() };
-    let mut watched = client.watch(of("calamus.v1.Kv")).await.unwrap().into_inner();
+    let of = |service: &str| HealthCheckRequest {
+        service: service.to_owned(),
+    };
+    let mut watched = client
+        .watch(of("calamus.v1.Kv"))
+        .await
+        .unwrap()
+        .into_inner();
     let mut until = async |wanted| {
-        let seen =
-            async { while watched.message().await.unwrap().expect("the stream stays open").status() != wanted {} };
-        tokio::time::timeout(LIMIT, seen).await.expect("the health changes");
+        let seen = async {
+            while watched
+                .message()
+                .await
+                .unwrap()
+                .expect("the stream stays open")
+                .status()
+                != wanted
+            {}
+        };
+        tokio::time::timeout(LIMIT, seen)
+            .await
+            .expect("the health changes");
     };
     until(Serving).await;
     for (node, name) in [(1, "n2"), (2, "n3")] {
@@ -252,8 +341,19 @@ async fn a_node_is_unhealthy_while_it_has_no_quorum() {
         assert_eq!(dev.event("exited")["name"], name);
     }
     until(NotServing).await;
-    assert_eq!(client.check(of("")).await.unwrap().into_inner().status(), NotServing);
-    assert_eq!(client.check(of("liveness")).await.unwrap().into_inner().status(), Serving);
+    assert_eq!(
+        client.check(of("")).await.unwrap().into_inner().status(),
+        NotServing
+    );
+    assert_eq!(
+        client
+            .check(of("liveness"))
+            .await
+            .unwrap()
+            .into_inner()
+            .status(),
+        Serving
+    );
     // Simulate closing the terminal.
     dev.process.signal(Signal::HUP);
     assert_eq!(dev.event("signal")["name"], "SIGHUP");
@@ -269,7 +369,9 @@ fn no_node_outlives_a_dev_that_is_killed() {
     let pids = dev.pids();
     assert!(pids.iter().all(|pid| is_alive(*pid)));
     assert_eq!(dev.process.end(Signal::KILL).code(), None);
-    wait_for("the end of all nodes", || pids.iter().all(|pid| !is_running(*pid)).then_some(()));
+    wait_for("the end of all nodes", || {
+        pids.iter().all(|pid| !is_running(*pid)).then_some(())
+    });
 }
 
 /// Like `is_alive`, but an orphan that waits to be reaped by the system counts as gone.
@@ -285,11 +387,15 @@ fn an_occupied_port_is_reported_and_no_node_is_leaked() {
     let address = dev.field(2, "address").as_str().unwrap().to_owned();
     dev.process.stop(Signal::TERM);
     let _taken = std::net::TcpListener::bind(&address).unwrap();
-    let output = calamus(&["dev", "--dir", dir.to_str().unwrap()]).output().unwrap();
+    let output = calamus(&["dev", "--dir", dir.to_str().unwrap()])
+        .output()
+        .unwrap();
     let text = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(
-        text.contains("n3 exited") && text.contains(&address) && text.contains("another process has port"),
+        text.contains("n3 exited")
+            && text.contains(&address)
+            && text.contains("another process has port"),
         "{text}"
     );
     assert_eq!(processes_of(&dir), [] as [u32; 0], "no node is left");
@@ -300,9 +406,14 @@ fn processes_of(dir: &Path) -> Vec<u32> {
     let own = |entry: std::io::Result<std::fs::DirEntry>| {
         let pid: u32 = entry.ok()?.file_name().to_str()?.parse().ok()?;
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        String::from_utf8_lossy(&line).contains(dir.to_str()?).then_some(pid)
+        String::from_utf8_lossy(&line)
+            .contains(dir.to_str()?)
+            .then_some(pid)
     };
-    std::fs::read_dir("/proc").expect("Linux").filter_map(own).collect()
+    std::fs::read_dir("/proc")
+        .expect("Linux")
+        .filter_map(own)
+        .collect()
 }
 
 #[test]
@@ -330,7 +441,14 @@ fn manually_started_nodes_are_monitored_and_killed_if_they_hang_at_shutdown() {
         }
         assert_eq!(dev.process.wait().code(), Some(1));
         let said = dev.process.read_log();
-        assert!(said.contains(if asked_twice { "a second signal" } else { "shut down cleanly: n2" }), "{said}");
+        assert!(
+            said.contains(if asked_twice {
+                "a second signal"
+            } else {
+                "shut down cleanly: n2"
+            }),
+            "{said}"
+        );
         assert_eq!(second.wait().code(), None, "it was killed");
         assert_eq!(processes_of(&dir), [] as [u32; 0], "no node is left");
     }
@@ -349,20 +467,35 @@ fn the_suggested_commands_work_as_printed_from_another_directory() {
     let mut command = shell("exec ./calamus dev --first-port 0");
     command.current_dir(temp.path());
     let mut dev = Process::spawn(command, &temp.path().join("log"));
-    dev.line("readiness", |line| line.starts_with("The cluster is ready").then_some(()));
+    dev.line("readiness", |line| {
+        line.starts_with("The cluster is ready").then_some(())
+    });
     let run_next = |dev: &mut Process, expected: &str| {
-        let line = dev.line("a command", |line| line.strip_prefix("  ").map(str::to_owned));
+        let line = dev.line("a command", |line| {
+            line.strip_prefix("  ").map(str::to_owned)
+        });
         let output = shell(&line).output().unwrap();
-        assert!(output.status.success() && stdout(&output).contains(expected), "{line}: {output:?}");
+        assert!(
+            output.status.success() && stdout(&output).contains(expected),
+            "{line}: {output:?}"
+        );
         stdout(&output)
     };
     run_next(&mut dev, "");
     run_next(&mut dev, "good morning");
     let status = run_next(&mut dev, "n3");
-    let console = dev.line("the console", |line| Some(line.split_once("in a browser: http://")?.1.to_owned()));
-    assert!(status.contains(console.trim_end_matches('/')), "no node has the address {console}");
+    let console = dev.line("the console", |line| {
+        Some(line.split_once("in a browser: http://")?.1.to_owned())
+    });
+    assert!(
+        status.contains(console.trim_end_matches('/')),
+        "no node has the address {console}"
+    );
     run_next(&mut dev, "");
-    let restart = dev.line("the exit of n1", |line| Some(format!("exec {}", line.split_once("restart it with: ")?.1)));
-    let _n1 = Node::listening(Process::spawn(shell(&restart), &temp.path().join("n1.log"))).when_ready();
+    let restart = dev.line("the exit of n1", |line| {
+        Some(format!("exec {}", line.split_once("restart it with: ")?.1))
+    });
+    let _n1 =
+        Node::listening(Process::spawn(shell(&restart), &temp.path().join("n1.log"))).when_ready();
     dev.stop(Signal::INT);
 }

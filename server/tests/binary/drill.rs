@@ -13,19 +13,38 @@ fn an_interrupted_drill_resumes_a_frozen_node() {
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
     let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
     voters(&n1.address, 2);
-    let (endpoints, pid_file) = (format!("{},{}", n1.address, n2.address), temp.path().join("n2/pid"));
+    let (endpoints, pid_file) = (
+        format!("{},{}", n1.address, n2.address),
+        temp.path().join("n2/pid"),
+    );
     let refused = run(&["drill", "--endpoints", &endpoints]);
-    assert_eq!(refused.status.code(), Some(2), "drilling an existing cluster requires confirmation");
-    let arguments = ["drill", "--endpoints", &endpoints, "--i-mean-it", "--pid-file", pid_file.to_str().unwrap()];
+    assert_eq!(
+        refused.status.code(),
+        Some(2),
+        "drilling an existing cluster requires confirmation"
+    );
+    let arguments = [
+        "drill",
+        "--endpoints",
+        &endpoints,
+        "--i-mean-it",
+        "--pid-file",
+        pid_file.to_str().unwrap(),
+    ];
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let mut drill = Process::start(&arguments, &temp.path().join("drill.log"));
-        wait_for("the node is frozen", || (state(n2.process.id()) == Some('T')).then_some(()));
+        wait_for("the node is frozen", || {
+            (state(n2.process.id()) == Some('T')).then_some(())
+        });
         assert_eq!(drill.end(signal).code(), Some(1));
         assert_ne!(state(n2.process.id()), Some('T'), "{signal:?}");
         for tree in ["drill-lists", "drill-registers"] {
             let gone = run(&["scan", tree, "--endpoints", &endpoints]);
             let text = stderr(&gone);
-            assert!(gone.status.code() == Some(4) && text.contains("no tree"), "{tree} is still there: {text}");
+            assert!(
+                gone.status.code() == Some(4) && text.contains("no tree"),
+                "{tree} is still there: {text}"
+            );
         }
     }
 }
@@ -35,8 +54,16 @@ fn an_interrupted_drill_removes_its_scratch_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let within = temp.path().join("within");
     std::fs::create_dir(&within).unwrap();
-    let arguments =
-        ["drill", "--within", within.to_str().unwrap(), "--scenario", "kill-follower", "--count", "1000", "--json"];
+    let arguments = [
+        "drill",
+        "--within",
+        within.to_str().unwrap(),
+        "--scenario",
+        "kill-follower",
+        "--count",
+        "1000",
+        "--json",
+    ];
     let mut drill = Process::start(&arguments, &temp.path().join("drill.log"));
     let pids = wait_for("three nodes", || {
         let pids = pids_below(&within);
@@ -46,12 +73,24 @@ fn an_interrupted_drill_removes_its_scratch_cluster() {
     for pid in pids {
         wait_for("the node exits", || (!is_alive(pid)).then_some(()));
     }
-    assert_eq!(std::fs::read_dir(&within).unwrap().count(), 0, "no directory is left");
+    assert_eq!(
+        std::fs::read_dir(&within).unwrap().count(),
+        0,
+        "no directory is left"
+    );
 }
 
 /// Reads the pid files of the nodes under this directory.
 fn pids_below(within: &Path) -> Vec<u32> {
-    let Some(home) = std::fs::read_dir(within).unwrap().find_map(Result::ok) else { return Vec::new() };
-    let pid = |name| std::fs::read_to_string(home.path().join(name).join("pid")).ok()?.trim().parse().ok();
+    let Some(home) = std::fs::read_dir(within).unwrap().find_map(Result::ok) else {
+        return Vec::new();
+    };
+    let pid = |name| {
+        std::fs::read_to_string(home.path().join(name).join("pid"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
+    };
     ["n1", "n2", "n3"].into_iter().filter_map(pid).collect()
 }

@@ -20,7 +20,10 @@ struct Bed {
 impl Bed {
     fn new() -> Bed {
         let temp = tempfile::tempdir().unwrap();
-        Bed { node: Node::bootstrap(&temp.path().join("n1"), "n1"), temp }
+        Bed {
+            node: Node::bootstrap(&temp.path().join("n1"), "n1"),
+            temp,
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -34,8 +37,18 @@ impl Bed {
     /// Runs a command line in bash.
     fn run(&self, line: &str) -> Output {
         let mut bash = clean_command("bash");
-        bash.args(["-e", "-o", "pipefail", "-c", &line.replace("calamus ", "\"$0\" "), BINARY]);
-        bash.current_dir(&self.temp).env("CALAMUS_ENDPOINTS", &self.node.address).output().unwrap()
+        bash.args([
+            "-e",
+            "-o",
+            "pipefail",
+            "-c",
+            &line.replace("calamus ", "\"$0\" "),
+            BINARY,
+        ]);
+        bash.current_dir(&self.temp)
+            .env("CALAMUS_ENDPOINTS", &self.node.address)
+            .output()
+            .unwrap()
     }
 
     /// Runs a command line that must succeed, and returns its stdout.
@@ -50,7 +63,11 @@ impl Bed {
     #[track_caller]
     fn fails(&self, line: &str, code: Option<i32>, words: &str) {
         let output = self.run(line);
-        assert!(output.status.code() == code && stderr(&output).contains(words), "{line}: {}", stderr(&output));
+        assert!(
+            output.status.code() == code && stderr(&output).contains(words),
+            "{line}: {}",
+            stderr(&output)
+        );
     }
 
     #[track_caller]
@@ -66,28 +83,49 @@ impl Bed {
 fn any_bytes_round_trip_and_a_truncated_dump_does_not_pass() {
     let bed = Bed::new();
     let all: String = (0..=255).map(|byte| format!("{byte:02x}")).collect();
-    bed.works(&format!("calamus put t {all} {all} --hex; calamus put t a ''; calamus put t b $'\"\\r\\né'"));
+    bed.works(&format!(
+        "calamus put t {all} {all} --hex; calamus put t a ''; calamus put t b $'\"\\r\\né'"
+    ));
     let summary: Value = serde_json::from_str(&bed.works("calamus dump t t.dump --json")).unwrap();
-    assert_eq!((&summary["entries"], &summary["bytes"]), (&3.into(), &519.into()));
-    assert_eq!(bed.works("calamus dump t --json"), bed.read("t.dump"), "the summary stays out of the dump");
+    assert_eq!(
+        (&summary["entries"], &summary["bytes"]),
+        (&3.into(), &519.into())
+    );
+    assert_eq!(
+        bed.works("calamus dump t --json"),
+        bed.read("t.dump"),
+        "the summary stays out of the dump"
+    );
     bed.works("calamus load t.dump --tree file --entries; calamus dump t | gzip | calamus load --tree pipe --entries");
     bed.assert_equal_trees("t", "file");
     bed.assert_equal_trees("t", "pipe");
 
-    bed.fails("head -n 4 t.dump | calamus load --tree cut --entries", FAILED, "cut off after 3 entries");
-    bed.fails("head -c 100 t.dump | calamus load --tree cut --entries", FAILED, "cut off");
+    bed.fails(
+        "head -n 4 t.dump | calamus load --tree cut --entries",
+        FAILED,
+        "cut off after 3 entries",
+    );
+    bed.fails(
+        "head -c 100 t.dump | calamus load --tree cut --entries",
+        FAILED,
+        "cut off",
+    );
     bed.fails("calamus dump t t.csv", FAILED, "the key is not UTF-8");
     bed.fails("calamus dump t t.jsonl --from a", FAILED, "key `a`");
     bed.fails("calamus dump missing t.csv", Some(4), "calamus trees");
     bed.fails("calamus dump t --position p", Some(2), "regular file");
     assert!(!bed.path("t.csv").exists() && !bed.path("t.csv.partial").exists());
-    assert_eq!(bed.works("calamus dump t --format csv --from a"), "key,value\r\na,\r\nb,\"\"\"\r\né\"\r\n");
+    assert_eq!(
+        bed.works("calamus dump t --format csv --from a"),
+        "key,value\r\na,\r\nb,\"\"\"\r\né\"\r\n"
+    );
 }
 
 #[test]
 fn a_table_loads_from_stdin_and_dumps_as_documents() {
     let bed = Bed::new();
-    let said = bed.works(r"printf 'Cities;\r\nid;n\r\n007;1,5\r\n' | calamus load --tree t --key id");
+    let said =
+        bed.works(r"printf 'Cities;\r\nid;n\r\n007;1,5\r\n' | calamus load --tree t --key id");
     assert!(said.starts_with("header             line 2"), "{said}");
     bed.works("calamus dump t t.jsonl; calamus load t.jsonl --tree copy --key id");
     assert_eq!(bed.read("t.jsonl"), "{\"id\":\"007\",\"n\":\"1,5\"}\n");
@@ -103,7 +141,8 @@ fn formulas_stay_text_for_a_spreadsheet_and_come_back_exactly() {
         "calamus load in.csv --tree t --entries; calamus dump t plain.csv; calamus dump t s.csv --for-spreadsheet",
     );
     assert_eq!(bed.read("plain.csv"), bed.read("in.csv"));
-    let guarded = "\u{feff}key,value\r\n'+1,'-2\r\n'@a,\"'=A1,B1\"\r\nb,''=1\r\nc,'tis\r\nd,\"'\t=1\"\r\n";
+    let guarded =
+        "\u{feff}key,value\r\n'+1,'-2\r\n'@a,\"'=A1,B1\"\r\nb,''=1\r\nc,'tis\r\nd,\"'\t=1\"\r\n";
     assert_eq!(bed.read("s.csv"), guarded);
     bed.works("calamus load s.csv --tree copy --entries --from-spreadsheet");
     bed.assert_equal_trees("t", "copy");
@@ -113,7 +152,9 @@ fn formulas_stay_text_for_a_spreadsheet_and_come_back_exactly() {
 fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
     let bed = Bed::new();
     // Every second entry completes a piece of the output.
-    let rows: String = (1..=6).map(|number| format!("k{number},{}\n", "x".repeat(600_000))).collect();
+    let rows: String = (1..=6)
+        .map(|number| format!("k{number},{}\n", "x".repeat(600_000)))
+        .collect();
     fs::write(bed.path("in.csv"), format!("key,value\n{rows}")).unwrap();
     bed.works("calamus load in.csv --tree t --entries; cp in.csv t.csv");
     let rename = r#"{"operations": [{"rename_tree": {"tree": "t", "new_name": "u"}},
@@ -129,7 +170,12 @@ fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
         let before = bed.read("t.csv");
         // The kernel kills the dump when its file reaches 2,000 KiB.
         let killed = bed.run("ulimit -c 0 -f 2000; exec calamus dump t t.csv --position p");
-        assert_eq!(killed.status.signal(), Some(Signal::XFSZ.as_raw()), "{}", stderr(&killed));
+        assert_eq!(
+            killed.status.signal(),
+            Some(Signal::XFSZ.as_raw()),
+            "{}",
+            stderr(&killed)
+        );
         assert!(bed.read("t.csv") == before && bed.path("t.csv.partial").exists());
 
         bed.works(meanwhile);
@@ -137,15 +183,27 @@ fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
         let resumed = summary("calamus dump t t.csv --position p --json");
         let whole = summary("calamus dump t whole.csv --json");
         assert!(bed.read("t.csv") == bed.read("whole.csv"), "{meanwhile}");
-        assert_eq!((&resumed["txn_id"], &resumed["entries"]), (&whole["txn_id"], &whole["entries"]));
-        assert_eq!(resumed["resumed_after_entries"] != 0, is_kept, "{meanwhile}");
+        assert_eq!(
+            (&resumed["txn_id"], &resumed["entries"]),
+            (&whole["txn_id"], &whole["entries"])
+        );
+        assert_eq!(
+            resumed["resumed_after_entries"] != 0,
+            is_kept,
+            "{meanwhile}"
+        );
         assert!(!bed.path("p").exists() && !bed.path("t.csv.partial").exists());
     }
 
     // A refused entry stops the dump after two pieces. Only the second has a change, so the first is kept.
     bed.works("calamus load in.csv --tree v --entries; calamus put v 6b36 ff --hex");
-    bed.fails("calamus dump v v.csv --position p", FAILED, "run the same command to resume");
-    let said = bed.works("calamus del v k6; calamus put v k3 new; calamus dump v v.csv --position p");
+    bed.fails(
+        "calamus dump v v.csv --position p",
+        FAILED,
+        "run the same command to resume",
+    );
+    let said =
+        bed.works("calamus del v k6; calamus put v k3 new; calamus dump v v.csv --position p");
     assert!(said.contains("resumed after entry 2\n"), "{said}");
     assert!(bed.read("v.csv") == bed.works("calamus dump v --format csv"));
 }
@@ -159,8 +217,16 @@ fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
         ("csv", "calamus dump t t.csv", "t.csv"),
         ("tsv", "calamus dump t t.tsv", "t.tsv"),
         ("zipped", "calamus dump t | gzip > t.gz", "- < t.gz"),
-        ("windows", r"(printf '\xef\xbb\xbf'; sed 's/$/\r/' t.dump) > saved", "saved"),
-        ("sheet", "calamus dump t s.csv --for-spreadsheet --separator ';'", "s.csv --from-spreadsheet"),
+        (
+            "windows",
+            r"(printf '\xef\xbb\xbf'; sed 's/$/\r/' t.dump) > saved",
+            "saved",
+        ),
+        (
+            "sheet",
+            "calamus dump t s.csv --for-spreadsheet --separator ';'",
+            "s.csv --from-spreadsheet",
+        ),
     ] {
         bed.works(&format!("{dump}; calamus load {load} --tree {tree}"));
         bed.assert_equal_trees("t", tree);
@@ -168,12 +234,28 @@ fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
 
     bed.works("calamus dump t t.jsonl; calamus scan t --json > scanned; printf 'id,city\\n1,Bern\\n' > table.csv");
     bed.fails("calamus load t.jsonl --tree wrong", Some(2), "--key FIELD");
-    bed.fails("calamus load table.csv --tree wrong", Some(2), "--key COLUMN");
+    bed.fails(
+        "calamus load table.csv --tree wrong",
+        Some(2),
+        "--key COLUMN",
+    );
     bed.fails("calamus load scanned --tree wrong", Some(2), "--entries");
-    bed.fails("calamus load s.csv --tree wrong", FAILED, "--from-spreadsheet");
-    bed.fails("calamus load t.jsonl --tree wrong --entries", FAILED, "--key FIELD");
+    bed.fails(
+        "calamus load s.csv --tree wrong",
+        FAILED,
+        "--from-spreadsheet",
+    );
+    bed.fails(
+        "calamus load t.jsonl --tree wrong --entries",
+        FAILED,
+        "--key FIELD",
+    );
     for file in ["t.dump", "t.csv", "scanned"] {
-        bed.fails(&format!("calamus load {file} --tree wrong --key id"), FAILED, "with --entries");
+        bed.fails(
+            &format!("calamus load {file} --tree wrong --key id"),
+            FAILED,
+            "with --entries",
+        );
     }
     assert!(!bed.works("calamus trees").contains("wrong"));
 }
@@ -187,27 +269,66 @@ fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
         ("file", "calamus dump m m.dump", "m.dump"),
         ("flag", "true", "m.dump --entries"),
         ("csv", "calamus dump m m.csv", "m.csv"),
-        ("sheet", "calamus dump m s.csv --for-spreadsheet --separator ';'", "s.csv --from-spreadsheet"),
-        ("edited", "grep -v calamus_dump m.dump > edited", "edited --multi-value"),
-        ("list", "calamus values list m --json > list", "list --multi-value"),
+        (
+            "sheet",
+            "calamus dump m s.csv --for-spreadsheet --separator ';'",
+            "s.csv --from-spreadsheet",
+        ),
+        (
+            "edited",
+            "grep -v calamus_dump m.dump > edited",
+            "edited --multi-value",
+        ),
+        (
+            "list",
+            "calamus values list m --json > list",
+            "list --multi-value",
+        ),
     ] {
         let said = bed.works(&format!("{write}; calamus load {load} --tree {tree}"));
         assert!(!said.contains("same key"), "{said}");
         assert_eq!(listed(tree), listed("m"), "{tree}");
     }
-    assert!(bed.read("m.dump").starts_with(r#"{"calamus_dump":{"format":2,"#), "older versions refuse it");
-    assert_eq!(bed.works("calamus dump m --format csv --from i"), "key,multi_value\r\n\"key\",multi_value\r\n");
+    assert!(
+        bed.read("m.dump")
+            .starts_with(r#"{"calamus_dump":{"format":2,"#),
+        "older versions refuse it"
+    );
+    assert_eq!(
+        bed.works("calamus dump m --format csv --from i"),
+        "key,multi_value\r\n\"key\",multi_value\r\n"
+    );
 
     bed.works(
         "calamus values add m 00ff 00 ff --hex; calamus dump m | calamus load --tree bytes; calamus dump p p.dump",
     );
     assert_eq!(listed("bytes"), listed("m"));
-    bed.fails("cat p.dump m.dump | calamus load --tree mixed", FAILED, "is of a multi-value tree");
-    bed.fails("cat m.dump p.dump | calamus load --tree mixed", FAILED, "is of a plain tree");
-    bed.fails("head -n 3 m.dump | calamus load --tree cut", FAILED, "cut off after 2 entries");
-    bed.fails(r"printf 'key,multi_value\nk,\n' | calamus load --tree empty", FAILED, "line 2: the value has 0 bytes");
+    bed.fails(
+        "cat p.dump m.dump | calamus load --tree mixed",
+        FAILED,
+        "is of a multi-value tree",
+    );
+    bed.fails(
+        "cat m.dump p.dump | calamus load --tree mixed",
+        FAILED,
+        "is of a plain tree",
+    );
+    bed.fails(
+        "head -n 3 m.dump | calamus load --tree cut",
+        FAILED,
+        "cut off after 2 entries",
+    );
+    bed.fails(
+        r"printf 'key,multi_value\nk,\n' | calamus load --tree empty",
+        FAILED,
+        "line 2: the value has 0 bytes",
+    );
     bed.fails("calamus load m.dump --tree p", FAILED, "name a new tree");
-    bed.fails("calamus load edited --tree m --entries", FAILED, "--multi-value");
+    bed.fails(
+        "calamus load edited --tree m --entries",
+        FAILED,
+        "--multi-value",
+    );
     bed.fails("calamus put m k v", FAILED, "calamus values");
 }
 
@@ -215,16 +336,30 @@ fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
 fn a_dump_of_a_multi_value_tree_resumes_only_after_a_whole_key() {
     let bed = Bed::new();
     // Each key has 1.2 MB of values, so every piece of the output ends within a key.
-    let rows: String = (0..1800).map(|number| format!("k{},{number:02000}\n", number / 600)).collect();
+    let rows: String = (0..1800)
+        .map(|number| format!("k{},{number:02000}\n", number / 600))
+        .collect();
     fs::write(bed.path("in.csv"), format!("key,multi_value\n{rows}")).unwrap();
     bed.works("calamus load in.csv --tree m");
-    for (meanwhile, kept) in [("calamus values add m k1 0", 600), ("calamus values add m k0 0", 0)] {
+    for (meanwhile, kept) in [
+        ("calamus values add m k1 0", 600),
+        ("calamus values add m k0 0", 0),
+    ] {
         let killed = bed.run("ulimit -c 0 -f 2200; exec calamus dump m m.dump --position p");
-        assert_eq!(killed.status.signal(), Some(Signal::XFSZ.as_raw()), "{}", stderr(&killed));
+        assert_eq!(
+            killed.status.signal(),
+            Some(Signal::XFSZ.as_raw()),
+            "{}",
+            stderr(&killed)
+        );
         bed.works(meanwhile);
-        let resumed: Value = serde_json::from_str(&bed.works("calamus dump m m.dump --position p --json")).unwrap();
+        let resumed: Value =
+            serde_json::from_str(&bed.works("calamus dump m m.dump --position p --json")).unwrap();
         assert_eq!(resumed["resumed_after_entries"], kept);
-        assert!(bed.read("m.dump") == bed.works("calamus dump m"), "{meanwhile}");
+        assert!(
+            bed.read("m.dump") == bed.works("calamus dump m"),
+            "{meanwhile}"
+        );
     }
     bed.works("calamus load m.dump --tree copy --position q");
     assert!(bed.works("calamus values list copy") == bed.works("calamus values list m"));

@@ -12,8 +12,9 @@ use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse, request_op,
 };
 use calamus_proto::etcd::v3lockpb::lock_client::LockClient;
 use calamus_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
@@ -29,39 +30,77 @@ fn channel(address: &str) -> Channel {
 }
 
 fn start(temp: &tempfile::TempDir, flags: &[&str]) -> Node {
-    Node::start(&temp.path().join("n1"), &[&FIRST[..], &["--listen", &free_address()], flags].concat())
+    Node::start(
+        &temp.path().join("n1"),
+        &[&FIRST[..], &["--listen", &free_address()], flags].concat(),
+    )
 }
 
 pub fn put_request(key: &str, value: impl Into<Bytes>) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.to_owned().into(),
+        value: value.into(),
+        ..PutRequest::default()
+    }
 }
 
 /// Returns the revision.
 async fn put(channel: &Channel, request: PutRequest) -> i64 {
-    KvClient::new(channel.clone()).put(request).await.unwrap().into_inner().header.unwrap().revision
+    KvClient::new(channel.clone())
+        .put(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .header
+        .unwrap()
+        .revision
 }
 
 /// Reads all keys.
 async fn all(channel: &Channel, revision: i64) -> Result<RangeResponse, Status> {
-    let request = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..RangeRequest::default() };
-    Ok(KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX).range(request).await?.into_inner())
+    let request = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        revision,
+        ..RangeRequest::default()
+    };
+    Ok(KvClient::new(channel.clone())
+        .max_decoding_message_size(usize::MAX)
+        .range(request)
+        .await?
+        .into_inner())
 }
 
 /// A request to watch from `key` to `end`.
 pub fn watch_request(key: &'static str, end: &'static str, start_revision: i64) -> WatchRequest {
-    let create = WatchCreateRequest { key: key.into(), range_end: end.into(), start_revision, ..Default::default() };
-    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+    let create = WatchCreateRequest {
+        key: key.into(),
+        range_end: end.into(),
+        start_revision,
+        ..Default::default()
+    };
+    WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    }
 }
 
 async fn watch(channel: &Channel, request: WatchRequest) -> Streaming<WatchResponse> {
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut stream = client.watch(futures::stream::iter([request])).await.unwrap().into_inner();
+    let mut stream = client
+        .watch(futures::stream::iter([request]))
+        .await
+        .unwrap()
+        .into_inner();
     assert!(next(&mut stream).await.created);
     stream
 }
 
 pub async fn next<T>(stream: &mut Streaming<T>) -> T {
-    tokio::time::timeout(LIMIT, stream.message()).await.expect("a message in time").unwrap().expect("a message")
+    tokio::time::timeout(LIMIT, stream.message())
+        .await
+        .expect("a message in time")
+        .unwrap()
+        .expect("a message")
 }
 
 /// Returns the whole HTTP response.
@@ -79,7 +118,10 @@ async fn it_is_off_unless_asked_for() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &[]);
     let refusal = all(&channel(&node.address), 0).await.unwrap_err();
-    assert!(refusal.code() == Code::Unimplemented && refusal.message().contains("--etcd"), "{refusal}");
+    assert!(
+        refusal.code() == Code::Unimplemented && refusal.message().contains("--etcd"),
+        "{refusal}"
+    );
     assert!(http(&node.address, "GET /version", "", "").starts_with("HTTP/1.1 404"));
     assert!(!http(&node.address, "GET /metrics", "", "").contains("method=\"etcd."));
 }
@@ -88,17 +130,35 @@ async fn it_is_off_unless_asked_for() {
 async fn its_own_port_is_published_and_serves_nothing_else() {
     let (temp, port) = (tempfile::tempdir().unwrap(), free_address());
     let node = start(&temp, &["--etcd-listen", &port]);
-    let (mut members, wait) = (ClusterClient::new(channel(&node.address)), Wait::until("the URL is published"));
-    while members.member_list(MemberListRequest::default()).await.unwrap().get_ref().members[0].client_ur_ls
+    let (mut members, wait) = (
+        ClusterClient::new(channel(&node.address)),
+        Wait::until("the URL is published"),
+    );
+    while members
+        .member_list(MemberListRequest::default())
+        .await
+        .unwrap()
+        .get_ref()
+        .members[0]
+        .client_ur_ls
         != [format!("http://{port}")]
     {
         wait.pause().await.unwrap();
     }
     assert_eq!(put(&channel(&port), put_request("k", "v")).await, 2);
     let mut own = calamus_proto::v1::kv_client::KvClient::new(channel(&port));
-    let get = calamus_proto::v1::GetRequest { tree: "$etcd".to_owned(), key: "k".into(), ..Default::default() };
+    let get = calamus_proto::v1::GetRequest {
+        tree: "$etcd".to_owned(),
+        key: "k".into(),
+        ..Default::default()
+    };
     assert_eq!(own.get(get).await.unwrap_err().code(), Code::Unimplemented);
-    let web = http(&port, "POST /calamus.v1.Kv/Get", "content-type: application/grpc-web\r\n", "");
+    let web = http(
+        &port,
+        "POST /calamus.v1.Kv/Get",
+        "content-type: application/grpc-web\r\n",
+        "",
+    );
     assert!(web.contains("grpc-status: 12"), "{web}");
 }
 
@@ -107,22 +167,53 @@ async fn json_and_the_own_api_see_the_same_keys() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd-v2"]);
     let (at, pair) = (&node.address, r#"{"key": "aw==", "value": "d3Jlbg=="}"#);
-    assert!(http(at, "POST /v3/kv/put", "origin: https://example.org\r\n", pair).starts_with("HTTP/1.1 403"));
+    assert!(
+        http(
+            at,
+            "POST /v3/kv/put",
+            "origin: https://example.org\r\n",
+            pair
+        )
+        .starts_with("HTTP/1.1 403")
+    );
     assert!(http(at, "POST /v3/kv/put", "", pair).contains(r#""revision":"2""#));
-    assert!(http(at, "PUT /v2/keys/dir/leaf?prevExist=false", "", "value=a+b").starts_with("HTTP/1.1 201"));
-    assert!(http(at, "PUT /v2/keys/dir/leaf?prevValue=a", "", "value=c").contains(r#""errorCode":101"#));
+    assert!(
+        http(at, "PUT /v2/keys/dir/leaf?prevExist=false", "", "value=a+b")
+            .starts_with("HTTP/1.1 201")
+    );
+    assert!(
+        http(at, "PUT /v2/keys/dir/leaf?prevValue=a", "", "value=c").contains(r#""errorCode":101"#)
+    );
     assert!(http(at, "GET /health", "", "").contains(r#""health":"true""#));
 
-    assert_eq!(run_ok(&["get", "$etcd", "k", "--endpoints", at]).trim_end(), "wren");
+    assert_eq!(
+        run_ok(&["get", "$etcd", "k", "--endpoints", at]).trim_end(),
+        "wren"
+    );
     let scanned = run_ok(&["scan", "$etcd", "--json", "--endpoints", at]);
-    assert!(scanned.contains(r#""a b""#) && scanned.contains(r#""wren""#), "{scanned}");
-    let client = calamus_client::Client::connect([at], calamus_client::Options::default()).await.unwrap();
-    let options = calamus_client::WatchOptions { from: calamus_client::WatchFrom::Oldest, ..Default::default() };
+    assert!(
+        scanned.contains(r#""a b""#) && scanned.contains(r#""wren""#),
+        "{scanned}"
+    );
+    let client = calamus_client::Client::connect([at], calamus_client::Options::default())
+        .await
+        .unwrap();
+    let options = calamus_client::WatchOptions {
+        from: calamus_client::WatchFrom::Oldest,
+        ..Default::default()
+    };
     let watched = format!("{:?}", client.watch("$etcd", options).next().await.unwrap());
     assert!(watched.contains(r#"value: b"wren" "#), "{watched}");
-    for arguments in [["put", "$etcd", "k", "v"].as_slice(), &["scan", "$etcd.log"]] {
+    for arguments in [
+        ["put", "$etcd", "k", "v"].as_slice(),
+        &["scan", "$etcd.log"],
+    ] {
         let refused = run(&[arguments, &["--endpoints", at]].concat());
-        assert!(!refused.status.success() && stderr(&refused).contains("system"), "{}", stderr(&refused));
+        assert!(
+            !refused.status.success() && stderr(&refused).contains("system"),
+            "{}",
+            stderr(&refused)
+        );
     }
 }
 
@@ -135,7 +226,15 @@ async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
     let mut seen = put(&channel(&old.address), put_request("lost", "1")).await;
     for name in ["first", "second"] {
         let dir = bed.dir(name);
-        run_ok(&["restore", "--from", &bed.place, "--to", text(&dir), "--name", name]);
+        run_ok(&[
+            "restore",
+            "--from",
+            &bed.place,
+            "--to",
+            text(&dir),
+            "--name",
+            name,
+        ]);
         let node = Node::start(&dir, &["--etcd"]);
         let channel = channel(&node.address);
         let now = all(&channel, 0).await.unwrap();
@@ -157,16 +256,31 @@ async fn retention_compacts_and_releases_the_history() {
     for round in 0..100 {
         put(&channel, put_request("hot", round.to_string())).await;
     }
-    let client = calamus_client::Client::connect([&node.address], calamus_client::Options::default()).await.unwrap();
+    let client =
+        calamus_client::Client::connect([&node.address], calamus_client::Options::default())
+            .await
+            .unwrap();
     let wait = Wait::until("the log is swept");
     let entries = async |name: &str| {
-        let trees = client.trees(calamus_client::Consistency::Linearizable, true).await.unwrap().trees;
-        trees.into_iter().find(|tree| tree.name == name).unwrap().entries
+        let trees = client
+            .trees(calamus_client::Consistency::Linearizable, true)
+            .await
+            .unwrap()
+            .trees;
+        trees
+            .into_iter()
+            .find(|tree| tree.name == name)
+            .unwrap()
+            .entries
     };
     while entries("$etcd.log").await > 12 {
         wait.pause().await.unwrap();
     }
-    assert_eq!(entries("$etcd.marks").await, 1, "of versions 32, 64 and 96, only the last");
+    assert_eq!(
+        entries("$etcd.marks").await,
+        1,
+        "of versions 32, 64 and 96, only the last"
+    );
     assert_eq!(all(&channel, 91).await.unwrap().kvs[0].value, "89");
     assert_eq!(
         all(&channel, 89).await.unwrap_err().message(),
@@ -180,60 +294,133 @@ async fn slow_watchers_and_large_revisions_lose_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);
     let (writer, reader) = (channel(&node.address), channel(&node.address));
-    let (mut slow, mut other) =
-        (watch(&reader, watch_request("k", "l", 0)).await, watch(&writer, watch_request("z", "", 0)).await);
+    let (mut slow, mut other) = (
+        watch(&reader, watch_request("k", "l", 0)).await,
+        watch(&writer, watch_request("z", "", 0)).await,
+    );
     for round in 0..13 {
         let one = |number| {
-            Some(request_op::Request::RequestPut(put_request(&format!("k{round:02}{number:03}"), vec![7; 10_000])))
+            Some(request_op::Request::RequestPut(put_request(
+                &format!("k{round:02}{number:03}"),
+                vec![7; 10_000],
+            )))
         };
-        let success = (0..100).map(|number| RequestOp { request: one(number) }).collect();
-        KvClient::new(writer.clone()).txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+        let success = (0..100)
+            .map(|number| RequestOp {
+                request: one(number),
+            })
+            .collect();
+        KvClient::new(writer.clone())
+            .txn(TxnRequest {
+                success,
+                ..TxnRequest::default()
+            })
+            .await
+            .unwrap();
     }
     let mut live = watch(&channel(&node.address), watch_request("k", "l", 0)).await;
-    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
-    let deleted = KvClient::new(writer.clone()).delete_range(delete).await.unwrap().into_inner();
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
+    let deleted = KvClient::new(writer.clone())
+        .delete_range(delete)
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(
-        (deleted.deleted, deleted.header.unwrap().revision, all(&writer, 0).await.unwrap().count),
+        (
+            deleted.deleted,
+            deleted.header.unwrap().revision,
+            all(&writer, 0).await.unwrap().count
+        ),
         (1300, 15, 0)
     );
     assert_eq!(all(&writer, 14).await.unwrap().kvs.len(), 1300);
     put(&writer, put_request("z", "")).await;
 
-    assert_eq!(next(&mut other).await.events[0].kv.as_ref().unwrap().mod_revision, 16);
+    assert_eq!(
+        next(&mut other).await.events[0]
+            .kv
+            .as_ref()
+            .unwrap()
+            .mod_revision,
+        16
+    );
     assert_eq!(next(&mut live).await.events.len(), 1300);
     let mut revisions = Vec::new();
     while revisions.len() < 2600 {
-        revisions.extend(next(&mut slow).await.events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+        revisions.extend(
+            next(&mut slow)
+                .await
+                .events
+                .into_iter()
+                .map(|event| event.kv.unwrap().mod_revision),
+        );
     }
-    assert!(revisions.into_iter().eq((2..15).flat_map(|revision| [revision; 100]).chain([15; 1300])));
+    assert!(
+        revisions.into_iter().eq((2..15)
+            .flat_map(|revision| [revision; 100])
+            .chain([15; 1300]))
+    );
 }
 
 #[tokio::test]
 async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
     const TTL: Duration = Duration::from_secs(3);
-    let mut cluster =
-        Cluster::start(Plan { flags: vec!["--etcd".to_owned()], ..Plan::new(BINARY, SERVE) }).await.unwrap();
+    let mut cluster = Cluster::start(Plan {
+        flags: vec!["--etcd".to_owned()],
+        ..Plan::new(BINARY, SERVE)
+    })
+    .await
+    .unwrap();
     let leader = cluster.leader().await.unwrap();
     let follower = cluster.nodes()[cluster.others(leader)[0]].channel();
     let mut leases = LeaseClient::new(follower.clone());
-    let id = leases.lease_grant(LeaseGrantRequest { ttl: 3, id: 0 }).await.unwrap().into_inner().id;
+    let id = leases
+        .lease_grant(LeaseGrantRequest { ttl: 3, id: 0 })
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
     let one = |key| RequestOp {
-        request: Some(request_op::Request::RequestPut(PutRequest { lease: id, ..put_request(key, "") })),
+        request: Some(request_op::Request::RequestPut(PutRequest {
+            lease: id,
+            ..put_request(key, "")
+        })),
     };
     KvClient::new(follower.clone())
-        .txn(TxnRequest { success: vec![one("a"), one("b")], ..Default::default() })
+        .txn(TxnRequest {
+            success: vec![one("a"), one("b")],
+            ..Default::default()
+        })
         .await
         .unwrap();
     let mut events = watch(&follower, watch_request("a", "c", 0)).await;
 
     cluster.kill(leader);
     let sent = Instant::now();
-    let mut renewed =
-        leases.lease_keep_alive(futures::stream::iter([LeaseKeepAliveRequest { id }])).await.unwrap().into_inner();
+    let mut renewed = leases
+        .lease_keep_alive(futures::stream::iter([LeaseKeepAliveRequest { id }]))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(next(&mut renewed).await.ttl, 3);
     let ended = next(&mut events).await;
-    assert!(sent.elapsed() >= TTL, "it ended {:?} after its renewal", sent.elapsed());
-    assert_eq!(ended.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect::<Vec<_>>(), [3, 3]);
+    assert!(
+        sent.elapsed() >= TTL,
+        "it ended {:?} after its renewal",
+        sent.elapsed()
+    );
+    assert_eq!(
+        ended
+            .events
+            .iter()
+            .map(|event| event.kv.as_ref().unwrap().mod_revision)
+            .collect::<Vec<_>>(),
+        [3, 3]
+    );
     cluster.restart(leader).unwrap();
     cluster.redundant().await.unwrap();
     cluster.settle().await.unwrap();
@@ -246,15 +433,42 @@ async fn a_write_that_reads_too_much_is_refused() {
     let node = start(&temp, &["--etcd"]);
     let mut kv = KvClient::new(channel(&node.address));
     let one = |number: usize| RequestOp {
-        request: Some(request_op::Request::RequestPut(put_request(&format!("k{number}"), ""))),
+        request: Some(request_op::Request::RequestPut(put_request(
+            &format!("k{number}"),
+            "",
+        ))),
     };
-    kv.txn(TxnRequest { success: (0..100).map(one).collect(), ..TxnRequest::default() }).await.unwrap();
-    let all_exist = Compare { result: 1, key: "k".into(), range_end: "l".into(), ..Compare::default() };
-    let nested = TxnRequest { compare: vec![all_exist; 64], ..TxnRequest::default() };
-    let nested = RequestOp { request: Some(request_op::Request::RequestTxn(nested)) };
-    let txn = |count| TxnRequest { success: vec![nested.clone(); count], ..TxnRequest::default() };
+    kv.txn(TxnRequest {
+        success: (0..100).map(one).collect(),
+        ..TxnRequest::default()
+    })
+    .await
+    .unwrap();
+    let all_exist = Compare {
+        result: 1,
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Compare::default()
+    };
+    let nested = TxnRequest {
+        compare: vec![all_exist; 64],
+        ..TxnRequest::default()
+    };
+    let nested = RequestOp {
+        request: Some(request_op::Request::RequestTxn(nested)),
+    };
+    let txn = |count| TxnRequest {
+        success: vec![nested.clone(); count],
+        ..TxnRequest::default()
+    };
     kv.txn(txn(32)).await.unwrap();
-    assert!(kv.txn(txn(64)).await.unwrap_err().message().contains("250,000 keys"));
+    assert!(
+        kv.txn(txn(64))
+            .await
+            .unwrap_err()
+            .message()
+            .contains("250,000 keys")
+    );
 }
 
 #[tokio::test]
@@ -263,10 +477,26 @@ async fn a_watcher_with_too_long_a_range_is_refused() {
     let node = start(&temp, &["--etcd"]);
     for (end_bytes, reason) in [(2048, ""), (2049, "request is too large")] {
         let (key, range_end) = (vec![1; 2048].into(), vec![2; end_bytes].into());
-        let create = RequestUnion::CreateRequest(WatchCreateRequest { key, range_end, ..Default::default() });
-        let requests = futures::stream::iter([WatchRequest { request_union: Some(create) }]);
-        let response = next(WatchClient::new(channel(&node.address)).watch(requests).await.unwrap().get_mut()).await;
-        assert!(response.canceled != reason.is_empty() && response.cancel_reason.ends_with(reason), "{response:?}");
+        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+            key,
+            range_end,
+            ..Default::default()
+        });
+        let requests = futures::stream::iter([WatchRequest {
+            request_union: Some(create),
+        }]);
+        let response = next(
+            WatchClient::new(channel(&node.address))
+                .watch(requests)
+                .await
+                .unwrap()
+                .get_mut(),
+        )
+        .await;
+        assert!(
+            response.canceled != reason.is_empty() && response.cancel_reason.ends_with(reason),
+            "{response:?}"
+        );
     }
 }
 
@@ -276,14 +506,29 @@ async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_a
     let node = start(&temp, &["--etcd"]);
     let channel = channel(&node.address);
     for id in 1..=3 {
-        LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+        LeaseClient::new(channel.clone())
+            .lease_grant(LeaseGrantRequest { id, ttl: 600 })
+            .await
+            .unwrap();
     }
     let lock = |lease| {
         let mut client = LockClient::new(channel.clone());
-        tokio::spawn(async move { client.lock(LockRequest { name: "m".into(), lease }).await.unwrap().into_inner() })
+        tokio::spawn(async move {
+            client
+                .lock(LockRequest {
+                    name: "m".into(),
+                    lease,
+                })
+                .await
+                .unwrap()
+                .into_inner()
+        })
     };
     let owner = lock(1).await.unwrap();
-    let (mut queue, mut waiting) = (watch(&channel, watch_request("m/", "m0", 0)).await, Vec::new());
+    let (mut queue, mut waiting) = (
+        watch(&channel, watch_request("m/", "m0", 0)).await,
+        Vec::new(),
+    );
     for lease in [2, 2, 3] {
         waiting.push(lock(lease));
         next(&mut queue).await;
@@ -295,8 +540,17 @@ async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_a
     }
     let left = next(&mut queue).await.events.remove(0).kv.unwrap();
     assert_eq!((&left.key[..], left.version), (&b"m/3"[..], 0));
-    LockClient::new(channel.clone()).unlock(UnlockRequest { key: owner.key }).await.unwrap();
+    LockClient::new(channel.clone())
+        .unlock(UnlockRequest { key: owner.key })
+        .await
+        .unwrap();
     assert_eq!(again.await.unwrap().key, "m/2");
-    let held: Vec<_> = all(&channel, 0).await.unwrap().kvs.into_iter().map(|pair| pair.key).collect();
+    let held: Vec<_> = all(&channel, 0)
+        .await
+        .unwrap()
+        .kvs
+        .into_iter()
+        .map(|pair| pair.key)
+        .collect();
     assert_eq!(held, ["m/2"]);
 }

@@ -9,7 +9,18 @@ use crate::common::{BINARY, DONE, Node, Process, run, run_ok, stderr, stdout, wa
 /// Starts a holder whose shell runs `script` and then waits for a child. Returns it with the ids of both processes.
 fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2]) {
     let script = format!("{script}\nsleep 600 & echo $$ $!; while kill -0 $!; do wait; done");
-    let arguments = ["lock", "l", "--ttl", ttl, "--endpoints", &node.address, "--", "sh", "-c", &script];
+    let arguments = [
+        "lock",
+        "l",
+        "--ttl",
+        ttl,
+        "--endpoints",
+        &node.address,
+        "--",
+        "sh",
+        "-c",
+        &script,
+    ];
     let mut command = crate::common::calamus(&arguments);
     command.stdin(std::process::Stdio::null());
     let mut process = Process::spawn(command, log);
@@ -22,7 +33,11 @@ fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2
 
 /// A zombie counts as gone, because some systems never reap an orphaned process.
 fn wait_until_gone(id: u32) {
-    let is_gone = || std::fs::read_to_string(format!("/proc/{id}/stat")).ok().is_none_or(|stat| stat.contains(") Z "));
+    let is_gone = || {
+        std::fs::read_to_string(format!("/proc/{id}/stat"))
+            .ok()
+            .is_none_or(|stat| stat.contains(") Z "))
+    };
     wait_for("the end of a command", || is_gone().then_some(()));
 }
 
@@ -38,20 +53,44 @@ fn lock_passes_on_the_fence_signals_and_the_exit_status() {
         node.address
     );
     let done = lock(&["--", "sh", "-c", &fenced]);
-    assert_eq!(done.status.code(), Some(42), "{}{}", stdout(&done), stderr(&done));
+    assert_eq!(
+        done.status.code(),
+        Some(42),
+        "{}{}",
+        stdout(&done),
+        stderr(&done)
+    );
     assert_eq!(run_ok(&["count", "t", "--endpoints", &node.address]), "0\n");
-    assert_eq!(lock(&["--wait", "0", "--", "/absent"]).status.code(), Some(127));
+    assert_eq!(
+        lock(&["--wait", "0", "--", "/absent"]).status.code(),
+        Some(127)
+    );
 
     let (mut first, [_, child]) = holder(&node, "600", "", &temp.path().join("first.log"));
     for wait in ["0", "0.2"] {
         let refused = lock(&["--wait", wait, "--", "echo", "ran"]);
-        assert_eq!((refused.status.code(), stdout(&refused).as_str()), (Some(4), ""));
+        assert_eq!(
+            (refused.status.code(), stdout(&refused).as_str()),
+            (Some(4), "")
+        );
     }
     let keys = || run_ok(&["count", "locks", "--endpoints", &node.address]);
-    let arguments = ["lock", "l", "--ttl", "600", "--endpoints", &node.address, "--", "true"];
+    let arguments = [
+        "lock",
+        "l",
+        "--ttl",
+        "600",
+        "--endpoints",
+        &node.address,
+        "--",
+        "true",
+    ];
     let mut waiter = Process::start(&arguments, &temp.path().join("waiter.log"));
     wait_for("a queue", || (keys() == "2\n").then_some(()));
-    assert_eq!((waiter.end(Signal::INT).code(), keys().as_str()), (Some(130), "1\n"));
+    assert_eq!(
+        (waiter.end(Signal::INT).code(), keys().as_str()),
+        (Some(130), "1\n")
+    );
     assert_eq!(first.end(Signal::TERM).code(), Some(143));
     wait_until_gone(child);
     assert_eq!(lock(&["--wait", "0", "--", "true"]).status.code(), DONE);
@@ -68,7 +107,18 @@ fn the_command_does_not_outlive_its_lock() {
     ids.into_iter().for_each(wait_until_gone);
 
     let mut killed = Process::start(
-        &["lock", "l", "--ttl", "3", "--endpoints", &node.address, "--", "sh", "-c", "echo $$; exec sleep 600"],
+        &[
+            "lock",
+            "l",
+            "--ttl",
+            "3",
+            "--endpoints",
+            &node.address,
+            "--",
+            "sh",
+            "-c",
+            "echo $$; exec sleep 600",
+        ],
         &log,
     );
     let id = killed.line("a process id", |line| line.parse().ok());

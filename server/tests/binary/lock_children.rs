@@ -7,7 +7,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::common::{DONE, Node, Process, run, run_ok, stderr, wait_for};
 
 /// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of the keeper.
-const DETACH: &str = r#"(setsid sh -c 'trap "" TERM HUP; echo "ids $$ $0"; exec sleep 120' $PPID &)"#;
+const DETACH: &str =
+    r#"(setsid sh -c 'trap "" TERM HUP; echo "ids $$ $0"; exec sleep 120' $PPID &)"#;
 
 struct Bed {
     temp: tempfile::TempDir,
@@ -33,7 +34,12 @@ impl Bed {
     }
 
     fn arguments<'a>(&'a self, flags: &[&'a str], script: &'a str) -> Vec<&'a str> {
-        [&["lock", "l", "--endpoints", &self.node.address], flags, &["--", "sh", "-c", script]].concat()
+        [
+            &["lock", "l", "--endpoints", &self.node.address],
+            flags,
+            &["--", "sh", "-c", script],
+        ]
+        .concat()
     }
 
     fn holder(&self, flags: &[&str], then: &str) -> Holder {
@@ -43,7 +49,11 @@ impl Bed {
             let (worker, keeper) = line.strip_prefix("ids ")?.split_once(' ')?;
             Some((worker.parse().ok()?, Pid::from_raw(keeper.parse().ok()?)?))
         });
-        Holder { process, worker, keeper }
+        Holder {
+            process,
+            worker,
+            keeper,
+        }
     }
 
     /// Joins the queue with a command that fails if the worker of `holder` exists.
@@ -64,7 +74,12 @@ fn the_lock_is_held_until_what_the_command_leaves_behind_is_gone() {
     let mut successor = bed.successor(&holder);
     assert_eq!(holder.process.end(Signal::TERM).code(), Some(143));
     assert_eq!(successor.wait().code(), DONE);
-    assert!(holder.process.read_log().contains(&format!("[{}]", holder.worker)));
+    assert!(
+        holder
+            .process
+            .read_log()
+            .contains(&format!("[{}]", holder.worker))
+    );
 }
 
 #[test]
@@ -83,7 +98,10 @@ fn a_child_gets_one_term_and_the_time_to_finish() {
     holder.signal(Signal::TERM);
     assert_eq!(next_line(&mut holder), "term");
     holder.wait_for_log("the lock is held until they are gone");
-    assert_eq!(run(&bed.arguments(&["--wait", "0"], "true")).status.code(), Some(4));
+    assert_eq!(
+        run(&bed.arguments(&["--wait", "0"], "true")).status.code(),
+        Some(4)
+    );
     std::fs::write(go, "").unwrap();
     assert_eq!(next_line(&mut holder), "finished");
     assert_eq!(holder.wait().code(), Some(143));
@@ -116,9 +134,14 @@ fn children_end_if_the_keeper_is_killed() {
 #[test]
 fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
     let bed = Bed::new();
-    let mut holder = bed.holder(&["--ttl", "5"], r#"echo "$CALAMUS_LOCK_KEY" >&2; exec sleep 120"#);
+    let mut holder = bed.holder(
+        &["--ttl", "5"],
+        r#"echo "$CALAMUS_LOCK_KEY" >&2; exec sleep 120"#,
+    );
     let mut successor = bed.successor(&holder);
-    let key = wait_for("the key", || holder.process.read_log().lines().next().map(str::to_owned));
+    let key = wait_for("the key", || {
+        holder.process.read_log().lines().next().map(str::to_owned)
+    });
     successor.wait_for_log("waiting for the lock");
     holder.process.signal(Signal::STOP);
     run_ok(&["del", "locks", &key, "--endpoints", &bed.node.address]);
@@ -134,23 +157,40 @@ fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs()
     assert_eq!(run(&show).status.code(), Some(4));
 
     let script = format!("{DETACH}; exec sleep 120");
-    let arguments = [&elect[..], &["--value", "first", "--ttl", "5", "--", "sh", "-c", &script]].concat();
+    let arguments = [
+        &elect[..],
+        &["--value", "first", "--ttl", "5", "--", "sh", "-c", &script],
+    ]
+    .concat();
     let mut first = Process::start(&arguments, &bed.log("first.log"));
-    let worker: u32 = first.line("process ids", |line| line.strip_prefix("ids ")?.split_once(' ')?.0.parse().ok());
+    let worker: u32 = first.line("process ids", |line| {
+        line.strip_prefix("ids ")?.split_once(' ')?.0.parse().ok()
+    });
     assert_eq!(run_ok(&show), "first\n");
 
     let script = format!("kill -0 {worker} || echo alone; echo started; exec sleep 120");
-    let arguments = [&elect[..], &["--value", "second", "--", "sh", "-c", &script]].concat();
+    let arguments = [
+        &elect[..],
+        &["--value", "second", "--", "sh", "-c", &script],
+    ]
+    .concat();
     let mut second = Process::start(&arguments, &bed.log("second.log"));
     second.wait_for_log(&format!("held by process {} on ", first.id()));
     assert_eq!(run_ok(&show), "first\n");
     first.signal(Signal::KILL);
-    assert_eq!(second.line("any text", |line| Some(line.to_owned())), "alone");
+    assert_eq!(
+        second.line("any text", |line| Some(line.to_owned())),
+        "alone"
+    );
     assert_eq!(run_ok(&show), "second\n");
 
     assert_eq!(second.end(Signal::TERM).code(), Some(143));
     assert_eq!(run(&show).status.code(), Some(4));
-    assert_eq!(run(&elect).status.code(), Some(2), "it needs a value and a command, or --show");
+    assert_eq!(
+        run(&elect).status.code(),
+        Some(2),
+        "it needs a value and a command, or --show"
+    );
 }
 
 #[test]
@@ -163,7 +203,10 @@ fn a_waiter_is_told_who_holds_the_lock() {
     for wait in ["0", "0.2"] {
         let said = stderr(&run(&bed.arguments(&["--wait", wait], "true")));
         let (_, last_words) = said.split_once("was not taken").unwrap();
-        assert!(last_words.contains(&who) && last_words.contains("1 more"), "{said}");
+        assert!(
+            last_words.contains(&who) && last_words.contains("1 more"),
+            "{said}"
+        );
     }
     assert_eq!(waiter.end(Signal::INT).code(), Some(130));
     assert_eq!(waiter.read_log().matches(&who).count(), 2);

@@ -21,7 +21,14 @@ fn has(node: &Node, key: &str) {
 /// Returns an unwritable log destination, and the pipe reader that must stay open, if any.
 fn bad_log(kind: &str) -> (Stdio, Option<PipeReader>) {
     if kind == "full" {
-        return (File::options().write(true).open("/dev/full").unwrap().into(), None);
+        return (
+            File::options()
+                .write(true)
+                .open("/dev/full")
+                .unwrap()
+                .into(),
+            None,
+        );
     }
     let (reader, writer) = std::io::pipe().unwrap();
     // The trace log quickly fills an unread pipe.
@@ -35,8 +42,12 @@ fn a_node_survives_an_unwritable_log_and_irrelevant_signals() {
         let dir = temp.path().join(kind);
         let (log, reader) = bad_log(kind);
         let command = serve_command(&dir, &[&NEW[..], &["--log", "trace"]].concat());
-        let mut node =
-            Node::listening(Process::spawn_with_stderr(command, log, &dir.with_extension("log"))).when_ready();
+        let mut node = Node::listening(Process::spawn_with_stderr(
+            command,
+            log,
+            &dir.with_extension("log"),
+        ))
+        .when_ready();
         node.put("a", "v");
         for signal in [Signal::HUP, Signal::USR2, Signal::XFSZ] {
             node.process.signal(signal);
@@ -57,7 +68,9 @@ fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -n 256; exec \"$0\" \"$@\"", BINARY]).args(serve_command(&dir, &NEW).get_args());
+    command
+        .args(["-c", "ulimit -n 256; exec \"$0\" \"$@\"", BINARY])
+        .args(serve_command(&dir, &NEW).get_args());
     let node = Node::listening(Process::spawn(command, &dir.with_extension("log"))).when_ready();
     let mut idle = Vec::new();
     for count in [1, 300] {
@@ -70,10 +83,15 @@ fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
     for newest in idle.iter_mut().rev().take(20) {
         newest.set_nonblocking(true).unwrap();
         let read = std::io::copy(newest, &mut std::io::sink()).map_err(|error| error.kind());
-        assert_eq!(read, Err(std::io::ErrorKind::WouldBlock), "a new connection was closed in place of an old one");
+        assert_eq!(
+            read,
+            Err(std::io::ErrorKind::WouldBlock),
+            "a new connection was closed in place of an old one"
+        );
     }
-    let said =
-        wait_for("the warning", || Some(node.process.read_log()).filter(|log| log.contains("too many connections")));
+    let said = wait_for("the warning", || {
+        Some(node.process.read_log()).filter(|log| log.contains("too many connections"))
+    });
     assert_eq!(said.matches("too many connections").count(), 1, "{said}");
     assert!(said.contains("may open few files"), "{said}");
 }
@@ -88,14 +106,28 @@ fn a_node_restarts_itself_when_its_disk_recovers() {
 
     std::fs::write(&control, "fail_syncs\n").unwrap();
     wait_for("the consensus stops", || {
-        let arguments = ["put", "t", "during", "v", "--timeout", "1", "--endpoints", &node.address];
+        let arguments = [
+            "put",
+            "t",
+            "during",
+            "v",
+            "--timeout",
+            "1",
+            "--endpoints",
+            &node.address,
+        ];
         let _ = run(&arguments);
-        node.process.read_log().contains("the consensus has stopped").then_some(())
+        node.process
+            .read_log()
+            .contains("the consensus has stopped")
+            .then_some(())
     });
     node.process.wait_for_log("cannot start again yet");
     std::fs::write(&control, "").unwrap();
     // The node keeps its address, although it was started with port 0.
-    let address = node.process.line("a start", |line| line.split_once(" listens on ").map(|(_, at)| at.to_owned()));
+    let address = node.process.line("a start", |line| {
+        line.split_once(" listens on ").map(|(_, at)| at.to_owned())
+    });
     assert_eq!(address, node.address);
     node.ready();
     assert_eq!(pid(&dir), before, "a supervisor must see the same process");
@@ -109,7 +141,15 @@ fn a_node_restarts_itself_when_its_disk_recovers() {
 #[cfg(target_os = "linux")]
 fn a_node_warns_about_a_file_system_that_is_not_durable() {
     let temp = tempfile::tempdir_in("/dev/shm").unwrap();
-    let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--reserve-mib", "1"];
+    let flags = [
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+        "--bootstrap",
+        "--reserve-mib",
+        "1",
+    ];
     let node = Node::spawn(&temp.path().join("n1"), &flags);
     node.process.wait_for_log("is on tmpfs");
 }
@@ -117,9 +157,13 @@ fn a_node_warns_about_a_file_system_that_is_not_durable() {
 #[test]
 fn an_empty_environment_variable_counts_as_unset() {
     let temp = tempfile::tempdir().unwrap();
-    let empty = ["CALAMUS_ADVERTISE", "CALAMUS_WORKERS", "CALAMUS_CONFIG"].map(|name| (name, String::new()));
-    let mut node =
-        Node::spawn_with(&temp.path().join("n1"), &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"], &empty);
+    let empty = ["CALAMUS_ADVERTISE", "CALAMUS_WORKERS", "CALAMUS_CONFIG"]
+        .map(|name| (name, String::new()));
+    let mut node = Node::spawn_with(
+        &temp.path().join("n1"),
+        &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"],
+        &empty,
+    );
     node.ready();
     node.put("k", "v");
 }
@@ -132,11 +176,40 @@ fn a_leader_that_can_accept_no_connection_hands_over() {
     let leader = Node::bootstrap(&temp.path().join("n1"), "n1");
     let join = |name| Node::join(&temp.path().join(name), name, &leader.address);
     let others = ["n2", "n3"].map(join);
-    assert!(run(&["cluster", "wait", "--voters", "3", "--endpoints", &leader.address]).status.success());
-    prlimit(Pid::from_raw(leader.process.id() as i32), Resource::Nofile, Rlimit { current: Some(8), maximum: Some(8) })
-        .unwrap();
-    let write = ["put", "t", "k", "v", "--timeout", "3", "--endpoints", &others[0].address];
-    wait_for("a write by the others", || run(&write).status.success().then_some(()));
+    assert!(
+        run(&[
+            "cluster",
+            "wait",
+            "--voters",
+            "3",
+            "--endpoints",
+            &leader.address
+        ])
+        .status
+        .success()
+    );
+    prlimit(
+        Pid::from_raw(leader.process.id() as i32),
+        Resource::Nofile,
+        Rlimit {
+            current: Some(8),
+            maximum: Some(8),
+        },
+    )
+    .unwrap();
+    let write = [
+        "put",
+        "t",
+        "k",
+        "v",
+        "--timeout",
+        "3",
+        "--endpoints",
+        &others[0].address,
+    ];
+    wait_for("a write by the others", || {
+        run(&write).status.success().then_some(())
+    });
 }
 
 #[test]
@@ -146,9 +219,20 @@ fn a_node_whose_disk_hangs_does_not_count_as_working() {
     let node = node_on_a_controlled_disk(&dir, &control);
     std::fs::write(&control, "hang_syncs\n").unwrap();
     let said = wait_for("the status reports the hung disk", || {
-        let _ = run(&["put", "t", "k", "v", "--timeout", "0.5", "--endpoints", &node.address]);
+        let _ = run(&[
+            "put",
+            "t",
+            "k",
+            "v",
+            "--timeout",
+            "0.5",
+            "--endpoints",
+            &node.address,
+        ]);
         let status = run(&["cluster", "status", "--endpoints", &node.address]);
-        String::from_utf8(status.stdout).ok().filter(|said| said.contains("waits for its disk"))
+        String::from_utf8(status.stdout)
+            .ok()
+            .filter(|said| said.contains("waits for its disk"))
     });
     assert!(said.contains("and 0 work"), "{said}");
 }

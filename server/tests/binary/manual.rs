@@ -12,7 +12,9 @@ use serde_json::Value;
 use crate::common::{BINARY, Process, run, wait_for};
 
 fn project() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the server's folder is in the project's")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the server's folder is in the project's")
 }
 
 /// The README and the manual, by path.
@@ -30,7 +32,10 @@ fn pages() -> Vec<(PathBuf, String)> {
         }
     }
     paths.sort();
-    paths.into_iter().map(|path| (path.clone(), std::fs::read_to_string(path).expect("text"))).collect()
+    paths
+        .into_iter()
+        .map(|path| (path.clone(), std::fs::read_to_string(path).expect("text")))
+        .collect()
 }
 
 /// The fenced code blocks of a page, each with its language tag.
@@ -39,7 +44,13 @@ fn blocks(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
         if let Some(tag) = line.trim_start().strip_prefix("```") {
-            found.push((tag, lines.by_ref().take_while(|line| !line.trim_start().starts_with("```")).collect()));
+            found.push((
+                tag,
+                lines
+                    .by_ref()
+                    .take_while(|line| !line.trim_start().starts_with("```"))
+                    .collect(),
+            ));
         }
     }
     found
@@ -48,7 +59,10 @@ fn blocks(text: &str) -> Vec<(&str, Vec<&str>)> {
 /// Splits a command into words, stopping at a comment or a shell operator.
 fn words(line: &str) -> Vec<&str> {
     let ends = |word: &&str| !word.starts_with(['#', '|', '&', ';', '<', '>']);
-    line.split_whitespace().take_while(ends).map(|word| word.trim_matches(['`', '"', '\''])).collect()
+    line.split_whitespace()
+        .take_while(ends)
+        .map(|word| word.trim_matches(['`', '"', '\'']))
+        .collect()
 }
 
 /// Caches the `--help` output of each command.
@@ -59,9 +73,15 @@ impl Help {
     fn of(&mut self, command: &[&str]) -> Option<&str> {
         let ask = || {
             let output = run(&[command, &["--help"]].concat());
-            output.status.success().then(|| String::from_utf8(output.stdout).expect("text"))
+            output
+                .status
+                .success()
+                .then(|| String::from_utf8(output.stdout).expect("text"))
         };
-        self.0.entry(command.join(" ")).or_insert_with(ask).as_deref()
+        self.0
+            .entry(command.join(" "))
+            .or_insert_with(ask)
+            .as_deref()
     }
 
     /// Describes the first unknown command or flag in `words`, if any.
@@ -72,13 +92,23 @@ impl Help {
         };
         if help.contains("\nCommands:") {
             let second = words.get(1)?;
-            let Some(found) = self.of(&[name, second]) else { return Some(format!("{name} has no {second}")) };
+            let Some(found) = self.of(&[name, second]) else {
+                return Some(format!("{name} has no {second}"));
+            };
             help = found.to_owned();
         }
-        let flags = words.iter().filter(|word| word.starts_with("--") && word.len() > 2);
+        let flags = words
+            .iter()
+            .filter(|word| word.starts_with("--") && word.len() > 2);
         let flags = flags.map(|flag| flag.split('=').next().expect("not empty"));
-        let known = |flag: &str| help.split([' ', ',', '\n', '=', '[']).any(|word| word == flag);
-        flags.into_iter().find(|flag| !known(flag)).map(|flag| format!("{name} has no {flag}"))
+        let known = |flag: &str| {
+            help.split([' ', ',', '\n', '=', '['])
+                .any(|word| word == flag)
+        };
+        flags
+            .into_iter()
+            .find(|flag| !known(flag))
+            .map(|flag| format!("{name} has no {flag}"))
     }
 }
 
@@ -90,10 +120,13 @@ fn every_command_and_flag_in_the_manual_exists() {
             let joined = lines.join("\n").replace("\\\n", " ");
             for line in joined.lines() {
                 let line = line.trim_start().trim_start_matches("$ ");
-                let Some(rest) = line.strip_prefix("calamus ") else { continue };
+                let Some(rest) = line.strip_prefix("calamus ") else {
+                    continue;
+                };
                 looked_up += 1;
                 if let Some(missing) = help.missing(&words(rest)) {
-                    writeln!(wrong, "{}: {line}: {missing}", path.display()).expect("writing to a String cannot fail");
+                    writeln!(wrong, "{}: {line}: {missing}", path.display())
+                        .expect("writing to a String cannot fail");
                 }
             }
         }
@@ -118,15 +151,32 @@ impl Sandbox {
         symlink(BINARY, bin.join("calamus")).unwrap();
         symlink(project().join("tests/data"), folder.join("tests/data")).unwrap();
         let dir = folder.join("calamus-dev");
-        let arguments =
-            ["dev", "--dir", dir.to_str().expect("temporary paths are UTF-8"), "--first-port", "0", "--json"];
+        let arguments = [
+            "dev",
+            "--dir",
+            dir.to_str().expect("temporary paths are UTF-8"),
+            "--first-port",
+            "0",
+            "--json",
+        ];
         let mut dev = Process::start(&arguments, &temp.join("dev.log"));
         let started = dev.line("all nodes up", |line| {
-            serde_json::from_str::<Value>(line).ok().filter(|event| event["event"] == "started")
+            serde_json::from_str::<Value>(line)
+                .ok()
+                .filter(|event| event["event"] == "started")
         });
         let endpoints = started["endpoints"].as_str().expect("text").to_owned();
-        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-        Sandbox { dev, folder, path, endpoints }
+        let path = format!(
+            "{}:{}",
+            bin.display(),
+            std::env::var("PATH").unwrap_or_default()
+        );
+        Sandbox {
+            dev,
+            folder,
+            path,
+            endpoints,
+        }
     }
 
     /// Runs a command line in bash, with stderr redirected to stdout.
@@ -145,7 +195,11 @@ impl Sandbox {
     fn works(&self, typed: &str) -> String {
         let output = self.type_in(typed);
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{typed}\nends with {}:\n{said}", output.status);
+        assert!(
+            output.status.success(),
+            "{typed}\nends with {}:\n{said}",
+            output.status
+        );
         said
     }
 }
@@ -164,7 +218,11 @@ fn examples(lines: &[&str]) -> Vec<(String, String)> {
             typed += &format!("\n{}", lines.next().expect("a continuation line"));
         }
         if let Some((_, end)) = typed.clone().split_once("<<") {
-            let end = end.split_whitespace().next().expect("a word").trim_matches('\'');
+            let end = end
+                .split_whitespace()
+                .next()
+                .expect("a word")
+                .trim_matches('\'');
             for line in lines.by_ref() {
                 typed += &format!("\n{line}");
                 if *line == end {
@@ -179,7 +237,9 @@ fn examples(lines: &[&str]) -> Vec<(String, String)> {
 
 /// Strips the parts of an output that vary between runs: numbers and padding.
 fn shape(text: &str) -> String {
-    text.chars().filter(|char| !char.is_ascii_digit() && !char.is_whitespace() && *char != '.').collect()
+    text.chars()
+        .filter(|char| !char.is_ascii_digit() && !char.is_whitespace() && *char != '.')
+        .collect()
 }
 
 #[test]
@@ -187,11 +247,18 @@ fn the_manual_examples_run_and_print_the_documented_output() {
     let (temp, mut ran) = (tempfile::tempdir().unwrap(), 0);
     let place = Sandbox::new(temp.path());
     for (path, text) in pages() {
-        for (_, lines) in blocks(&text).into_iter().filter(|(tag, _)| *tag == "console") {
+        for (_, lines) in blocks(&text)
+            .into_iter()
+            .filter(|(tag, _)| *tag == "console")
+        {
             for (typed, shown) in examples(&lines) {
                 let said = place.works(&typed);
                 let same = shown.is_empty() || shape(&said) == shape(&shown);
-                assert!(same, "{}:\n{typed}\nshows\n{said}\nand not\n{shown}", path.display());
+                assert!(
+                    same,
+                    "{}:\n{typed}\nshows\n{said}\nand not\n{shown}",
+                    path.display()
+                );
                 ran += 1;
             }
         }
@@ -207,11 +274,20 @@ fn the_readme_quick_start_works_as_written() {
     let readme = std::fs::read_to_string(project().join("README.md")).unwrap();
     let start = readme.split_once("\n## Start\n").expect("the section").1;
     let start = start.split_once("\n## ").expect("the next section").0;
-    let third = place.endpoints.split(',').nth(2).expect("three nodes").to_owned();
+    let third = place
+        .endpoints
+        .split(',')
+        .nth(2)
+        .expect("three nodes")
+        .to_owned();
     let (mut served, mut ended, mut ran) = (None, false, Vec::new());
     for line in blocks(start).into_iter().flat_map(|(_, lines)| lines) {
         let typed = line.split(" #").next().expect("not empty").trim();
-        if typed.is_empty() || ["cargo ", "alias ", "calamus drill "].iter().any(|other| typed.starts_with(other)) {
+        if typed.is_empty()
+            || ["cargo ", "alias ", "calamus drill "]
+                .iter()
+                .any(|other| typed.starts_with(other))
+        {
             continue;
         }
         if let Some(dir) = typed.strip_prefix("calamus serve --dir ") {
@@ -222,7 +298,15 @@ fn the_readme_quick_start_works_as_written() {
         } else {
             if typed.starts_with("cmp ") {
                 // The README stops `dev` with Ctrl-C here. The manually started node is stopped separately.
-                let wait = ["cluster", "wait", "--ready", "--caught-up", "n1", "--endpoints", &place.endpoints];
+                let wait = [
+                    "cluster",
+                    "wait",
+                    "--ready",
+                    "--caught-up",
+                    "n1",
+                    "--endpoints",
+                    &place.endpoints,
+                ];
                 assert!(run(&wait).status.success());
                 place.dev.end(Signal::INT);
                 if let Some(mut node) = served.take() {
@@ -231,15 +315,29 @@ fn the_readme_quick_start_works_as_written() {
                 ended = true;
             }
             let said = place.works(&typed.replace("127.0.0.1:7003", &third));
-            assert!(!typed.starts_with("calamus get greetings") || said.trim_end() == "good morning", "{said}");
-            assert!(!typed.starts_with("cmp ") || said.trim_end() == "equal", "{said}");
+            assert!(
+                !typed.starts_with("calamus get greetings") || said.trim_end() == "good morning",
+                "{said}"
+            );
+            assert!(
+                !typed.starts_with("cmp ") || said.trim_end() == "equal",
+                "{said}"
+            );
         }
         if typed.starts_with("kill -9") {
             wait_for("a leader after the kill", || {
-                run(&["cluster", "wait", "--leader", "--for", "0", "--endpoints", &place.endpoints])
-                    .status
-                    .success()
-                    .then_some(())
+                run(&[
+                    "cluster",
+                    "wait",
+                    "--leader",
+                    "--for",
+                    "0",
+                    "--endpoints",
+                    &place.endpoints,
+                ])
+                .status
+                .success()
+                .then_some(())
             });
         }
         ran.push(typed);

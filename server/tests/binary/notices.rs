@@ -10,11 +10,19 @@ fn waiting_commands_report_the_reason() {
     let first = Node::bootstrap(&temp.path().join("n1"), "n1");
     let mut second = Node::join(&temp.path().join("n2"), "n2", &first.address);
     let start = |line: &[&str]| {
-        Process::start(&[line, &["--endpoints", &first.address]].concat(), &temp.path().join(line.concat()))
+        Process::start(
+            &[line, &["--endpoints", &first.address]].concat(),
+            &temp.path().join(line.concat()),
+        )
     };
-    assert!(start(&["cluster", "wait", "--voters", "2"]).wait().success());
+    assert!(
+        start(&["cluster", "wait", "--voters", "2"])
+            .wait()
+            .success()
+    );
     assert!(start(&["put", "t", "k", "v"]).wait().success());
-    start(&["get", "t", "k", "--local", "--at-least-txn", "999"]).wait_for_log("txn 999 is not there yet");
+    start(&["get", "t", "k", "--local", "--at-least-txn", "999"])
+        .wait_for_log("txn 999 is not there yet");
     let mut watch = start(&["watch", "t", "--from-oldest"]);
     watch.line("a change", |_| Some(()));
     second.process.end(Signal::KILL);
@@ -34,19 +42,45 @@ fn endpoints_of_two_clusters_are_refused() {
         Some(run(&["trees", "--endpoints", &both])).filter(|output| !output.status.success())
     });
     let said = stderr(&refused);
-    assert!(said.contains("more than one cluster") && said.contains(&nodes[1].address), "{said}");
+    assert!(
+        said.contains("more than one cluster") && said.contains(&nodes[1].address),
+        "{said}"
+    );
 }
 
 #[test]
 fn interrupted_and_resumed_loads_both_report_duplicate_keys() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let [file, position] = ["in", "position"].map(|name| temp.path().join(name).display().to_string());
-    for (last, named) in [("NaN", "7 (line 2 after line 1)"), ("7", "7 (line 3 after line 2)")] {
-        std::fs::write(&file, ["7", "7", last].map(|id| format!("{{\"id\":{id}}}\n")).concat()).unwrap();
-        let flags =
-            ["--tree", "t", "--key", "id", "--batch", "1", "--position", &position, "--endpoints", &node.address];
+    let [file, position] =
+        ["in", "position"].map(|name| temp.path().join(name).display().to_string());
+    for (last, named) in [
+        ("NaN", "7 (line 2 after line 1)"),
+        ("7", "7 (line 3 after line 2)"),
+    ] {
+        std::fs::write(
+            &file,
+            ["7", "7", last]
+                .map(|id| format!("{{\"id\":{id}}}\n"))
+                .concat(),
+        )
+        .unwrap();
+        let flags = [
+            "--tree",
+            "t",
+            "--key",
+            "id",
+            "--batch",
+            "1",
+            "--position",
+            &position,
+            "--endpoints",
+            &node.address,
+        ];
         let said = String::from_utf8(run(&[&["load", &file], &flags[..]].concat()).stdout).unwrap();
-        assert!(said.contains(&format!(" 1 replaced an earlier one: {named}")), "{said}");
+        assert!(
+            said.contains(&format!(" 1 replaced an earlier one: {named}")),
+            "{said}"
+        );
     }
 }

@@ -23,13 +23,30 @@ fn channel(node: &Node) -> Channel {
 
 /// Returns the revision.
 async fn put(node: &Node, key: &str) -> i64 {
-    KvClient::new(channel(node)).put(put_request(key, "")).await.unwrap().into_inner().header.unwrap().revision
+    KvClient::new(channel(node))
+        .put(put_request(key, ""))
+        .await
+        .unwrap()
+        .into_inner()
+        .header
+        .unwrap()
+        .revision
 }
 
 /// Returns the revision.
 async fn delete(node: &Node, key: &'static str) -> i64 {
-    let delete = DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
-    KvClient::new(channel(node)).delete_range(delete).await.unwrap().into_inner().header.unwrap().revision
+    let delete = DeleteRangeRequest {
+        key: key.into(),
+        ..DeleteRangeRequest::default()
+    };
+    KvClient::new(channel(node))
+        .delete_range(delete)
+        .await
+        .unwrap()
+        .into_inner()
+        .header
+        .unwrap()
+        .revision
 }
 
 /// What clients have seen so far.
@@ -43,19 +60,33 @@ struct Seen {
 impl Seen {
     /// Takes numbers of each kind, and checks that they are new.
     async fn take_more(&mut self, node: &Node) {
-        let client = Client::connect([&node.address], Options::default()).await.unwrap();
+        let client = Client::connect([&node.address], Options::default())
+            .await
+            .unwrap();
         for _ in 0..3 {
             let revision = put(node, "k").await;
-            assert!(revision > self.revision, "revision {revision} after {}", self.revision);
+            assert!(
+                revision > self.revision,
+                "revision {revision} after {}",
+                self.revision
+            );
             self.revision = revision;
 
             let lock = client.tree("locks").lock("l", LIMIT).await.unwrap();
-            assert!(lock.fence() > self.fence, "fence {} after {}", lock.fence(), self.fence);
+            assert!(
+                lock.fence() > self.fence,
+                "fence {} after {}",
+                lock.fence(),
+                self.fence
+            );
             self.fence = lock.fence();
             assert!(self.ids.insert(lock.lease().id()));
             lock.release().await.unwrap();
 
-            let session = OwnKvClient::new(channel(node)).open_session(OpenSessionRequest::default()).await.unwrap();
+            let session = OwnKvClient::new(channel(node))
+                .open_session(OpenSessionRequest::default())
+                .await
+                .unwrap();
             assert!(self.ids.insert(session.into_inner().session_id));
         }
     }
@@ -63,13 +94,31 @@ impl Seen {
 
 /// Returns the id of the backup.
 fn back_up(node: &Node) -> String {
-    let made = run_json(&["backup", "full", "--target", "near", "--node", &node.address]).unwrap();
+    let made = run_json(&[
+        "backup",
+        "full",
+        "--target",
+        "near",
+        "--node",
+        &node.address,
+    ])
+    .unwrap();
     made["backup"]["id"].as_str().unwrap().to_owned()
 }
 
 fn restore(bed: &BackupBed, backup: &str, name: &str) -> Node {
     let dir = bed.dir(name);
-    run_ok(&["restore", "--from", &bed.place, "--backup", backup, "--to", text(&dir), "--name", name]);
+    run_ok(&[
+        "restore",
+        "--from",
+        &bed.place,
+        "--backup",
+        backup,
+        "--to",
+        text(&dir),
+        "--name",
+        name,
+    ]);
     Node::start(&dir, &["--etcd"])
 }
 
@@ -89,7 +138,12 @@ async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
     seen.take_more(&old).await;
     drop(old);
 
-    for (name, backup) in [("a", &before_etcd), ("b", &newer), ("c", &newer), ("d", &before_etcd)] {
+    for (name, backup) in [
+        ("a", &before_etcd),
+        ("b", &newer),
+        ("c", &newer),
+        ("d", &before_etcd),
+    ] {
         let mut node = restore(&bed, backup, name);
         seen.take_more(&node).await;
         node.process.stop(Signal::TERM);
@@ -99,7 +153,14 @@ async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
     let dir = bed.dir("a");
     let report = run_json(&["cluster", "recover", "--dir", text(&dir)]).unwrap();
     let cluster_id = report["cluster_id"].as_str().unwrap();
-    run_ok(&["cluster", "recover", "--dir", text(&dir), "--i-accept-loss", cluster_id]);
+    run_ok(&[
+        "cluster",
+        "recover",
+        "--dir",
+        text(&dir),
+        "--i-accept-loss",
+        cluster_id,
+    ]);
     seen.take_more(&Node::start(&dir, &["--etcd"])).await;
 }
 
@@ -137,16 +198,43 @@ async fn an_import_after_a_trial_continues_above_it() {
         for _ in 0..trial_puts {
             put(&node, "trial").await;
         }
-        let import = ["etcd", "import", text(&file), "--keep-revision", "--endpoints", &node.address];
-        assert!(stderr(&run(&import)).contains("etcdctl del"), "a key is never dropped");
+        let import = [
+            "etcd",
+            "import",
+            text(&file),
+            "--keep-revision",
+            "--endpoints",
+            &node.address,
+        ];
+        assert!(
+            stderr(&run(&import)).contains("etcdctl del"),
+            "a key is never dropped"
+        );
         let handed_out = delete(&node, "trial").await;
 
         let said = run_ok(&import);
-        assert_eq!(said.contains("watchers can resume"), keeps_revision, "{said}");
-        let read = |revision| RangeRequest { key: "real".into(), revision, ..RangeRequest::default() };
+        assert_eq!(
+            said.contains("watchers can resume"),
+            keeps_revision,
+            "{said}"
+        );
+        let read = |revision| RangeRequest {
+            key: "real".into(),
+            revision,
+            ..RangeRequest::default()
+        };
         let mut kv = KvClient::new(channel(&node));
-        assert_eq!(kv.range(read(0)).await.unwrap().into_inner().kvs[0].mod_revision, exported);
-        assert!(kv.range(read(handed_out)).await.unwrap_err().message().contains("compacted"));
+        assert_eq!(
+            kv.range(read(0)).await.unwrap().into_inner().kvs[0].mod_revision,
+            exported
+        );
+        assert!(
+            kv.range(read(handed_out))
+                .await
+                .unwrap_err()
+                .message()
+                .contains("compacted")
+        );
         let next = put(&node, "new").await;
         assert!(next > handed_out);
         assert_eq!(next == exported + 1, keeps_revision);

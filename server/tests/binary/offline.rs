@@ -34,8 +34,17 @@ fn create_database(dir: &Path) -> Database {
 fn run_read_only(dir: &Path, arguments: &[&str], code: i32) -> String {
     let before = content(dir);
     let output = run(&[&[arguments[0], text(dir)], &arguments[1..]].concat());
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}{}", stdout(&output), stderr(&output));
-    assert!(content(dir) == before, "{arguments:?} changed the directory");
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "{arguments:?}: {}{}",
+        stdout(&output),
+        stderr(&output)
+    );
+    assert!(
+        content(dir) == before,
+        "{arguments:?} changed the directory"
+    );
     stdout(&output)
 }
 
@@ -51,25 +60,55 @@ fn check_lists_every_problem_and_changes_nothing() {
     let dir = temp.path().join("db");
     let database = create_database(&dir);
     let output = run(&["check", text(&dir)]);
-    assert_eq!(output.status.code(), Some(1), "it is open: {}", stdout(&output));
-    assert!(stderr(&output).contains("in use") && stderr(&output).contains("next:"), "{}", stderr(&output));
+    assert_eq!(
+        output.status.code(),
+        Some(1),
+        "it is open: {}",
+        stdout(&output)
+    );
+    assert!(
+        stderr(&output).contains("in use") && stderr(&output).contains("next:"),
+        "{}",
+        stderr(&output)
+    );
     drop(database);
     assert!(run_read_only(&dir, &["check"], 0).ends_with("clean\n"));
-    let sound: Value = serde_json::from_str(&run_read_only(&dir, &["check", "--json"], 0)).expect("JSON");
-    assert_eq!((&sound["clean"], &sound["frames"], &sound["state"]["trees"]), (&true.into(), &6.into(), &2.into()));
+    let sound: Value =
+        serde_json::from_str(&run_read_only(&dir, &["check", "--json"], 0)).expect("JSON");
+    assert_eq!(
+        (&sound["clean"], &sound["frames"], &sound["state"]["trees"]),
+        (&true.into(), &6.into(), &2.into())
+    );
 
     flip(&dir.join("g1/data"), 8192 * 3 + 100);
     flip(&dir.join("vote"), 30);
-    flip(&dir.join("g1/journal/00000000000000000001.seg"), 4096 + 64 + 300);
-    let found: Value = serde_json::from_str(&run_read_only(&dir, &["check", "--json"], 4)).expect("JSON");
+    flip(
+        &dir.join("g1/journal/00000000000000000001.seg"),
+        4096 + 64 + 300,
+    );
+    let found: Value =
+        serde_json::from_str(&run_read_only(&dir, &["check", "--json"], 4)).expect("JSON");
     let findings = found["findings"].as_array().expect("a list");
     for (kind, file) in [("page", "data"), ("one_slot", "vote"), ("journal", ".seg")] {
-        let of = |finding: &&Value| finding["kind"] == kind && finding["file"].as_str().expect("text").ends_with(file);
-        let finding = findings.iter().find(of).unwrap_or_else(|| panic!("no {kind} of {file}: {found}"));
-        assert!(["what", "consequence", "next"].iter().all(|part| finding[part].is_string()), "{finding}");
+        let of = |finding: &&Value| {
+            finding["kind"] == kind && finding["file"].as_str().expect("text").ends_with(file)
+        };
+        let finding = findings
+            .iter()
+            .find(of)
+            .unwrap_or_else(|| panic!("no {kind} of {file}: {found}"));
+        assert!(
+            ["what", "consequence", "next"]
+                .iter()
+                .all(|part| finding[part].is_string()),
+            "{finding}"
+        );
     }
     let words = run_read_only(&dir, &["check"], 4);
-    assert!(words.contains("(page 3)") && words.contains("next: ") && words.ends_with("NOT clean\n"), "{words}");
+    assert!(
+        words.contains("(page 3)") && words.contains("next: ") && words.ends_with("NOT clean\n"),
+        "{words}"
+    );
 }
 
 #[test]
@@ -78,36 +117,80 @@ fn a_journal_is_shown_as_segments_as_frames_and_as_operations() {
     let dir = temp.path().join("db");
     drop(create_database(&dir));
     let overview = run_read_only(&dir, &["journal"], 0);
-    assert!(overview.contains("frames: 6, the last is 1.5") && overview.contains("attested to the end"), "{overview}");
-    let document: Value = serde_json::from_str(&run_read_only(&dir, &["journal", "--json"], 0)).expect("JSON");
-    assert_eq!((&document["frames"], &document["end"]), (&6.into(), &document["attested"]));
+    assert!(
+        overview.contains("frames: 6, the last is 1.5") && overview.contains("attested to the end"),
+        "{overview}"
+    );
+    let document: Value =
+        serde_json::from_str(&run_read_only(&dir, &["journal", "--json"], 0)).expect("JSON");
+    assert_eq!(
+        (&document["frames"], &document["end"]),
+        (&6.into(), &document["attested"])
+    );
     assert_eq!(document["segments"][0]["last"]["index"], 5);
 
     assert_eq!(
-        run_read_only(&dir, &["journal", "--frames"], 0).lines().count(),
+        run_read_only(&dir, &["journal", "--frames"], 0)
+            .lines()
+            .count(),
         2 + 6,
         "a path, a head and the frames"
     );
     let frames = run_read_only(&dir, &["journal", "--frames", "--json", "--from", "4"], 0);
-    let frames: Vec<Value> = frames.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(frames.iter().map(|frame| &frame["index"]).collect::<Vec<_>>(), [4, 5]);
-    assert_eq!((&frames[1]["record"]["first_txn"], &frames[1]["kind"]), (&6.into(), &"record".into()));
+    let frames: Vec<Value> = frames
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
+    assert_eq!(
+        frames
+            .iter()
+            .map(|frame| &frame["index"])
+            .collect::<Vec<_>>(),
+        [4, 5]
+    );
+    assert_eq!(
+        (&frames[1]["record"]["first_txn"], &frames[1]["kind"]),
+        (&6.into(), &"record".into())
+    );
 
     let operations = run_read_only(&dir, &["journal", "--operations"], 0);
-    for line in ["txn 1: create tree \"birds\"", "txn 1: put \"fish\" \"k\\x00\" 29.3 KiB", "txn 3: delete \"birds\""] {
+    for line in [
+        "txn 1: create tree \"birds\"",
+        "txn 1: put \"fish\" \"k\\x00\" 29.3 KiB",
+        "txn 3: delete \"birds\"",
+    ] {
         assert!(operations.contains(line), "{line} is not in\n{operations}");
     }
-    let last = run_read_only(&dir, &["journal", "--operations", "--json", "--from", "5"], 0);
+    let last = run_read_only(
+        &dir,
+        &["journal", "--operations", "--json", "--from", "5"],
+        0,
+    );
     let last: Value = serde_json::from_str(&last).expect("one frame");
     let all = last["operations"].as_array().expect("a list");
-    assert_eq!(all.len() as u64, last["record"]["operations"].as_u64().expect("a number"));
-    assert!(all.iter().any(|one| one["kind"] == "put" && one["tree"] == "fish" && one["value_bytes"] == 30_000));
-
-    flip(&dir.join("g1/journal/00000000000000000001.seg"), 4096 + 64 + 300);
-    let overview = run_read_only(&dir, &["journal"], 4);
-    assert!(overview.contains("DAMAGE") && overview.contains("5 frames can be read"), "{overview}");
     assert_eq!(
-        run_read_only(&dir, &["journal", "--frames"], 4).lines().count(),
+        all.len() as u64,
+        last["record"]["operations"].as_u64().expect("a number")
+    );
+    assert!(
+        all.iter().any(|one| one["kind"] == "put"
+            && one["tree"] == "fish"
+            && one["value_bytes"] == 30_000)
+    );
+
+    flip(
+        &dir.join("g1/journal/00000000000000000001.seg"),
+        4096 + 64 + 300,
+    );
+    let overview = run_read_only(&dir, &["journal"], 4);
+    assert!(
+        overview.contains("DAMAGE") && overview.contains("5 frames can be read"),
+        "{overview}"
+    );
+    assert_eq!(
+        run_read_only(&dir, &["journal", "--frames"], 4)
+            .lines()
+            .count(),
         2 + 5,
         "frames after the damage are listed"
     );
@@ -120,7 +203,11 @@ fn entries(dir: &Path) -> Vec<(String, Vec<u8>, Vec<u8>)> {
     for (name, _) in read.trees().expect("sound") {
         let mut cursor = read.cursor(&name).expect("sound").expect("listed");
         while cursor.next().expect("sound") {
-            found.push((name.clone(), cursor.key().to_vec(), cursor.value().to_vec().expect("sound")));
+            found.push((
+                name.clone(),
+                cursor.key().to_vec(),
+                cursor.value().to_vec().expect("sound"),
+            ));
         }
     }
     found
@@ -140,7 +227,11 @@ fn salvage_copies_readable_data_and_lists_the_losses() {
     run_read_only(&to, &["check"], 0);
     let output = run(&["salvage", text(&dir), text(&to)]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr(&output).contains("not empty") && stderr(&output).contains("next:"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("not empty") && stderr(&output).contains("next:"),
+        "{}",
+        stderr(&output)
+    );
 
     // A leaf in the middle of the larger tree.
     let page = (2..100).find(|page: &u32| {
@@ -150,14 +241,39 @@ fn salvage_copies_readable_data_and_lists_the_losses() {
     let page = page.expect("a leaf");
     flip(&dir.join("g1/data"), page as usize * 8192 + 5000);
     let second = temp.path().join("second");
-    let found: Value =
-        serde_json::from_str(&run_read_only(&dir, &["salvage", text(&second), "--json"], 4)).expect("JSON");
-    assert_eq!((&found["complete"], &found["mixture"]), (&false.into(), &false.into()), "{found}");
-    assert_eq!((&found["lost"][0]["tree"], &found["lost"][0]["page"]), (&"birds".into(), &page.into()), "{found}");
+    let found: Value = serde_json::from_str(&run_read_only(
+        &dir,
+        &["salvage", text(&second), "--json"],
+        4,
+    ))
+    .expect("JSON");
+    assert_eq!(
+        (&found["complete"], &found["mixture"]),
+        (&false.into(), &false.into()),
+        "{found}"
+    );
+    assert_eq!(
+        (&found["lost"][0]["tree"], &found["lost"][0]["page"]),
+        (&"birds".into(), &page.into()),
+        "{found}"
+    );
     let saved = entries(&second);
-    assert!(saved.len() < all.len() && saved.len() > all.len() / 2 && saved.iter().all(|entry| all.contains(entry)));
+    assert!(
+        saved.len() < all.len()
+            && saved.len() > all.len() / 2
+            && saved.iter().all(|entry| all.contains(entry))
+    );
     let third = temp.path().join("third");
     let words = run_read_only(&dir, &["salvage", text(&third)], 4);
-    assert!(words.contains("LOST birds") && words.contains(&format!("(page {page})")), "{words}");
-    assert_eq!(run(&["salvage", text(temp.path()), text(&third)]).status.code(), Some(1), "not a node directory");
+    assert!(
+        words.contains("LOST birds") && words.contains(&format!("(page {page})")),
+        "{words}"
+    );
+    assert_eq!(
+        run(&["salvage", text(temp.path()), text(&third)])
+            .status
+            .code(),
+        Some(1),
+        "not a node directory"
+    );
 }

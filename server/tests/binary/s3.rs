@@ -43,8 +43,13 @@ pub enum S3Fault {
     CutWithin,
 }
 
-const FAULTS: [S3Fault; 5] =
-    [S3Fault::Refused, S3Fault::AnsweredWithError, S3Fault::CutBefore, S3Fault::CutAfter, S3Fault::CutWithin];
+const FAULTS: [S3Fault; 5] = [
+    S3Fault::Refused,
+    S3Fault::AnsweredWithError,
+    S3Fault::CutBefore,
+    S3Fault::CutAfter,
+    S3Fault::CutWithin,
+];
 
 /// Injects faults into a percentage of requests, and records them.
 struct Proxy {
@@ -69,20 +74,41 @@ impl S3Server {
         let objects = tempfile::tempdir().expect("a temporary folder");
         std::fs::create_dir(objects.path().join(BUCKET)).expect("a bucket is a folder");
         let service = {
-            let mut builder =
-                S3ServiceBuilder::new(s3s_fs::FileSystem::new(objects.path()).expect("the folder is there"));
+            let mut builder = S3ServiceBuilder::new(
+                s3s_fs::FileSystem::new(objects.path()).expect("the folder is there"),
+            );
             builder.set_auth(SimpleAuth::from_single(KEY, SECRET));
             builder.build()
         };
         let chance = parking_lot::Mutex::new(StdRng::seed_from_u64(seed));
-        let (percent, requests, wrong) = (AtomicU64::new(0), AtomicU64::new(0), parking_lot::Mutex::default());
-        let proxy = Arc::new(Proxy { service, percent, chance, requests, wrong });
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let (percent, requests, wrong) = (
+            AtomicU64::new(0),
+            AtomicU64::new(0),
+            parking_lot::Mutex::default(),
+        );
+        let proxy = Arc::new(Proxy {
+            service,
+            percent,
+            chance,
+            requests,
+            wrong,
+        });
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build();
         let runtime = runtime.expect("a thread can be started");
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("there are free ports");
+        let listener = runtime
+            .block_on(TcpListener::bind("127.0.0.1:0"))
+            .expect("there are free ports");
         let address = listener.local_addr().expect("it is bound");
         runtime.spawn(accept(listener, proxy.clone()));
-        S3Server { runtime: Some(runtime), address, proxy, _objects: objects }
+        S3Server {
+            runtime: Some(runtime),
+            address,
+            proxy,
+            _objects: objects,
+        }
     }
 
     /// Sets the percentage of requests that fail.
@@ -92,7 +118,10 @@ impl S3Server {
 
     /// Returns the number of requests and the faults injected so far.
     pub fn counts(&self) -> (u64, Vec<S3Fault>) {
-        (self.proxy.requests.load(Ordering::Relaxed), self.proxy.wrong.lock().clone())
+        (
+            self.proxy.requests.load(Ordering::Relaxed),
+            self.proxy.wrong.lock().clone(),
+        )
     }
 
     /// The server's URL.
@@ -147,7 +176,9 @@ async fn serve(socket: TcpStream, proxy: Arc<Proxy>) {
         async move { proxy.pass(request).await }
     });
     // An error only means that the proxy or the client dropped the connection.
-    let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(socket), service).await;
+    let _ = hyper::server::conn::http1::Builder::new()
+        .serve_connection(TokioIo::new(socket), service)
+        .await;
 }
 
 impl Proxy {
@@ -155,8 +186,14 @@ impl Proxy {
     async fn pass(&self, request: Request<Incoming>) -> Result<Response<Answer>, std::io::Error> {
         self.requests.fetch_add(1, Ordering::Relaxed);
         // Simulate a service that does not support DeleteObjects.
-        if request.uri().query().is_some_and(|query| query.starts_with("delete")) {
-            let answer = Response::builder().status(StatusCode::NOT_IMPLEMENTED).body(whole(Bytes::new()));
+        if request
+            .uri()
+            .query()
+            .is_some_and(|query| query.starts_with("delete"))
+        {
+            let answer = Response::builder()
+                .status(StatusCode::NOT_IMPLEMENTED)
+                .body(whole(Bytes::new()));
             return Ok(answer.expect("a valid response"));
         }
         let wrong = self.draw();
@@ -165,13 +202,23 @@ impl Proxy {
             Some(S3Fault::CutBefore) => return Err(cut()),
             _ => {}
         }
-        let answer = self.service.call(request.map(s3s::Body::from)).await.map_err(std::io::Error::other)?;
+        let answer = self
+            .service
+            .call(request.map(s3s::Body::from))
+            .await
+            .map_err(std::io::Error::other)?;
         let (parts, body) = answer.into_parts();
-        let bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
+        let bytes = body
+            .collect()
+            .await
+            .map_err(std::io::Error::other)?
+            .to_bytes();
         match wrong {
             Some(S3Fault::AnsweredWithError) => Ok(broken()),
             Some(S3Fault::CutAfter) => Err(cut()),
-            Some(S3Fault::CutWithin) if bytes.len() > 1 => Ok(Response::from_parts(parts, half_of(bytes))),
+            Some(S3Fault::CutWithin) if bytes.len() > 1 => {
+                Ok(Response::from_parts(parts, half_of(bytes)))
+            }
             Some(S3Fault::CutWithin) => Err(cut()),
             _ => Ok(Response::from_parts(parts, whole(bytes))),
         }
@@ -202,7 +249,9 @@ fn half_of(bytes: Bytes) -> Answer {
 }
 
 fn broken() -> Response<Answer> {
-    let answer = Response::builder().status(StatusCode::INTERNAL_SERVER_ERROR).body(whole(Bytes::new()));
+    let answer = Response::builder()
+        .status(StatusCode::INTERNAL_SERVER_ERROR)
+        .body(whole(Bytes::new()));
     answer.expect("a valid response")
 }
 

@@ -16,7 +16,9 @@ use tonic::{Code, Streaming};
 use crate::common::{LIMIT, Node};
 
 async fn client(node: &Node) -> BackupClient<Channel> {
-    let client = BackupClient::connect(format!("http://{}", node.address)).await.expect("the node accepts connections");
+    let client = BackupClient::connect(format!("http://{}", node.address))
+        .await
+        .expect("the node accepts connections");
     client.max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
@@ -44,12 +46,20 @@ async fn all<S>(mut stream: Streaming<S>, chunk_of: impl Fn(S) -> Option<Chunk>)
             Chunk::Pages(pages) => {
                 assert!(got.frames.is_empty(), "pages come first");
                 for (number, page) in (pages.first..).zip(pages.bytes.chunks(PAGE_BYTES)) {
-                    assert_eq!(got.pages.insert(number, Bytes::copy_from_slice(page)), None, "page {number} twice");
+                    assert_eq!(
+                        got.pages.insert(number, Bytes::copy_from_slice(page)),
+                        None,
+                        "page {number} twice"
+                    );
                 }
             }
             Chunk::PagesDone(done) => assert_eq!(done.pages, got.pages.len() as u64),
             Chunk::Frames(frames) => {
-                assert_eq!(frames.first_index, got.first_index + got.frames.len() as u64, "no frame is missing");
+                assert_eq!(
+                    frames.first_index,
+                    got.first_index + got.frames.len() as u64,
+                    "no frame is missing"
+                );
                 got.frames.extend(frames.frames.iter().map(frame));
             }
             Chunk::End(end) => got.end = Some(end),
@@ -70,17 +80,34 @@ async fn streamed_pages_and_frames_match_the_files() {
     for number in 0..30 {
         node.put(&format!("k{number}"), &"v".repeat(5_000));
     }
-    let request = BackupStreamRequest { from_index: Some(0), ..BackupStreamRequest::default() };
-    let stream = client(&node).await.stream(request).await.unwrap().into_inner();
+    let request = BackupStreamRequest {
+        from_index: Some(0),
+        ..BackupStreamRequest::default()
+    };
+    let stream = client(&node)
+        .await
+        .stream(request)
+        .await
+        .unwrap()
+        .into_inner();
     let whole = all(stream, |message| message.chunk).await;
-    assert!(whole.frames.len() > 30 && whole.frames[0].follows(CHAIN_START) && is_a_chain(&whole.frames));
+    assert!(
+        whole.frames.len() > 30
+            && whole.frames[0].follows(CHAIN_START)
+            && is_a_chain(&whole.frames)
+    );
     let (last, end) = (whole.frames.last().unwrap(), whole.end.unwrap());
     assert_eq!(end.last.map(|at| at.index), Some(last.log_id().index.0));
     assert_eq!(end.chain, format!("{:016x}", last.chain()));
     // A clean shutdown checkpoints all writes to the data file. Later frames change no page.
     node.process.stop(Signal::TERM);
     let mut node = Node::start(&dir, &[]);
-    let stream = client(&node).await.stream(BackupStreamRequest::default()).await.unwrap().into_inner();
+    let stream = client(&node)
+        .await
+        .stream(BackupStreamRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     let got = all(stream, |message| message.chunk).await;
     assert_eq!(node.process.end(Signal::KILL).code(), None);
     let data = std::fs::read(dir.join("g1").join("data")).unwrap();
@@ -89,9 +116,23 @@ async fn streamed_pages_and_frames_match_the_files() {
         .filter(|(_, page)| page.iter().any(|byte| *byte != 0))
         .map(|(number, page)| (number, Bytes::copy_from_slice(page)))
         .collect();
-    assert!(got.pages == in_file, "{} pages came, {} are there", got.pages.len(), in_file.len());
-    assert!(is_a_chain(&got.frames) && got.frames.iter().all(|frame| frame.kind() != FrameKind::Record));
-    assert!(got.first_index > last.log_id().index.0, "the frames of the checkpoint are not needed");
+    assert!(
+        got.pages == in_file,
+        "{} pages came, {} are there",
+        got.pages.len(),
+        in_file.len()
+    );
+    assert!(
+        is_a_chain(&got.frames)
+            && got
+                .frames
+                .iter()
+                .all(|frame| frame.kind() != FrameKind::Record)
+    );
+    assert!(
+        got.first_index > last.log_id().index.0,
+        "the frames of the checkpoint are not needed"
+    );
 }
 
 #[tokio::test]
@@ -99,20 +140,35 @@ async fn follow_streams_new_frames_and_requires_a_start_index() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let mut client = client(&node).await;
-    let follow = BackupStreamRequest { from_index: Some(0), follow: true, bytes_per_second: 0 };
+    let follow = BackupStreamRequest {
+        from_index: Some(0),
+        follow: true,
+        bytes_per_second: 0,
+    };
     let mut stream = client.stream(follow).await.unwrap().into_inner();
     node.put("a", "a value that can be found");
     let limit = tokio::time::Instant::now() + LIMIT;
     let mut found = false;
     while !found {
-        let message = tokio::time::timeout_at(limit, stream.message()).await.expect("a message arrives in time");
-        if let Some(Chunk::Frames(frames)) = message.unwrap().expect("the stream stays open").chunk {
+        let message = tokio::time::timeout_at(limit, stream.message())
+            .await
+            .expect("a message arrives in time");
+        if let Some(Chunk::Frames(frames)) = message.unwrap().expect("the stream stays open").chunk
+        {
             let has = |bytes: &Bytes| bytes.windows(11).any(|window| window == b"a value tha");
             found = frames.frames.iter().any(has);
         }
     }
     drop(stream);
-    let refused = client.stream(BackupStreamRequest { follow: true, ..BackupStreamRequest::default() }).await;
+    let refused = client
+        .stream(BackupStreamRequest {
+            follow: true,
+            ..BackupStreamRequest::default()
+        })
+        .await;
     let refused = refused.expect_err("pages cannot be followed");
-    assert!(refused.code() == Code::InvalidArgument && refused.message().contains("from_index"), "{refused:?}");
+    assert!(
+        refused.code() == Code::InvalidArgument && refused.message().contains("from_index"),
+        "{refused:?}"
+    );
 }

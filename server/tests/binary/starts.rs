@@ -9,11 +9,14 @@ use std::path::{Path, PathBuf};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::{DONE, FAILED, Node, Process, content, free_address, members, run, stderr, voters, wait_for};
+use crate::common::{
+    DONE, FAILED, Node, Process, content, free_address, members, run, stderr, voters, wait_for,
+};
 
 /// Simulates a first start that was interrupted before its last step.
 fn put_first_start_back(dir: &Path, node: &Node, name: &str, how: &Value) {
-    let first_start = json!({ "name": name, "listen": node.address, "advertise": node.address, "how": how });
+    let first_start =
+        json!({ "name": name, "listen": node.address, "advertise": node.address, "how": how });
     fs::write(dir.join("first-start"), first_start.to_string()).unwrap();
 }
 
@@ -48,11 +51,17 @@ fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     node.put("before", "v");
     node.process.stop(Signal::TERM);
     // Occupy the old port to force a new one.
-    let taken = std::net::TcpListener::bind(&node.address).expect("the port of a node that has ended is free");
+    let taken = std::net::TcpListener::bind(&node.address)
+        .expect("the port of a node that has ended is free");
     let node = Node::start(&one, &["--listen", "127.0.0.1:0"]);
     let other = Node::join(&two, "n2", &node.address);
     let nodes = voters(&other.address, 2);
-    assert!(nodes.iter().any(|found| found["address"] == node.address.as_str()), "{nodes:?}");
+    assert!(
+        nodes
+            .iter()
+            .any(|found| found["address"] == node.address.as_str()),
+        "{nodes:?}"
+    );
     other.put("after", "v");
     drop(taken);
 }
@@ -67,7 +76,11 @@ fn a_bootstrap_resumes_if_interrupted_after_creating_the_cluster() {
     put_first_start_back(&dir, &node, "n1", &json!("bootstrap"));
     let mut again = Node::start(&dir, &[]);
     let got = run(&["get", "t", "k", "--endpoints", &again.address]);
-    assert_eq!((got.status.code(), got.stdout.as_slice()), (DONE, &b"v"[..]), "it is the same cluster");
+    assert_eq!(
+        (got.status.code(), got.stdout.as_slice()),
+        (DONE, &b"v"[..]),
+        "it is the same cluster"
+    );
     assert!(!dir.join("first-start").exists());
     again.process.stop(Signal::TERM);
 }
@@ -77,10 +90,16 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let n1 = Node::bootstrap(&dirs[0], "n1");
-    let mut nodes = vec![Node::join(&dirs[1], "n2", &n1.address), Node::join(&dirs[2], "n3", &n1.address)];
+    let mut nodes = vec![
+        Node::join(&dirs[1], "n2", &n1.address),
+        Node::join(&dirs[2], "n3", &n1.address),
+    ];
     nodes.insert(0, n1);
     let known = voters(&nodes[0].address, 3);
-    let moving = known.iter().position(|node| node["role"] == "follower").expect("two nodes follow");
+    let moving = known
+        .iter()
+        .position(|node| node["role"] == "follower")
+        .expect("two nodes follow");
     let (name, staying) = (known[moving]["name"].clone(), (moving + 1) % 3);
     nodes[moving].process.stop(Signal::TERM);
     nodes[staying].put("while it is away", "v");
@@ -89,7 +108,10 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     nodes[moving] = Node::start(&dirs[moving], &["--listen", &free_address()]);
     assert_ne!(nodes[moving].address, old);
     let after = voters(&nodes[staying].address, 3);
-    let moved = after.iter().find(|node| node["name"] == name).expect("it is still a member");
+    let moved = after
+        .iter()
+        .find(|node| node["name"] == name)
+        .expect("it is still a member");
     assert_eq!(moved["address"], nodes[moving].address.as_str());
 
     // The follower moves again while its peers are down, and is killed before they return.
@@ -103,16 +125,30 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     again.iter_mut().for_each(Node::ready);
     assert_eq!(again[moving].address, alone.address);
     let after = voters(&again[staying].address, 3);
-    let moved = after.iter().find(|node| node["name"] == name).expect("it is still a member");
+    let moved = after
+        .iter()
+        .find(|node| node["name"] == name)
+        .expect("it is still a member");
     assert_eq!(moved["address"], alone.address.as_str());
 }
 
 fn three(dirs: &[PathBuf; 3]) -> Vec<Node> {
     let n1 = Node::start(
         &dirs[0],
-        &["--name", "n1", "--listen", &free_address(), "--bootstrap", "--election-timeout-ms", "200"],
+        &[
+            "--name",
+            "n1",
+            "--listen",
+            &free_address(),
+            "--bootstrap",
+            "--election-timeout-ms",
+            "200",
+        ],
     );
-    let others = [Node::join(&dirs[1], "n2", &n1.address), Node::join(&dirs[2], "n3", &n1.address)];
+    let others = [
+        Node::join(&dirs[1], "n2", &n1.address),
+        Node::join(&dirs[2], "n3", &n1.address),
+    ];
     voters(&n1.address, 3);
     std::iter::once(n1).chain(others).collect()
 }
@@ -125,7 +161,10 @@ fn end_all(nodes: &mut [Node]) {
 
 /// The members' addresses, ordered by name.
 fn addresses(nodes: &[Value]) -> Vec<&str> {
-    nodes.iter().map(|node| node["address"].as_str().expect("an address")).collect()
+    nodes
+        .iter()
+        .map(|node| node["address"].as_str().expect("an address"))
+        .collect()
 }
 
 /// All nodes get new addresses, another cluster reuses an old address, and then two nodes swap addresses.
@@ -137,33 +176,60 @@ fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     nodes[0].put("before", "v");
     end_all(&mut nodes);
     let old = nodes[0].address.clone();
-    let stranger = Node::start(&temp.path().join("x"), &["--name", "n1", "--listen", &old, "--bootstrap"]);
+    let stranger = Node::start(
+        &temp.path().join("x"),
+        &["--name", "n1", "--listen", &old, "--bootstrap"],
+    );
 
     let start = |dir: &Path, more: &[&str]| {
-        Node::spawn(dir, &[&["--listen", &free_address(), "--election-timeout-ms", "200"], more].concat())
+        Node::spawn(
+            dir,
+            &[
+                &["--listen", &free_address(), "--election-timeout-ms", "200"],
+                more,
+            ]
+            .concat(),
+        )
     };
     // The first node gets no `--join`. It learns the new addresses when its peers connect.
     let first = start(&dirs[0], &[]);
     let join = format!("{old},{}", first.address);
-    nodes = vec![first, start(&dirs[1], &["--join", &join]), start(&dirs[2], &["--join", &join])];
+    nodes = vec![
+        first,
+        start(&dirs[1], &["--join", &join]),
+        start(&dirs[2], &["--join", &join]),
+    ];
     nodes.iter_mut().for_each(Node::ready);
     let is_known = |nodes: &[Node]| {
         wait_for("the membership has all new addresses", || {
             let known = members(&nodes[1].address)?;
             let all: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
-            (addresses(&known) == all && known.iter().all(|node| node["unreachable"] == false)).then_some(())
+            (addresses(&known) == all && known.iter().all(|node| node["unreachable"] == false))
+                .then_some(())
         });
     };
     is_known(&nodes);
     let got = run(&["get", "t", "before", "--endpoints", &nodes[2].address]);
-    assert_eq!((got.status.code(), got.stdout.as_slice()), (DONE, &b"v"[..]), "{}", stderr(&got));
+    assert_eq!(
+        (got.status.code(), got.stdout.as_slice()),
+        (DONE, &b"v"[..]),
+        "{}",
+        stderr(&got)
+    );
     let theirs = members(&stranger.address).expect("the process runs");
-    assert!(theirs.len() == 1 && theirs[0]["term"] == 1 && theirs[0]["applied_txn"] == 0, "{theirs:?}");
+    assert!(
+        theirs.len() == 1 && theirs[0]["term"] == 1 && theirs[0]["applied_txn"] == 0,
+        "{theirs:?}"
+    );
 
     end_all(&mut nodes);
     let [one, two] = [0, 1].map(|node: usize| nodes[node].address.clone());
     let places = [&two, &one, &nodes[2].address.clone()];
-    nodes = dirs.iter().zip(places).map(|(dir, at)| Node::spawn(dir, &["--listen", at])).collect();
+    nodes = dirs
+        .iter()
+        .zip(places)
+        .map(|(dir, at)| Node::spawn(dir, &["--listen", at]))
+        .collect();
     nodes.iter_mut().for_each(Node::ready);
     is_known(&nodes);
     nodes[0].put("after", "v");
@@ -180,20 +246,37 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
         .iter()
         .position(|node| {
             let known = members(&node.address).expect("the process runs");
-            known.iter().any(|other| other["address"] == node.address.as_str() && other["role"] == "follower")
+            known.iter().any(|other| {
+                other["address"] == node.address.as_str() && other["role"] == "follower"
+            })
         })
         .expect("two nodes follow");
     let before = members(&nodes[0].address).expect("the process runs")[follower]["raft_id"].clone();
-    wait_for("the file `cluster` is there", || dirs[follower].join("cluster").exists().then_some(()));
+    wait_for("the file `cluster` is there", || {
+        dirs[follower].join("cluster").exists().then_some(())
+    });
     let damage = |dir: &Path| fs::write(dir.join("node.meta"), vec![7; 32 << 10]).unwrap();
     nodes[follower].process.stop(Signal::TERM);
     fs::remove_dir_all(dirs[follower].join("g1")).unwrap();
     // A routine restart that still has the `--join` flag of the first start.
     nodes[follower] = Node::start(&dirs[follower], &["--join", &nodes[0].address]);
     let after = voters(&nodes[0].address, 3);
-    assert_ne!(after[follower]["raft_id"], before, "a reseeded node needs a new raft id");
-    assert!(dirs[follower].join("damaged-1").join("node.meta").exists(), "nothing is removed");
-    let got = run(&["get", "t", "k", "--local", "--endpoints", &nodes[follower].address]);
+    assert_ne!(
+        after[follower]["raft_id"], before,
+        "a reseeded node needs a new raft id"
+    );
+    assert!(
+        dirs[follower].join("damaged-1").join("node.meta").exists(),
+        "nothing is removed"
+    );
+    let got = run(&[
+        "get",
+        "t",
+        "k",
+        "--local",
+        "--endpoints",
+        &nodes[follower].address,
+    ]);
     assert_eq!(got.stdout, b"v", "{}", stderr(&got));
 
     // With two of three nodes damaged, no quorum remains.
@@ -203,7 +286,10 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
         damage(dir);
         let before = content(dir);
         let log = refused(dir, &["--join-wait-s", "0"]);
-        assert!(log.contains("nothing was changed") && log.contains("quorum"), "{log}");
+        assert!(
+            log.contains("nothing was changed") && log.contains("quorum"),
+            "{log}"
+        );
         assert!(content(dir) == before, "{} was changed", dir.display());
     }
     drop(last);
@@ -212,16 +298,26 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
 #[test]
 fn a_copied_directory_does_not_run_as_its_original() {
     let temp = tempfile::tempdir().unwrap();
-    let [dir, other, copy, renamed] = ["n1", "n2", "copy", "renamed"].map(|name| temp.path().join(name));
+    let [dir, other, copy, renamed] =
+        ["n1", "n2", "copy", "renamed"].map(|name| temp.path().join(name));
     let n1 = Node::bootstrap(&dir, "n1");
     let mut n2 = Node::join(&other, "n2", &n1.address);
     let before = voters(&n1.address, 2);
     copy_dir(&other, &copy);
     let log = refused(&copy, &["--listen", "127.0.0.1:0"]);
-    assert!(log.contains("copied or restored") && log.contains("--join"), "{log}");
+    assert!(
+        log.contains("copied or restored") && log.contains("--join"),
+        "{log}"
+    );
     // `--directory-was-moved` is rejected while the original node responds.
-    let log = refused(&copy, &["--listen", &free_address(), "--directory-was-moved"]);
-    assert!(log.contains(&n2.address) && log.contains("same raft id"), "{log}");
+    let log = refused(
+        &copy,
+        &["--listen", &free_address(), "--directory-was-moved"],
+    );
+    assert!(
+        log.contains(&n2.address) && log.contains("same raft id"),
+        "{log}"
+    );
     let after = voters(&n1.address, 2);
     for node in 0..2 {
         for field in ["name", "raft_id", "address", "term"] {
@@ -240,7 +336,10 @@ fn a_copied_directory_does_not_run_as_its_original() {
     fs::remove_dir_all(&renamed).unwrap();
     refused(&elsewhere, &[]);
     let moved = [("CALAMUS_DIRECTORY_WAS_MOVED", "true".to_owned())];
-    Node::spawn_with(&elsewhere, &[], &moved).when_ready().process.stop(Signal::TERM);
+    Node::spawn_with(&elsewhere, &[], &moved)
+        .when_ready()
+        .process
+        .stop(Signal::TERM);
     // The confirmation is needed only once.
     Node::start(&elsewhere, &[]);
 }
@@ -250,8 +349,8 @@ fn a_half_joined_node_is_rejected_by_a_new_cluster_at_its_join_address() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, half, early] = ["host", "half", "early"].map(|name| temp.path().join(name));
     let mut host = Node::bootstrap(&dir, "host");
-    let nodes =
-        [(&half, "half"), (&early, "early")].map(|(dir, name)| (dir, name, Node::join(dir, name, &host.address)));
+    let nodes = [(&half, "half"), (&early, "early")]
+        .map(|(dir, name)| (dir, name, Node::join(dir, name, &host.address)));
     voters(&host.address, 3);
     for (dir, name, mut node) in nodes {
         node.process.stop(Signal::TERM);
@@ -261,10 +360,25 @@ fn a_half_joined_node_is_rejected_by_a_new_cluster_at_its_join_address() {
     fs::remove_dir_all(&dir).unwrap();
     // This node starts before the new host, and then asks to join it.
     let mut early = Node::spawn(&early, &[]);
-    let host = Node::start(&dir, &["--name", "host", "--listen", &host.address, "--bootstrap"]);
+    let host = Node::start(
+        &dir,
+        &["--name", "host", "--listen", &host.address, "--bootstrap"],
+    );
     let log = refused(&half, &[]);
-    assert!(log.contains("another cluster") && log.contains(&host.address), "{log}");
+    assert!(
+        log.contains("another cluster") && log.contains(&host.address),
+        "{log}"
+    );
     assert_eq!(early.process.wait().code(), FAILED);
-    assert!(early.process.read_log().contains("does not take this node"), "{}", early.process.read_log());
-    assert_eq!(members(&host.address).expect("the new cluster answers").len(), 1);
+    assert!(
+        early.process.read_log().contains("does not take this node"),
+        "{}",
+        early.process.read_log()
+    );
+    assert_eq!(
+        members(&host.address)
+            .expect("the new cluster answers")
+            .len(),
+        1
+    );
 }

@@ -10,8 +10,8 @@ use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    WatchBatchesRequest, WatchNow, WatchOldest, WatchPosition, WatchRequest, WatchResponse, watch_change::Kind,
-    watch_end,
+    WatchBatchesRequest, WatchNow, WatchOldest, WatchPosition, WatchRequest, WatchResponse,
+    watch_change::Kind, watch_end,
 };
 use rustix::process::Signal;
 use serde_json::Value;
@@ -25,25 +25,51 @@ fn put(node: &Node, tree: &str, key: &str, value: &str) {
 
 /// Runs `calamus watch --json` and parses its output.
 fn watched(node: &Node, arguments: &[&str]) -> Vec<Value> {
-    let output = run(&[&["watch"], arguments, &["--json", "--endpoints", &node.address]].concat());
+    let output = run(&[
+        &["watch"],
+        arguments,
+        &["--json", "--endpoints", &node.address],
+    ]
+    .concat());
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     let text = String::from_utf8(output.stdout).expect("JSON is UTF-8");
-    text.lines().map(|line| serde_json::from_str(line).expect("one document a line")).collect()
+    text.lines()
+        .map(|line| serde_json::from_str(line).expect("one document a line"))
+        .collect()
 }
 
 fn values(lines: &[Value]) -> Vec<&str> {
-    let changes = lines.iter().flat_map(|line| line["changes"].as_array().expect("a list"));
-    changes.filter_map(|change| change["value"].as_str()).collect()
+    let changes = lines
+        .iter()
+        .flat_map(|line| line["changes"].as_array().expect("a list"));
+    changes
+        .filter_map(|change| change["value"].as_str())
+        .collect()
 }
 
-async fn open(node: &Node, request: WatchRequest) -> Result<Streaming<WatchResponse>, tonic::Status> {
-    let client = WatchClient::connect(format!("http://{}", node.address)).await.expect("the node accepts connections");
-    Ok(client.max_decoding_message_size(MAX_MESSAGE_BYTES).watch(request).await?.into_inner())
+async fn open(
+    node: &Node,
+    request: WatchRequest,
+) -> Result<Streaming<WatchResponse>, tonic::Status> {
+    let client = WatchClient::connect(format!("http://{}", node.address))
+        .await
+        .expect("the node accepts connections");
+    Ok(client
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .watch(request)
+        .await?
+        .into_inner())
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> Event {
-    let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("a message arrives in time");
-    message.expect("no error").expect("no end").event.expect("not empty")
+    let message = tokio::time::timeout(LIMIT, stream.message())
+        .await
+        .expect("a message arrives in time");
+    message
+        .expect("no error")
+        .expect("no end")
+        .event
+        .expect("not empty")
 }
 
 #[test]
@@ -56,22 +82,61 @@ fn a_watch_resumes_from_its_position_file_after_the_node_is_killed() {
         put(&node, "t", &format!("k{number}"), &format!("v{number}"));
         put(&node, "other", "k", "not watched");
     }
-    let first = watched(&node, &["t", "--from-oldest", "--position", position, "--count", "3"]);
+    let first = watched(
+        &node,
+        &["t", "--from-oldest", "--position", position, "--count", "3"],
+    );
     assert_eq!(values(&first), ["v1", "v2", "v3"]);
-    assert_eq!(first[0]["changes"][0]["op"], "create_tree", "the first put creates the tree: {first:?}");
+    assert_eq!(
+        first[0]["changes"][0]["op"], "create_tree",
+        "the first put creates the tree: {first:?}"
+    );
     // Dropping the node kills it.
     drop(node);
     let node = Node::start(&dir, &[]);
-    assert_eq!(values(&watched(&node, &["t", "--position", position, "--count", "2"])), ["v4", "v5"]);
+    assert_eq!(
+        values(&watched(
+            &node,
+            &["t", "--position", position, "--count", "2"]
+        )),
+        ["v4", "v5"]
+    );
     let after = first[2]["txn_id"].to_string();
-    assert_eq!(values(&watched(&node, &["t", "--from-txn", &after, "--prefix", "k5", "--count", "1"])), ["v5"]);
-    let output = run(&["watch", "--all", "--from-oldest", "--count", "2", "--endpoints", &node.address]);
+    assert_eq!(
+        values(&watched(
+            &node,
+            &["t", "--from-txn", &after, "--prefix", "k5", "--count", "1"]
+        )),
+        ["v5"]
+    );
+    let output = run(&[
+        "watch",
+        "--all",
+        "--from-oldest",
+        "--count",
+        "2",
+        "--endpoints",
+        &node.address,
+    ]);
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.contains("\tt\tcreate tree\n") && text.contains("\tt\tput\tk1\tv1\n"), "{text}");
+    assert!(
+        text.contains("\tt\tcreate tree\n") && text.contains("\tt\tput\tk1\tv1\n"),
+        "{text}"
+    );
     assert!(text.contains("\tother\tput\tk\tnot watched\n"), "{text}");
     std::fs::write(position, "no position").unwrap();
-    let output = run(&["watch", "t", "--position", position, "--endpoints", &node.address]);
-    assert!(output.status.code() == Some(1) && stderr(&output).contains("DATABASE/TIMELINE/TXN"), "{output:?}");
+    let output = run(&[
+        "watch",
+        "t",
+        "--position",
+        position,
+        "--endpoints",
+        &node.address,
+    ]);
+    assert!(
+        output.status.code() == Some(1) && stderr(&output).contains("DATABASE/TIMELINE/TXN"),
+        "{output:?}"
+    );
 }
 
 /// Commits between two runs are delivered, even if the first run printed nothing.
@@ -81,13 +146,28 @@ fn a_watch_saves_its_position_before_its_first_change() {
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "k0", "before");
     let position = temp.path().join("position");
-    let arguments = ["watch", "t", "--position", position.to_str().unwrap(), "--endpoints", &node.address];
-    let saved = || std::fs::read_to_string(&position).ok()?.trim().parse::<Position>().ok();
+    let arguments = [
+        "watch",
+        "t",
+        "--position",
+        position.to_str().unwrap(),
+        "--endpoints",
+        &node.address,
+    ];
+    let saved = || {
+        std::fs::read_to_string(&position)
+            .ok()?
+            .trim()
+            .parse::<Position>()
+            .ok()
+    };
     let mut first = Process::start(&arguments, &temp.path().join("log"));
     let begun = wait_for("the position where it begins", saved).txn_id;
     // A write to another tree advances the position through a heartbeat.
     put(&node, "other", "k", "not watched");
-    wait_for("the position passes the unwatched write", || saved().filter(|position| position.txn_id > begun));
+    wait_for("the position passes the unwatched write", || {
+        saved().filter(|position| position.txn_id > begun)
+    });
     first.end(Signal::KILL);
     put(&node, "t", "k1", "unwatched");
     let more = [&arguments[1..], &["--json", "--count", "1"]].concat();
@@ -102,17 +182,34 @@ async fn an_idle_stream_reports_progress_and_delivers_each_transaction_once() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "before", "1");
-    let now =
-        WatchRequest { tree: "t".into(), start: Some(Start::Now(WatchNow {})), heartbeat_ms: 50, ..Default::default() };
+    let now = WatchRequest {
+        tree: "t".into(),
+        start: Some(Start::Now(WatchNow {})),
+        heartbeat_ms: 50,
+        ..Default::default()
+    };
     let mut stream = open(&node, now).await.unwrap();
-    let Event::Begin(begin) = next(&mut stream).await else { panic!("the first event must be Begin") };
+    let Event::Begin(begin) = next(&mut stream).await else {
+        panic!("the first event must be Begin")
+    };
     let begun = begin.position.unwrap();
-    assert_eq!((begin.node.as_str(), begun.txn_id, begun.timeline), ("n1", begin.applied_txn, 1));
+    assert_eq!(
+        (begin.node.as_str(), begun.txn_id, begun.timeline),
+        ("n1", begin.applied_txn, 1)
+    );
     for _ in 0..3 {
-        let Event::Progress(progress) = next(&mut stream).await else { panic!("nothing was written") };
+        let Event::Progress(progress) = next(&mut stream).await else {
+            panic!("nothing was written")
+        };
         let point = progress.read_point.unwrap();
-        assert_eq!((progress.txn_id, point.txn_id, point.node.as_str()), (begun.txn_id, begun.txn_id, "n1"));
-        assert!(point.age_micros < 60_000_000, "a leader alone knows that it is up to date: {point:?}");
+        assert_eq!(
+            (progress.txn_id, point.txn_id, point.node.as_str()),
+            (begun.txn_id, begun.txn_id, "n1")
+        );
+        assert!(
+            point.age_micros < 60_000_000,
+            "a leader alone knows that it is up to date: {point:?}"
+        );
     }
     put(&node, "other", "k", "2");
     put(&node, "t", "large", &"x".repeat(100_000));
@@ -124,9 +221,16 @@ async fn an_idle_stream_reports_progress_and_delivers_each_transaction_once() {
             other => panic!("{other:?}"),
         }
     };
-    assert!(txn.follows == reached && txn.txn_id > begun.txn_id + 1 && !txn.more, "{reached}: {txn:?}");
-    assert!(matches!(&txn.changes[0].kind, Some(Kind::Put(put)) if put.key == "large" && put.value.len() == 100_000));
-    let Event::Progress(progress) = next(&mut stream).await else { panic!("nothing more was written") };
+    assert!(
+        txn.follows == reached && txn.txn_id > begun.txn_id + 1 && !txn.more,
+        "{reached}: {txn:?}"
+    );
+    assert!(
+        matches!(&txn.changes[0].kind, Some(Kind::Put(put)) if put.key == "large" && put.value.len() == 100_000)
+    );
+    let Event::Progress(progress) = next(&mut stream).await else {
+        panic!("nothing more was written")
+    };
     assert_eq!(progress.txn_id, txn.txn_id);
 }
 
@@ -135,21 +239,51 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let after = |database_id: &str, timeline| WatchRequest {
-        start: Some(Start::After(WatchPosition { database_id: database_id.to_owned(), timeline, txn_id: 0 })),
+        start: Some(Start::After(WatchPosition {
+            database_id: database_id.to_owned(),
+            timeline,
+            txn_id: 0,
+        })),
         ..WatchRequest::default()
     };
     for (database, timeline) in [("", 77), ("00000000000000000000000000000001", 1)] {
         let mut stream = open(&node, after(database, timeline)).await.unwrap();
-        let Event::End(end) = next(&mut stream).await else { panic!("it is of another timeline") };
-        let Some(watch_end::Why::OtherTimeline(other)) = end.why else { panic!("{end:?}") };
+        let Event::End(end) = next(&mut stream).await else {
+            panic!("it is of another timeline")
+        };
+        let Some(watch_end::Why::OtherTimeline(other)) = end.why else {
+            panic!("{end:?}")
+        };
         assert_eq!((other.timeline, other.forked_at_txn), (1, None));
-        assert!(stream.message().await.unwrap().is_none(), "End must be the last event");
+        assert!(
+            stream.message().await.unwrap().is_none(),
+            "End must be the last event"
+        );
     }
-    let system = WatchRequest { tree: "$sessions".to_owned(), ..after("", 0) };
-    assert_eq!(open(&node, system.clone()).await.unwrap_err().code(), Code::PermissionDenied);
-    assert!(open(&node, WatchRequest { include_system: true, ..system }).await.is_ok());
+    let system = WatchRequest {
+        tree: "$sessions".to_owned(),
+        ..after("", 0)
+    };
+    assert_eq!(
+        open(&node, system.clone()).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    assert!(
+        open(
+            &node,
+            WatchRequest {
+                include_system: true,
+                ..system
+            }
+        )
+        .await
+        .is_ok()
+    );
     let nowhere = open(&node, WatchRequest::default()).await.unwrap_err();
-    assert!(nowhere.code() == Code::InvalidArgument && nowhere.message().contains("oldest"), "{nowhere:?}");
+    assert!(
+        nowhere.code() == Code::InvalidArgument && nowhere.message().contains("oldest"),
+        "{nowhere:?}"
+    );
 }
 
 /// A stalled watcher neither pins the journal nor blocks writers. When it resumes, it learns that its position was
@@ -157,29 +291,65 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
 #[tokio::test]
 async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let temp = tempfile::tempdir().unwrap();
-    let flags =
-        ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--checkpoint-mib", "1", "--retention-mib", "1"];
+    let flags = [
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+        "--bootstrap",
+        "--checkpoint-mib",
+        "1",
+        "--retention-mib",
+        "1",
+    ];
     let node = Node::start(&temp.path().join("n1"), &flags);
     put(&node, "t", "first", "1");
-    let oldest = WatchRequest { start: Some(Start::Oldest(WatchOldest {})), ..WatchRequest::default() };
+    let oldest = WatchRequest {
+        start: Some(Start::Oldest(WatchOldest {})),
+        ..WatchRequest::default()
+    };
     let mut stream = open(&node, oldest.clone()).await.unwrap();
-    let Event::Begin(_) = next(&mut stream).await else { panic!("the first event must be Begin") };
+    let Event::Begin(_) = next(&mut stream).await else {
+        panic!("the first event must be Begin")
+    };
     let file = write_large_values(temp.path());
-    let load = || run_ok(&["load", file.to_str().unwrap(), "--tree", "t", "--key", "id", "--endpoints", &node.address]);
+    let load = || {
+        run_ok(&[
+            "load",
+            file.to_str().unwrap(),
+            "--tree",
+            "t",
+            "--key",
+            "id",
+            "--endpoints",
+            &node.address,
+        ])
+    };
     // No buffer holds two loads, so the watcher stalls before this position.
     load();
     load();
-    let now = WatchRequest { start: Some(Start::Now(WatchNow {})), ..WatchRequest::default() };
-    let Event::Begin(marker) = next(&mut open(&node, now).await.unwrap()).await else { panic!("no Begin") };
+    let now = WatchRequest {
+        start: Some(Start::Now(WatchNow {})),
+        ..WatchRequest::default()
+    };
+    let Event::Begin(marker) = next(&mut open(&node, now).await.unwrap()).await else {
+        panic!("no Begin")
+    };
     let beyond_the_watcher = marker.position.unwrap();
     let limit = std::time::Instant::now() + LIMIT;
     loop {
         load();
-        let request = WatchRequest { start: Some(Start::After(beyond_the_watcher.clone())), ..WatchRequest::default() };
+        let request = WatchRequest {
+            start: Some(Start::After(beyond_the_watcher.clone())),
+            ..WatchRequest::default()
+        };
         if let Event::End(_) = next(&mut open(&node, request).await.unwrap()).await {
             break;
         }
-        assert!(std::time::Instant::now() < limit, "the journal is never recycled");
+        assert!(
+            std::time::Instant::now() < limit,
+            "the journal is never recycled"
+        );
     }
     let (mut received, mut reached) = (0, 0);
     let oldest = loop {
@@ -194,20 +364,33 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
             }
             Event::Progress(progress) => reached = progress.txn_id,
             Event::End(end) => {
-                let Some(watch_end::Why::NotHeld(not_held)) = end.why else { panic!("{end:?}") };
+                let Some(watch_end::Why::NotHeld(not_held)) = end.why else {
+                    panic!("{end:?}")
+                };
                 assert!(not_held.members.is_empty(), "this node is alone");
                 break not_held.oldest.unwrap();
             }
             other => panic!("{other:?}"),
         }
     };
-    assert!(received > 0 && reached < oldest.txn_id, "{received} received, up to txn {reached}; {oldest:?}");
+    assert!(
+        received > 0 && reached < oldest.txn_id,
+        "{received} received, up to txn {reached}; {oldest:?}"
+    );
     // A watch from the reported oldest position succeeds.
-    let request = WatchRequest { start: Some(Start::After(oldest.clone())), ..WatchRequest::default() };
+    let request = WatchRequest {
+        start: Some(Start::After(oldest.clone())),
+        ..WatchRequest::default()
+    };
     let mut stream = open(&node, request).await.unwrap();
-    let Event::Begin(begin) = next(&mut stream).await else { panic!("the oldest position must be retained") };
+    let Event::Begin(begin) = next(&mut stream).await else {
+        panic!("the oldest position must be retained")
+    };
     assert_eq!(begin.position, Some(oldest));
-    assert!(matches!(next(&mut stream).await, Event::Transaction(_) | Event::Progress(_)));
+    assert!(matches!(
+        next(&mut stream).await,
+        Event::Transaction(_) | Event::Progress(_)
+    ));
 }
 
 /// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times that size.
@@ -223,14 +406,24 @@ fn write_large_values(dir: &Path) -> std::path::PathBuf {
 async fn a_clean_shutdown_closes_watches() {
     let temp = tempfile::tempdir().unwrap();
     let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let request =
-        WatchRequest { start: Some(Start::Now(WatchNow {})), heartbeat_ms: 60_000, ..WatchRequest::default() };
+    let request = WatchRequest {
+        start: Some(Start::Now(WatchNow {})),
+        heartbeat_ms: 60_000,
+        ..WatchRequest::default()
+    };
     let mut stream = open(&node, request).await.unwrap();
-    let Event::Begin(_) = next(&mut stream).await else { panic!("the first event must be Begin") };
+    let Event::Begin(_) = next(&mut stream).await else {
+        panic!("the first event must be Begin")
+    };
     let status = node.process.end(rustix::process::Signal::TERM);
     assert_eq!(status.code(), Some(0));
-    let ended = tokio::time::timeout(Duration::from_secs(30), stream.message()).await.expect("it ends");
-    assert_eq!(ended.expect_err("an error, not an end").code(), Code::Unavailable);
+    let ended = tokio::time::timeout(Duration::from_secs(30), stream.message())
+        .await
+        .expect("it ends");
+    assert_eq!(
+        ended.expect_err("an error, not an end").code(),
+        Code::Unavailable
+    );
 }
 
 #[test]
@@ -238,14 +431,26 @@ fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     put(&node, "t", "k", "1");
-    let arguments = ["watch", "t", "--from-txn", "3", "--count", "1", "--endpoints", &node.address];
+    let arguments = [
+        "watch",
+        "t",
+        "--from-txn",
+        "3",
+        "--count",
+        "1",
+        "--endpoints",
+        &node.address,
+    ];
     let mut watch = Process::start(&arguments, &temp.path().join("log"));
     watch.wait_for_log("txn 3 is not there yet, the newest is 1");
     for value in ["2", "3", "4"] {
         put(&node, "t", "k", value);
     }
     let shown = watch.line("what comes after it", |line| Some(line.to_owned()));
-    assert!(shown.starts_with("4\t") && shown.ends_with("\t4"), "{shown}");
+    assert!(
+        shown.starts_with("4\t") && shown.ends_with("\t4"),
+        "{shown}"
+    );
     assert_eq!(watch.wait().code(), Some(0));
 }
 
@@ -254,38 +459,86 @@ async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
     const WRITES: u64 = 40;
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    let client = Client::connect([&node.address], Options::default())
+        .await
+        .unwrap();
     let mut watch = client.watch("t", WatchOptions::default());
     (0..WRITES).for_each(|number| put(&node, "t", "k", &number.to_string()));
     let event = watch.next_event().await.unwrap();
-    assert!(matches!(&event, WatchEvent::Began(at) if at.txn_id < WRITES), "{event:?}");
+    assert!(
+        matches!(&event, WatchEvent::Began(at) if at.txn_id < WRITES),
+        "{event:?}"
+    );
 }
 
 #[tokio::test]
 async fn batches_deliver_what_single_messages_do() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let client = Client::connect([&node.address], Options::default()).await.unwrap();
+    let client = Client::connect([&node.address], Options::default())
+        .await
+        .unwrap();
     let mut watches = Vec::new();
     // Txn 20 probably lies within a frame.
-    for (tree, keys_only, txn_id) in [("", false, 0), ("", false, 20), ("", true, 0), ("t", false, 0)] {
+    for (tree, keys_only, txn_id) in [
+        ("", false, 0),
+        ("", false, 20),
+        ("", true, 0),
+        ("t", false, 0),
+    ] {
         let after = Position::after_txn(txn_id);
         let start = Some(Start::After(after.clone().into()));
-        let request = WatchRequest { tree: tree.into(), keys_only, start, ..WatchRequest::default() };
-        let options = WatchOptions { from: WatchFrom::After(after), keys_only, ..WatchOptions::default() };
+        let request = WatchRequest {
+            tree: tree.into(),
+            keys_only,
+            start,
+            ..WatchRequest::default()
+        };
+        let options = WatchOptions {
+            from: WatchFrom::After(after),
+            keys_only,
+            ..WatchOptions::default()
+        };
         let mut batched = client.watch(tree, options);
         batched.next_event().await.unwrap();
         watches.push((batched, open(&node, request).await.unwrap()));
     }
-    let commit = async |ops: Vec<Op>| client.txn(ops.into_iter().fold(Txn::new(), Txn::then)).await.unwrap().txn_id;
-    let small = |n: u8| vec![Op::put("u", [n], "v"), Op::delete("u", [n]), Op::put("t", [n], vec![n; n.into()])];
+    let commit = async |ops: Vec<Op>| {
+        client
+            .txn(ops.into_iter().fold(Txn::new(), Txn::then))
+            .await
+            .unwrap()
+            .txn_id
+    };
+    let small = |n: u8| {
+        vec![
+            Op::put("u", [n], "v"),
+            Op::delete("u", [n]),
+            Op::put("t", [n], vec![n; n.into()]),
+        ]
+    };
     futures::future::join_all((0..60).map(|n| commit(small(n)))).await;
 
-    let mut raw = WatchClient::connect(format!("http://{}", node.address)).await.unwrap();
-    let watch = Some(WatchRequest { start: Some(Start::Oldest(WatchOldest {})), ..WatchRequest::default() });
-    let mut raw = raw.watch_batches(WatchBatchesRequest { watch, previous: false }).await.unwrap().into_inner();
+    let mut raw = WatchClient::connect(format!("http://{}", node.address))
+        .await
+        .unwrap();
+    let watch = Some(WatchRequest {
+        start: Some(Start::Oldest(WatchOldest {})),
+        ..WatchRequest::default()
+    });
+    let mut raw = raw
+        .watch_batches(WatchBatchesRequest {
+            watch,
+            previous: false,
+        })
+        .await
+        .unwrap()
+        .into_inner();
     raw.message().await.expect("it begins");
-    assert!(matches!(raw.message().await.unwrap().unwrap().content, Some(Content::List(_))));
+    assert!(matches!(
+        raw.message().await.unwrap().unwrap().content,
+        Some(Content::List(_))
+    ));
     drop(raw);
 
     // Too large for a batch.
@@ -293,11 +546,26 @@ async fn batches_deliver_what_single_messages_do() {
     let last = commit(vec![Op::rename_tree("u", "w"), Op::delete_range("t", ..)]).await;
     for (mut batched, mut singles) in watches {
         while batched.position().unwrap().txn_id < last {
-            let Event::Transaction(single) = next(&mut singles).await else { continue };
+            let Event::Transaction(single) = next(&mut singles).await else {
+                continue;
+            };
             let txn = batched.next().await.unwrap();
-            assert_eq!((txn.txn_id, txn.wall_time_micros), (single.txn_id, single.wall_time_micros));
-            let expected = single.changes.iter().map(|change| (&single.trees[change.tree as usize], &change.kind));
-            assert!(txn.changes.iter().map(|(tree, change)| (tree, &change.kind)).eq(expected), "txn {}", txn.txn_id);
+            assert_eq!(
+                (txn.txn_id, txn.wall_time_micros),
+                (single.txn_id, single.wall_time_micros)
+            );
+            let expected = single
+                .changes
+                .iter()
+                .map(|change| (&single.trees[change.tree as usize], &change.kind));
+            assert!(
+                txn.changes
+                    .iter()
+                    .map(|(tree, change)| (tree, &change.kind))
+                    .eq(expected),
+                "txn {}",
+                txn.txn_id
+            );
         }
     }
 }

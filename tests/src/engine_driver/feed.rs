@@ -23,17 +23,31 @@ pub fn check(bytes: &[u8], before: &State, after: &State) -> Result<(), Failure>
     for operation in &record.operations {
         let version = TxnId(record.header.first_txn.0 + u64::from(operation.txn));
         if operation.txn < newest || version > record.header.last_txn {
-            return Err(wrong(format!("an operation of txn {version} is out of order in its record")));
+            return Err(wrong(format!(
+                "an operation of txn {version} is out of order in its record"
+            )));
         }
         newest = operation.txn;
         let name = &record.trees[usize::from(operation.tree)];
         let invalid = |what| wrong(format!("{:?} in {name:?}: {what}", operation.kind));
-        if !change_of(operation, bytes).map_err(invalid)?.apply(&mut state, name, version).changed() {
+        if !change_of(operation, bytes)
+            .map_err(invalid)?
+            .apply(&mut state, name, version)
+            .changed()
+        {
             return Err(invalid("it changes nothing"));
         }
     }
-    match state.trees.keys().chain(after.trees.keys()).find(|name| state.trees.get(*name) != after.trees.get(*name)) {
-        Some(name) => Err(wrong(format!("the operations up to txn {} produce a wrong tree {name:?}", after.txn_id))),
+    match state
+        .trees
+        .keys()
+        .chain(after.trees.keys())
+        .find(|name| state.trees.get(*name) != after.trees.get(*name))
+    {
+        Some(name) => Err(wrong(format!(
+            "the operations up to txn {} produce a wrong tree {name:?}",
+            after.txn_id
+        ))),
         None => Ok(()),
     }
 }
@@ -45,7 +59,9 @@ fn change_of(operation: &OperationView, bytes: &[u8]) -> Result<Change, &'static
         OperationKind::CreateTree => Change::Create(TreeKind::Plain),
         OperationKind::CreateMultiTree => Change::Create(TreeKind::Multi),
         OperationKind::DropTree => Change::Drop,
-        OperationKind::RenameTree => Change::Rename(String::from_utf8(value?).map_err(|_| "the name is not UTF-8")?),
+        OperationKind::RenameTree => {
+            Change::Rename(String::from_utf8(value?).map_err(|_| "the name is not UTF-8")?)
+        }
         OperationKind::Put => Change::Put(key, value?.into()),
         OperationKind::Delete => Change::Delete(key),
         OperationKind::DeleteRange => Change::DeleteRange(range_of(&key, &value?)?),
@@ -61,13 +77,29 @@ fn value_of(operation: &OperationView, bytes: &[u8]) -> Result<Option<Vec<u8>>, 
         ValueAt::None => None,
         ValueAt::Inline(value) => Some(value.clone()),
         ValueAt::Span(offset, length) => {
-            let rest = bytes.get(*offset as usize..).ok_or("a value beyond the record")?;
-            Some(rest.get(..*length as usize).ok_or("a value longer than the record")?.to_vec())
+            let rest = bytes
+                .get(*offset as usize..)
+                .ok_or("a value beyond the record")?;
+            Some(
+                rest.get(..*length as usize)
+                    .ok_or("a value longer than the record")?
+                    .to_vec(),
+            )
         }
         ValueAt::Run(offset, length) => {
-            let (rest, length) = (bytes.get(*offset as usize..).ok_or("a run beyond the record")?, *length as usize);
-            let pages = rest.chunks_exact(PAGE_BYTES).take(length.div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
-            let mut value = pages.map(|page| &page[PAGE_HEADER_BYTES..]).collect::<Vec<_>>().concat();
+            let (rest, length) = (
+                bytes
+                    .get(*offset as usize..)
+                    .ok_or("a run beyond the record")?,
+                *length as usize,
+            );
+            let pages = rest
+                .chunks_exact(PAGE_BYTES)
+                .take(length.div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
+            let mut value = pages
+                .map(|page| &page[PAGE_HEADER_BYTES..])
+                .collect::<Vec<_>>()
+                .concat();
             if value.len() < length {
                 return Err("a run longer than the record");
             }
@@ -87,14 +119,19 @@ fn range_of(start: &[u8], bounds: &[u8]) -> Result<Range, &'static str> {
 fn range_of_values(bounds: &[u8]) -> Result<Range, &'static str> {
     let (bits, rest) = bounds.split_first().ok_or("no flags")?;
     let (length, rest) = rest.split_first_chunk().ok_or("no length of the start")?;
-    let (start, end) =
-        rest.split_at_checked(usize::from(u16::from_le_bytes(*length))).ok_or("a start beyond its end")?;
+    let (start, end) = rest
+        .split_at_checked(usize::from(u16::from_le_bytes(*length)))
+        .ok_or("a start beyond its end")?;
     bounds_of(*bits, start, end)
 }
 
 fn bounds_of(bits: u8, start: &[u8], end: &[u8]) -> Result<Range, &'static str> {
     let [start, end] = [start, end].map(Bytes::copy_from_slice);
-    let start = if bits & 1 == 1 { Bound::Excluded(start) } else { Bound::Included(start) };
+    let start = if bits & 1 == 1 {
+        Bound::Excluded(start)
+    } else {
+        Bound::Included(start)
+    };
     let end = match bits & 6 {
         0 => Bound::Unbounded,
         2 => Bound::Excluded(end),

@@ -53,14 +53,19 @@ pub fn failed<E: Display>(operation: &'static str) -> impl FnOnce(E) -> Failure 
 
 /// Runs `work`, and reports a panic like any other failure.
 pub fn caught(work: impl FnOnce() -> Result<(), Failure>) -> Result<(), String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| crate::panic_message(&*panic))?.map_err(|failure| failure.0)
+    catch_unwind(AssertUnwindSafe(work))
+        .map_err(|panic| crate::panic_message(&*panic))?
+        .map_err(|failure| failure.0)
 }
 
 /// Reads a seed or a budget from an environment variable.
 #[must_use]
 pub fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?} and should be a number")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable} is {text:?} and should be a number")),
+    )
 }
 
 /// Deterministic options. The sizes are small, so that tests often reach segment ends and memory limits.

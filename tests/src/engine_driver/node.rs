@@ -79,12 +79,21 @@ impl Node {
     /// Calls `hook` before every change to the disk.
     #[must_use]
     pub fn with_hook(self, hook: Hook) -> Self {
-        Self { disk: Arc::new(BoundaryDisk::new(self.disk, hook)), ..self }
+        Self {
+            disk: Arc::new(BoundaryDisk::new(self.disk, hook)),
+            ..self
+        }
     }
 
     /// Creates the database.
     pub fn create(mut self, raft_id: u64) -> Result<Self, Failure> {
-        let created = Engine::create(self.disk.clone(), &self.directory, &identity(raft_id), DATABASE, self.options);
+        let created = Engine::create(
+            self.disk.clone(),
+            &self.directory,
+            &identity(raft_id),
+            DATABASE,
+            self.options,
+        );
         self.engine = Some(created.map_err(failed("create"))?);
         self.promise.lock().created = true;
         Ok(self)
@@ -108,7 +117,10 @@ impl Node {
     /// The state that the next batch builds on.
     #[must_use]
     pub fn newest(&self) -> Arc<State> {
-        self.staged.back().map_or_else(|| state_at(&self.log, self.applied), |(_, state)| state.clone())
+        self.staged.back().map_or_else(
+            || state_at(&self.log, self.applied),
+            |(_, state)| state.clone(),
+        )
     }
 
     /// Records the current activity, by which crash tests name their steps.
@@ -120,22 +132,37 @@ impl Node {
     /// not staged here.
     #[must_use]
     pub fn chain_is_whole(&self) -> bool {
-        let waiting = self.log[self.applied..].iter().filter(|entry| entry.frame.kind() == FrameKind::Record);
-        let sent = self.staged.iter().take(self.staged.len() - self.unsent.len());
-        waiting.map(|entry| entry.frame.payload()).eq(sent.map(|(payload, _)| payload))
+        let waiting = self.log[self.applied..]
+            .iter()
+            .filter(|entry| entry.frame.kind() == FrameKind::Record);
+        let sent = self
+            .staged
+            .iter()
+            .take(self.staged.len() - self.unsent.len());
+        waiting
+            .map(|entry| entry.frame.payload())
+            .eq(sent.map(|(payload, _)| payload))
     }
 
     /// Stages a batch with one transaction.
     pub fn stage_txn(&mut self, operations: &[Operation]) -> Result<(), Failure> {
-        self.stage(&mut |batch, state| transaction(operations, true, batch, state)).map(drop)
+        self.stage(&mut |batch, state| transaction(operations, true, batch, state))
+            .map(drop)
     }
 
     /// Stages a batch of random transactions, some of which roll back.
-    pub fn stage_random(&mut self, random: &mut impl Rng, max_value_bytes: u32) -> Result<bool, Failure> {
+    pub fn stage_random(
+        &mut self,
+        random: &mut impl Rng,
+        max_value_bytes: u32,
+    ) -> Result<bool, Failure> {
         self.stage(&mut |batch, state| {
             (0..random.random_range(1..=4)).try_for_each(|_| {
                 let (steps, commit) = (random.random_range(1..=6), random.random_ratio(7, 8));
-                let mut generator = Generator { choose: &mut |limit| random.random_range(0..limit), max_value_bytes };
+                let mut generator = Generator {
+                    choose: &mut |limit| random.random_range(0..limit),
+                    max_value_bytes,
+                };
                 transaction(&generator.operations(steps), commit, batch, state)
             })
         })
@@ -156,12 +183,18 @@ impl Node {
                     return Ok(false);
                 }
                 self.checkpoint()?;
-                self.engine().begin_batch().map_err(failed("begin a batch after a checkpoint"))?
+                self.engine()
+                    .begin_batch()
+                    .map_err(failed("begin a batch after a checkpoint"))?
             }
             other => other.map_err(failed("begin a batch"))?,
         };
         if batch.builds_on() != before.txn_id {
-            return Err(wrong(format!("the batch builds on {}, not {}", batch.builds_on(), before.txn_id)));
+            return Err(wrong(format!(
+                "the batch builds on {}, not {}",
+                batch.builds_on(),
+                before.txn_id
+            )));
         }
         let mut after = (*before).clone();
         work(&mut batch, &mut after)?;
@@ -174,11 +207,19 @@ impl Node {
             Err(error) => return Err(failed("seal")(error)),
         };
         if (staged.builds_on, staged.last_txn) != (before.txn_id, after.txn_id) {
-            return Err(wrong(format!("the record goes from {} to {}", staged.builds_on, staged.last_txn)));
+            return Err(wrong(format!(
+                "the record goes from {} to {}",
+                staged.builds_on, staged.last_txn
+            )));
         }
         let after = Arc::new(after);
-        self.staged.push_back((staged.payload.clone(), after.clone()));
-        self.unsent.push(Unsent { payload: staged.payload, builds_on: staged.builds_on, after });
+        self.staged
+            .push_back((staged.payload.clone(), after.clone()));
+        self.unsent.push(Unsent {
+            payload: staged.payload,
+            builds_on: staged.builds_on,
+            after,
+        });
         Ok(true)
     }
 
@@ -192,9 +233,17 @@ impl Node {
     /// Encodes the unsent batches as the next entries of the log.
     pub fn frames(&mut self, term: u64, committed: usize) -> Vec<Arc<Entry>> {
         let mut entries: Vec<Arc<Entry>> = Vec::new();
-        for Unsent { payload, builds_on, after } in std::mem::take(&mut self.unsent) {
+        for Unsent {
+            payload,
+            builds_on,
+            after,
+        } in std::mem::take(&mut self.unsent)
+        {
             let frame = self.next_frame(&entries, FrameKind::Record, term, committed, payload);
-            let before = entries.last().map_or_else(|| state_at(&self.log, self.log.len()), |last| last.state.clone());
+            let before = entries.last().map_or_else(
+                || state_at(&self.log, self.log.len()),
+                |last| last.state.clone(),
+            );
             entries.push(Arc::new(Entry::record(frame, &before, builds_on, &after)));
         }
         entries
@@ -202,7 +251,13 @@ impl Node {
 
     /// Encodes a blank entry or a membership as the next entry of the log.
     #[must_use]
-    pub fn other_frame(&self, kind: FrameKind, term: u64, committed: usize, bytes: Vec<u8>) -> Arc<Entry> {
+    pub fn other_frame(
+        &self,
+        kind: FrameKind,
+        term: u64,
+        committed: usize,
+        bytes: Vec<u8>,
+    ) -> Arc<Entry> {
         let frame = self.next_frame(&[], kind, term, committed, Payload::new(bytes.into()));
         Arc::new(Entry::other(frame, &state_at(&self.log, self.log.len())))
     }
@@ -228,7 +283,11 @@ impl Node {
         let frames = entries.iter().map(|entry| entry.frame.clone()).collect();
         self.log.extend_from_slice(entries);
         let on_durable = self.promise_log();
-        self.acknowledged("append", |done| self.engine().append(frames, done), on_durable)
+        self.acknowledged(
+            "append",
+            |done| self.engine().append(frames, done),
+            on_durable,
+        )
     }
 
     /// Truncates the log to `keep` entries.
@@ -237,7 +296,11 @@ impl Node {
         self.log.truncate(keep);
         let last = self.log.last().map(|entry| entry.frame.log_id());
         let on_durable = self.promise_log();
-        self.acknowledged("truncate", |done| self.engine().cut_after(last, done), on_durable)
+        self.acknowledged(
+            "truncate",
+            |done| self.engine().cut_after(last, done),
+            on_durable,
+        )
     }
 
     /// Saves a vote.
@@ -245,7 +308,11 @@ impl Node {
         self.set_activity("vote");
         self.promise.lock().votes.push(Some(vote));
         let on_durable = move |promise: &mut Promise| promise.votes = vec![Some(vote)];
-        self.acknowledged("vote", |done| self.engine().save_vote(vote, done), on_durable)
+        self.acknowledged(
+            "vote",
+            |done| self.engine().save_vote(vote, done),
+            on_durable,
+        )
     }
 
     /// Allows a crash to leave the old or the new log. The returned function allows only the new one.
@@ -265,7 +332,9 @@ impl Node {
     ) -> Result<(), Failure> {
         let (promise, (sender, receiver)) = (self.promise.clone(), mpsc::channel());
         // The receiver is gone only if `start` has failed.
-        let done: Done = Box::new(move |result| drop(sender.send(result.map(|()| on_durable(&mut promise.lock())))));
+        let done: Done = Box::new(move |result| {
+            drop(sender.send(result.map(|()| on_durable(&mut promise.lock()))))
+        });
         start(done).map_err(failed(name))?;
         receiver.recv().map_err(failed(name))?.map_err(failed(name))
     }
@@ -275,9 +344,13 @@ impl Node {
         while self.applied < upto.min(self.log.len()) {
             let entry = self.log[self.applied].clone();
             let found = self.engine().apply(&entry.frame).map_err(failed("apply"))?;
-            let is_head = self.staged.front().is_some_and(|(payload, _)| payload == entry.frame.payload());
+            let is_head = self
+                .staged
+                .front()
+                .is_some_and(|(payload, _)| payload == entry.frame.payload());
             let fits = match (entry.frame.kind(), found) {
-                (FrameKind::Blank, Applied::Blank) | (FrameKind::Membership, Applied::Membership) => true,
+                (FrameKind::Blank, Applied::Blank)
+                | (FrameKind::Membership, Applied::Membership) => true,
                 (FrameKind::Record, Applied::Void) => entry.void,
                 (FrameKind::Record, Applied::Record { last_txn, how, .. }) => {
                     let staged = matches!(how, Published::Staged(_));
@@ -286,10 +359,17 @@ impl Node {
                 _ => false,
             };
             if !fits {
-                return Err(wrong(format!("applying {} gave {found:?}", entry.frame.log_id())));
+                return Err(wrong(format!(
+                    "applying {} gave {found:?}",
+                    entry.frame.log_id()
+                )));
             }
             if entry.frame.kind() == FrameKind::Record && !entry.void {
-                feed::check(entry.frame.payload().bytes(), &state_at(&self.log, self.applied), &entry.state)?;
+                feed::check(
+                    entry.frame.payload().bytes(),
+                    &state_at(&self.log, self.applied),
+                    &entry.state,
+                )?;
             }
             if entry.frame.kind() == FrameKind::Record {
                 if is_head {
@@ -305,7 +385,10 @@ impl Node {
         let newest = self.newest().txn_id;
         match self.engine().staged() {
             staged if staged.newest_txn == newest && staged.batches == self.staged.len() => Ok(()),
-            staged => Err(wrong(format!("{staged:?}, not {} batches up to {newest}", self.staged.len()))),
+            staged => Err(wrong(format!(
+                "{staged:?}, not {} batches up to {newest}",
+                self.staged.len()
+            ))),
         }
     }
 
@@ -316,7 +399,10 @@ impl Node {
         let at = report.at.map_or(0, |at| at.index.0 as usize + 1);
         let oldest = self.readers.iter().map(|(read, _)| read.txn_id()).min();
         if oldest.is_none() && at != self.applied {
-            return Err(wrong(format!("a checkpoint without readers went to {at} of {}", self.applied)));
+            return Err(wrong(format!(
+                "a checkpoint without readers went to {at} of {}",
+                self.applied
+            )));
         }
         let mut promise = self.promise.lock();
         promise.permitted.iter_mut().for_each(|permitted| {
@@ -328,12 +414,16 @@ impl Node {
 
     /// Allows the next checkpoint to purge the first `upto` entries.
     pub fn purge(&mut self, upto: usize) -> Result<(), Failure> {
-        let Some(last) = upto.checked_sub(1) else { return Ok(()) };
+        let Some(last) = upto.checked_sub(1) else {
+            return Ok(());
+        };
         self.set_activity("purge");
         let mut promise = self.promise.lock();
         promise.purged = promise.purged.max(upto);
         drop(promise);
-        self.engine().purge(self.log[last].frame.log_id()).map_err(failed("purge"))
+        self.engine()
+            .purge(self.log[last].frame.log_id())
+            .map_err(failed("purge"))
     }
 
     /// Opens a long-lived reader.
@@ -344,13 +434,18 @@ impl Node {
 
     /// Checks that every reader still sees its snapshot. Only a reader that blocks checkpoints may have expired.
     pub fn check_readers(&mut self) -> Result<(), Failure> {
-        let (checkpointed, applied) = (self.engine().checkpointed().txn_id, self.engine().applied().txn_id);
+        let (checkpointed, applied) = (
+            self.engine().checkpointed().txn_id,
+            self.engine().applied().txn_id,
+        );
         for (read, state) in &self.readers {
             let blocks_checkpoints = read.txn_id() <= checkpointed && read.txn_id() < applied;
             match state.compare(read) {
                 Ok(()) => {}
                 Err(what) if what.contains("expired") && blocks_checkpoints => {}
-                Err(what) => return Err(wrong(format!("a reader of txn {}: {what}", read.txn_id()))),
+                Err(what) => {
+                    return Err(wrong(format!("a reader of txn {}: {what}", read.txn_id())));
+                }
             }
         }
         Ok(())
@@ -360,7 +455,10 @@ impl Node {
     fn scrub(&self) -> Result<(), Failure> {
         let report = self.engine().scrub_now().map_err(failed("scrub"))?;
         if report.found > 0 {
-            return Err(wrong(format!("the scrub reports damage: {:?}, {report:?}", self.engine().damaged())));
+            return Err(wrong(format!(
+                "the scrub reports damage: {:?}, {report:?}",
+                self.engine().damaged()
+            )));
         }
         Ok(())
     }
@@ -374,14 +472,19 @@ impl Node {
         }
         let mutations = self.engine().status().tree_mutations;
         if !self.executed && mutations > 0 {
-            return Err(wrong(format!("a node that only followed mutated trees {mutations} times")));
+            return Err(wrong(format!(
+                "a node that only followed mutated trees {mutations} times"
+            )));
         }
         Ok(())
     }
 
     /// The bytes of the data file.
     pub fn data_file(&self) -> Result<Vec<u8>, Failure> {
-        let path = self.directory.join(format!("g{}", self.engine().status().generation)).join("data");
+        let path = self
+            .directory
+            .join(format!("g{}", self.engine().status().generation))
+            .join("data");
         read_file(&*self.disk, &path)
     }
 
@@ -401,7 +504,8 @@ impl Node {
     /// Whether the scheduled power cut has happened.
     #[must_use]
     pub fn power_is_gone(&self) -> bool {
-        self.power_ends_at.is_some_and(|end| self.sim.operation_count() >= end)
+        self.power_ends_at
+            .is_some_and(|end| self.sim.operation_count() >= end)
     }
 
     /// Whether a power cut is scheduled.
@@ -435,7 +539,11 @@ impl Node {
         self.reset_model(reopened.log, reopened.applied);
         let mut promise = self.promise.lock();
         promise.log_is(self.log.clone());
-        promise.permitted[0].checkpointed = self.engine().checkpointed().log_id.map_or(0, |id| id.index.0 as usize + 1);
+        promise.permitted[0].checkpointed = self
+            .engine()
+            .checkpointed()
+            .log_id
+            .map_or(0, |id| id.index.0 as usize + 1);
         promise.permitted[0].applied = promise.permitted[0].checkpointed;
         promise.votes = vec![self.engine().vote()];
         Ok(())
@@ -449,12 +557,19 @@ impl Node {
         if self.log.len() > committed && !keep_tail {
             self.truncate(committed)?;
         }
-        let term = 1_000 + self.log.last().map_or(0, |entry| entry.frame.log_id().term.0);
+        let term = 1_000
+            + self
+                .log
+                .last()
+                .map_or(0, |entry| entry.frame.log_id().term.0);
         let blank = self.other_frame(FrameKind::Blank, term, committed, Vec::new());
         self.append(&[blank])?;
         self.promise.lock().committed_log.clone_from(&self.log);
         self.apply(self.log.len())?;
-        self.stage_txn(&put_all("resumed", (1..).zip([40, 3_000, 20_000].map(|length| vec![7; length]))))?;
+        self.stage_txn(&put_all(
+            "resumed",
+            (1..).zip([40, 3_000, 20_000].map(|length| vec![7; length])),
+        ))?;
         let entries = self.frames(term, committed);
         self.append(&entries)?;
         self.promise.lock().committed_log.clone_from(&self.log);
@@ -475,12 +590,20 @@ impl Node {
 }
 
 /// Runs one transaction on the batch and the model, and checks its id.
-fn transaction(operations: &[Operation], commit: bool, batch: &mut Batch, state: &mut State) -> Result<(), Failure> {
+fn transaction(
+    operations: &[Operation],
+    commit: bool,
+    batch: &mut Batch,
+    state: &mut State,
+) -> Result<(), Failure> {
     let mut after = state.clone();
     assert_eq!(batch.begin_txn(), state.txn_id.next());
     operation::run(operations, batch, &mut after).map_err(failed("execute"))?;
     if commit {
-        assert_eq!(batch.commit_txn(), (after.txn_id != state.txn_id).then_some(after.txn_id));
+        assert_eq!(
+            batch.commit_txn(),
+            (after.txn_id != state.txn_id).then_some(after.txn_id)
+        );
         *state = after;
     } else {
         batch.rollback_txn();
@@ -491,7 +614,8 @@ fn transaction(operations: &[Operation], commit: bool, batch: &mut Batch, state:
 /// Reads a whole file.
 pub fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, Failure> {
     let file = disk.open(path, OpenMode::Read).map_err(failed("open"))?;
-    let length = usize::try_from(file.len().map_err(failed("length"))?).map_err(failed("length"))?;
+    let length =
+        usize::try_from(file.len().map_err(failed("length"))?).map_err(failed("length"))?;
     let mut bytes = vec![0; length];
     file.read_exact_at(&mut bytes, 0).map_err(failed("read"))?;
     Ok(bytes)

@@ -30,7 +30,12 @@ impl Pair {
     /// Two new nodes; the first leads term 1.
     #[must_use]
     pub fn new(nodes: [Node; 2]) -> Self {
-        Self { nodes, leader: 0, term: 1, committed_log: Vec::new() }
+        Self {
+            nodes,
+            leader: 0,
+            term: 1,
+            committed_log: Vec::new(),
+        }
     }
 
     /// Creates the node under test at `index`, and a partner without faults or fail points.
@@ -39,7 +44,11 @@ impl Pair {
         options.fail_points = Default::default();
         let tested = tested.create(index as u64 + 1)?;
         let partner = Node::new(&SimDisk::new(12), options).create(2 - index as u64)?;
-        Ok(Self::new(if index == 0 { [tested, partner] } else { [partner, tested] }))
+        Ok(Self::new(if index == 0 {
+            [tested, partner]
+        } else {
+            [partner, tested]
+        }))
     }
 
     /// Appends, commits and applies all staged batches on the leader.
@@ -66,7 +75,9 @@ impl Pair {
         if together && !entries.is_empty() {
             return self.leader().append(&entries);
         }
-        entries.iter().try_for_each(|entry| self.leader().append(std::slice::from_ref(entry)))
+        entries
+            .iter()
+            .try_for_each(|entry| self.leader().append(std::slice::from_ref(entry)))
     }
 
     /// Appends a blank or membership entry on the leader, after the unsent batches.
@@ -95,7 +106,11 @@ impl Pair {
         if conflict {
             self.follower().truncate(shared)?;
         }
-        if wanted.is_empty() { Ok(()) } else { self.follower().append(&wanted) }
+        if wanted.is_empty() {
+            Ok(())
+        } else {
+            self.follower().append(&wanted)
+        }
     }
 
     /// Checks that the leader's journal returns the frames that were appended.
@@ -104,9 +119,17 @@ impl Pair {
         let end = LogIndex(at.0 + wanted.len() as u64);
         let mut entries = wanted.iter();
         while at < end {
-            for frame in self.leader().engine().read_frames(at, end, 64 << 10).map_err(failed("read frames"))? {
+            for frame in self
+                .leader()
+                .engine()
+                .read_frames(at, end, 64 << 10)
+                .map_err(failed("read frames"))?
+            {
                 if entries.next().is_none_or(|entry| entry.frame != frame) {
-                    return Err(wrong(format!("frame {} differs from the appended frame", frame.log_id())));
+                    return Err(wrong(format!(
+                        "frame {} differs from the appended frame",
+                        frame.log_id()
+                    )));
                 }
                 at = at.next();
             }
@@ -119,10 +142,14 @@ impl Pair {
         let log = &self.nodes[self.leader].log;
         let upto = upto.min(log.len());
         if upto > self.committed_log.len() {
-            self.committed_log.extend_from_slice(&log[self.committed_log.len()..upto]);
+            self.committed_log
+                .extend_from_slice(&log[self.committed_log.len()..upto]);
         }
         for node in &self.nodes {
-            node.promise.lock().committed_log.clone_from(&self.committed_log);
+            node.promise
+                .lock()
+                .committed_log
+                .clone_from(&self.committed_log);
         }
     }
 
@@ -134,7 +161,9 @@ impl Pair {
 
     /// Applies up to `most` more committed entries on a node.
     pub fn apply(&mut self, node: usize, most: usize) -> Result<(), Failure> {
-        let upto = self.committed_on(node).min(self.nodes[node].applied.saturating_add(most));
+        let upto = self
+            .committed_on(node)
+            .min(self.nodes[node].applied.saturating_add(most));
         self.nodes[node].apply(upto)
     }
 
@@ -151,7 +180,11 @@ impl Pair {
         self.nodes.iter_mut().for_each(Node::drop_staged);
         self.leader = node;
         self.term += 1;
-        let vote = Vote { term: Term(self.term), node: Some(RaftId(node as u64 + 1)), committed: true };
+        let vote = Vote {
+            term: Term(self.term),
+            node: Some(RaftId(node as u64 + 1)),
+            committed: true,
+        };
         self.leader().vote(vote)?;
         // A node saves a vote for a term before it appends frames of that term.
         self.follower().vote(vote)?;
@@ -175,14 +208,26 @@ impl Pair {
         self.apply(leader, usize::MAX)?;
         self.leader().readers.clear();
         self.leader().checkpoint()?;
-        let mut source = self.leader().engine().seed_source(u64::MAX).map_err(failed("seed source"))?;
-        let mut receiver = self.follower().engine().seed_receiver().map_err(failed("seed receiver"))?;
+        let mut source = self
+            .leader()
+            .engine()
+            .seed_source(u64::MAX)
+            .map_err(failed("seed source"))?;
+        let mut receiver = self
+            .follower()
+            .engine()
+            .seed_receiver()
+            .map_err(failed("seed receiver"))?;
         let mut chunks = 0;
         let mut count = 0;
         self.follower().set_activity("seed");
         let mut again = interrupts;
         loop {
-            source = if interrupts { source.frames_beside() } else { source };
+            source = if interrupts {
+                source.frames_beside()
+            } else {
+                source
+            };
             while let Some(chunk) = source.next(32 << 10).map_err(failed("seed source"))? {
                 if let SeedChunk::Done { last, .. } = &chunk {
                     count = last.map_or(0, |last| last.index.0 as usize + 1);
@@ -198,15 +243,24 @@ impl Pair {
                 if !std::mem::take(&mut again) {
                     break;
                 }
-                receiver = receiver.verify().and_then(VerifiedSeed::reopen).map_err(failed("reopen"))?;
+                receiver = receiver
+                    .verify()
+                    .and_then(VerifiedSeed::reopen)
+                    .map_err(failed("reopen"))?;
                 self.send_other(FrameKind::Blank, Vec::new())?;
                 self.commit(usize::MAX);
                 self.apply(leader, usize::MAX)?;
                 count = 0;
             }
             drop(source);
-            let resume = receiver.resume().ok_or_else(|| wrong("nothing was received".to_owned()))?;
-            source = self.leader().engine().resume_seed_source(resume, u64::MAX).map_err(failed("resume"))?;
+            let resume = receiver
+                .resume()
+                .ok_or_else(|| wrong("nothing was received".to_owned()))?;
+            source = self
+                .leader()
+                .engine()
+                .resume_seed_source(resume, u64::MAX)
+                .map_err(failed("resume"))?;
         }
         drop(source);
         let old = self.follower().log.clone();
@@ -214,7 +268,12 @@ impl Pair {
         if common(&log, &old) == count {
             log.extend_from_slice(&old[count..]);
         }
-        let new = PermittedLog { at_least: log.len(), log: log.clone(), checkpointed: 0, applied: count };
+        let new = PermittedLog {
+            at_least: log.len(),
+            log: log.clone(),
+            checkpointed: 0,
+            applied: count,
+        };
         {
             let mut promise = self.follower().promise.lock();
             promise.permitted.push(new.clone());
@@ -222,7 +281,10 @@ impl Pair {
         }
         let applied = receiver.finish().map_err(failed("finish seeding"))?;
         if applied.log_id.map_or(0, |id| id.index.0 as usize + 1) != count {
-            return Err(wrong(format!("seeded up to {:?}, not {count}", applied.log_id)));
+            return Err(wrong(format!(
+                "seeded up to {:?}, not {count}",
+                applied.log_id
+            )));
         }
         self.follower().promise.lock().permitted = vec![new];
         self.follower().reset_model(log, count);
@@ -230,7 +292,12 @@ impl Pair {
     }
 
     /// Cuts a node's power and recovers it. With `again`, the power also fails after that many operations of recovery.
-    pub fn power_cut(&mut self, node: usize, choice: CrashChoice, again: Option<u64>) -> Result<(), Failure> {
+    pub fn power_cut(
+        &mut self,
+        node: usize,
+        choice: CrashChoice,
+        again: Option<u64>,
+    ) -> Result<(), Failure> {
         let node = &mut self.nodes[node];
         node.power_cut(choice);
         if let Some(operations) = again {
@@ -264,19 +331,26 @@ impl Pair {
             self.nodes[node].check()?;
             self.nodes[node].checkpoint()?;
             // This time the pages come from the data file.
-            self.nodes[node].check().map_err(|failure| failure.context("after a checkpoint"))?;
+            self.nodes[node]
+                .check()
+                .map_err(|failure| failure.context("after a checkpoint"))?;
         }
         let [one, other] = &self.nodes;
         if one.applied != all || one.engine().applied() != other.engine().applied() {
-            return Err(wrong(format!("{:?} and {:?}", one.engine().applied(), other.engine().applied())));
+            return Err(wrong(format!(
+                "{:?} and {:?}",
+                one.engine().applied(),
+                other.engine().applied()
+            )));
         }
         if one.data_file()? != other.data_file()? {
             return Err(wrong("the data files differ"));
         }
         for node in &mut self.nodes {
             node.close();
-            let report = calamus_engine::care::check_directory(&node.disk, &node.directory, &mut |_| {})
-                .map_err(failed("check the directory"))?;
+            let report =
+                calamus_engine::care::check_directory(&node.disk, &node.directory, &mut |_| {})
+                    .map_err(failed("check the directory"))?;
             if !report.is_clean() {
                 return Err(wrong(format!("the directory is not clean: {report:?}")));
             }

@@ -46,7 +46,12 @@ impl Promise {
     /// The promise of a node whose database does not exist yet.
     #[must_use]
     pub fn empty() -> Self {
-        let permitted = PermittedLog { log: Vec::new(), at_least: 0, checkpointed: 0, applied: 0 };
+        let permitted = PermittedLog {
+            log: Vec::new(),
+            at_least: 0,
+            checkpointed: 0,
+            applied: 0,
+        };
         Self {
             created: false,
             permitted: vec![permitted],
@@ -64,9 +69,22 @@ impl Promise {
         let permitted: Vec<_> = self
             .permitted
             .iter()
-            .map(|permitted| (log(&permitted.log), permitted.at_least, permitted.checkpointed, permitted.applied))
+            .map(|permitted| {
+                (
+                    log(&permitted.log),
+                    permitted.at_least,
+                    permitted.checkpointed,
+                    permitted.applied,
+                )
+            })
             .collect();
-        let all = (self.created, permitted, &self.votes, log(&self.committed_log), self.purged);
+        let all = (
+            self.created,
+            permitted,
+            &self.votes,
+            log(&self.committed_log),
+            self.purged,
+        );
         xxhash_rust::xxh3::xxh3_128(format!("{all:?}").as_bytes())
     }
 
@@ -74,15 +92,28 @@ impl Promise {
     pub fn log_is(&mut self, log: Vec<Arc<Entry>>) {
         let last = self.permitted.last().expect("never empty");
         let (at_least, checkpointed, applied) = (log.len(), last.checkpointed, last.applied);
-        self.permitted = vec![PermittedLog { log, at_least, checkpointed, applied }];
+        self.permitted = vec![PermittedLog {
+            log,
+            at_least,
+            checkpointed,
+            applied,
+        }];
     }
 
     /// Records the start of an append or a truncation that leads to `log`.
     pub fn log_becomes(&mut self, log: &[Arc<Entry>]) {
         let last = self.permitted.last().expect("never empty").clone();
         let shorter = last.log.len().min(log.len());
-        let log = if log.len() > last.log.len() { log.to_vec() } else { last.log };
-        self.permitted = vec![PermittedLog { log, at_least: last.at_least.min(shorter), ..last }];
+        let log = if log.len() > last.log.len() {
+            log.to_vec()
+        } else {
+            last.log
+        };
+        self.permitted = vec![PermittedLog {
+            log,
+            at_least: last.at_least.min(shorter),
+            ..last
+        }];
     }
 }
 
@@ -107,48 +138,77 @@ pub fn open_checked(
     options: EngineOptions,
     promise: &Promise,
 ) -> Result<Reopened, Failure> {
-    let (engine, report) = Engine::open(disk.clone(), directory, options).map_err(failed("open"))?;
+    let (engine, report) =
+        Engine::open(disk.clone(), directory, options).map_err(failed("open"))?;
     let state = engine.log_state();
     let last = count(state.last.map(|last| last.index));
     let first = count(state.last_purged.map(|purged| purged.index));
     if first > promise.purged {
-        return Err(wrong(format!("the journal starts with entry {first}, and {} may be purged", promise.purged)));
+        return Err(wrong(format!(
+            "the journal starts with entry {first}, and {} may be purged",
+            promise.purged
+        )));
     }
     let mut frames = Vec::new();
     while first + frames.len() < last {
         let from = LogIndex((first + frames.len()) as u64);
-        frames.extend(engine.read_frames(from, LogIndex(last as u64), 1 << 20).map_err(failed("read frames"))?);
+        frames.extend(
+            engine
+                .read_frames(from, LogIndex(last as u64), 1 << 20)
+                .map_err(failed("read frames"))?,
+        );
     }
     let fits = |permitted: &&PermittedLog| {
         permitted.log.len() >= last
             && last >= permitted.at_least
-            && frames.iter().zip(&permitted.log[first..]).all(|(frame, entry)| *frame == entry.frame)
-            && (first < last || first == 0 || state.last == Some(permitted.log[first - 1].frame.log_id()))
+            && frames
+                .iter()
+                .zip(&permitted.log[first..])
+                .all(|(frame, entry)| *frame == entry.frame)
+            && (first < last
+                || first == 0
+                || state.last == Some(permitted.log[first - 1].frame.log_id()))
     };
     let Some(permitted) = promise.permitted.iter().find(fits) else {
-        let bounds: Vec<_> =
-            promise.permitted.iter().map(|permitted| (permitted.at_least, permitted.log.len())).collect();
+        let bounds: Vec<_> = promise
+            .permitted
+            .iter()
+            .map(|permitted| (permitted.at_least, permitted.log.len()))
+            .collect();
         return Err(wrong(format!(
             "the journal holds entries {first} to {last}; acknowledged and requested: {bounds:?}"
         )));
     };
     if !promise.votes.contains(&engine.vote()) {
-        return Err(wrong(format!("the vote is {:?} and not one of {:?}", engine.vote(), promise.votes)));
+        return Err(wrong(format!(
+            "the vote is {:?} and not one of {:?}",
+            engine.vote(),
+            promise.votes
+        )));
     }
     let log = permitted.log[..last].to_vec();
     let applied = count(engine.applied().log_id.map(|log_id| log_id.index));
     let committed = common(&promise.committed_log, &log);
     if applied < permitted.applied || applied > committed {
         let least = permitted.applied;
-        return Err(wrong(format!("recovery applied {applied} entries, not {least} to {committed}; {report:?}")));
+        return Err(wrong(format!(
+            "recovery applied {applied} entries, not {least} to {committed}; {report:?}"
+        )));
     }
     let checkpointed = count(engine.checkpointed().log_id.map(|log_id| log_id.index));
     if checkpointed < permitted.checkpointed || checkpointed > applied {
         let promised = permitted.checkpointed;
-        return Err(wrong(format!("the checkpoint is at {checkpointed}, not from {promised} to {applied}")));
+        return Err(wrong(format!(
+            "the checkpoint is at {checkpointed}, not from {promised} to {applied}"
+        )));
     }
-    check_state(&engine, &log, applied).map_err(|failure| failure.context(&format!("after recovery ({report:?})")))?;
-    Ok(Reopened { engine, log, applied })
+    check_state(&engine, &log, applied)
+        .map_err(|failure| failure.context(&format!("after recovery ({report:?})")))?;
+    Ok(Reopened {
+        engine,
+        log,
+        applied,
+    })
 }
 
 /// Compares an engine's applied state and contents with the model, and runs the whole-file check.
@@ -156,20 +216,37 @@ pub fn check_state(engine: &Engine, log: &[Arc<Entry>], applied: usize) -> Resul
     let expected: Arc<State> = state_at(log, applied);
     let found = engine.applied();
     let last = applied.checked_sub(1).map(|last| &log[last].frame);
-    if found.log_id != last.map(|frame| frame.log_id()) || last.is_some_and(|frame| frame.chain() != found.chain) {
-        return Err(wrong(format!("applied is {:?}, not {:?}", found.log_id, last.map(|frame| frame.log_id()))));
+    if found.log_id != last.map(|frame| frame.log_id())
+        || last.is_some_and(|frame| frame.chain() != found.chain)
+    {
+        return Err(wrong(format!(
+            "applied is {:?}, not {:?}",
+            found.log_id,
+            last.map(|frame| frame.log_id())
+        )));
     }
     if (found.txn_id, &found.membership) != (expected.txn_id, &expected.membership) {
-        return Err(wrong(format!("the state is {found:?} at entry {applied}, not txn {}", expected.txn_id)));
+        return Err(wrong(format!(
+            "the state is {found:?} at entry {applied}, not txn {}",
+            expected.txn_id
+        )));
     }
     let read = engine.read();
-    expected.compare(&read).map_err(|what| wrong(format!("at entry {applied}: {what}")))?;
+    expected
+        .compare(&read)
+        .map_err(|what| wrong(format!("at entry {applied}: {what}")))?;
     let report = check_pages(&read, &mut |_| {}).map_err(failed("check"))?;
     if !report.is_clean() {
-        return Err(wrong(format!("the whole-file check at entry {applied} found {:?}", report.problems)));
+        return Err(wrong(format!(
+            "the whole-file check at entry {applied} found {:?}",
+            report.problems
+        )));
     }
     if report.digest != found.digest {
-        return Err(wrong(format!("the pages' digest is {}, and the state's {}", report.digest, found.digest)));
+        return Err(wrong(format!(
+            "the pages' digest is {}, and the state's {}",
+            report.digest, found.digest
+        )));
     }
     Ok(())
 }

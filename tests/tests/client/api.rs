@@ -10,7 +10,12 @@ use calamus_tests::acknowledged::Ledger;
 use futures::TryStreamExt;
 
 async fn keys(scan: Scan) -> Vec<Vec<u8>> {
-    scan.await.unwrap().map_ok(|entry| entry.key.to_vec()).try_collect().await.unwrap()
+    scan.await
+        .unwrap()
+        .map_ok(|entry| entry.key.to_vec())
+        .try_collect()
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,21 +27,36 @@ async fn ranges_select_the_same_keys_as_in_rust() {
     for key in &stored {
         tree.put(key, "v").await.unwrap();
     }
-    let bounds = stored.iter().cloned().chain([Vec::new()]).flat_map(|key| [Included(key.clone()), Excluded(key)]);
+    let bounds = stored
+        .iter()
+        .cloned()
+        .chain([Vec::new()])
+        .flat_map(|key| [Included(key.clone()), Excluded(key)]);
     let bounds: Vec<_> = bounds.chain([Unbounded]).collect();
     for (i, start) in bounds.iter().enumerate() {
         for (j, end) in bounds.iter().enumerate() {
             let range = (start.clone(), end.clone());
             let converted = KeyRange::from(range.clone());
-            assert!(stored.iter().all(|key| converted.contains(key) == range.contains(key)), "bounds {i} and {j}");
+            assert!(
+                stored
+                    .iter()
+                    .all(|key| converted.contains(key) == range.contains(key)),
+                "bounds {i} and {j}"
+            );
             let expected = stored.iter().filter(|key| range.contains(*key));
-            assert!(keys(tree.scan(converted)).await.iter().eq(expected), "bounds {i} and {j}");
+            assert!(
+                keys(tree.scan(converted)).await.iter().eq(expected),
+                "bounds {i} and {j}"
+            );
         }
     }
     assert!(keys(tree.scan(..).limit(0)).await.is_empty());
     assert_eq!(keys(tree.scan(..="a").reverse().limit(1)).await, [b"a"]);
     assert_eq!(tree.delete_range(.."").finish().await, Ok(0));
-    assert_eq!(tree.delete_range(&stored[1]..&stored[3]).finish().await, Ok(2));
+    assert_eq!(
+        tree.delete_range(&stored[1]..&stored[3]).finish().await,
+        Ok(2)
+    );
     cluster.close(&Ledger::default()).await;
 }
 
@@ -56,19 +76,77 @@ async fn operations_have_results_and_changes() {
     let done = client.txn(txn).await.unwrap();
     let numbered = done.numbered(2).unwrap().0.clone();
     assert_eq!(done.result(0), Some(OpResult::Tree { changed: true }));
-    assert_eq!(done.result(1), Some(OpResult::Put { previous_version: None }));
-    assert_eq!(done.result(2), Some(OpResult::PutNext { key: numbered.clone(), number: 1 }));
-    assert!(matches!(done.result(3), Some(OpResult::Scan { entries, more: true }) if entries[0].key == "k"));
-    assert_eq!(done.result(4), Some(OpResult::Delete { previous_version: Some(done.position().unwrap().txn_id) }));
-    let changes: Vec<_> = watch.next().await.unwrap().changes().map(|(_, change)| change).collect();
-    let put = |key| Change::Put { key, value: "".into() };
-    let (delete, rename) = (Change::Delete { key: "k".into() }, Change::TreeRenamed { new_name: "u".into() });
-    assert_eq!(changes, [Change::TreeCreated, put("k".into()), put(numbered), delete, rename]);
+    assert_eq!(
+        done.result(1),
+        Some(OpResult::Put {
+            previous_version: None
+        })
+    );
+    assert_eq!(
+        done.result(2),
+        Some(OpResult::PutNext {
+            key: numbered.clone(),
+            number: 1
+        })
+    );
+    assert!(
+        matches!(done.result(3), Some(OpResult::Scan { entries, more: true }) if entries[0].key == "k")
+    );
+    assert_eq!(
+        done.result(4),
+        Some(OpResult::Delete {
+            previous_version: Some(done.position().unwrap().txn_id)
+        })
+    );
+    let changes: Vec<_> = watch
+        .next()
+        .await
+        .unwrap()
+        .changes()
+        .map(|(_, change)| change)
+        .collect();
+    let put = |key| Change::Put {
+        key,
+        value: "".into(),
+    };
+    let (delete, rename) = (
+        Change::Delete { key: "k".into() },
+        Change::TreeRenamed {
+            new_name: "u".into(),
+        },
+    );
+    assert_eq!(
+        changes,
+        [
+            Change::TreeCreated,
+            put("k".into()),
+            put(numbered),
+            delete,
+            rename
+        ]
+    );
 
-    let guarded = Txn::new().when(Guard::exists("u", "k")).then(Op::drop_tree("u")).or_else(Op::get("u", "k"));
+    let guarded = Txn::new()
+        .when(Guard::exists("u", "k"))
+        .then(Op::drop_tree("u"))
+        .or_else(Op::get("u", "k"));
     let done = client.txn(guarded).await.unwrap();
-    assert_eq!((done.guards_held, done.position(), done.result(0)), (false, None, Some(OpResult::Get(None))));
-    assert!(matches!(&client.list_trees().await.unwrap()[..], [tree] if tree.name == "u" && tree.entries == 1));
-    assert_eq!(client.tree("u").put("", "v").await.unwrap_err().failure().kind(), FailureKind::InvalidRequest);
+    assert_eq!(
+        (done.guards_held, done.position(), done.result(0)),
+        (false, None, Some(OpResult::Get(None)))
+    );
+    assert!(
+        matches!(&client.list_trees().await.unwrap()[..], [tree] if tree.name == "u" && tree.entries == 1)
+    );
+    assert_eq!(
+        client
+            .tree("u")
+            .put("", "v")
+            .await
+            .unwrap_err()
+            .failure()
+            .kind(),
+        FailureKind::InvalidRequest
+    );
     cluster.close(&Ledger::default()).await;
 }

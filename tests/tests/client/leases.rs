@@ -22,7 +22,10 @@ async fn replace_leader(cluster: &mut Cluster) {
 }
 
 async fn until_keys(tree: &Tree, count: u64) {
-    until("the number of keys", LIMIT, async || (tree.count(..).await == Ok(count)).then_some(())).await;
+    until("the number of keys", LIMIT, async || {
+        (tree.count(..).await == Ok(count)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,26 +33,57 @@ async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() 
     let mut cluster = super::start().await;
     let (client, ttl) = (cluster.client().await, Duration::from_secs(6));
     let kept = client.lease(ttl).await.unwrap();
-    client.txn(Txn::new().put_leased("kept", "k", "v", &kept)).await.unwrap();
+    client
+        .txn(Txn::new().put_leased("kept", "k", "v", &kept))
+        .await
+        .unwrap();
     replace_leader(&mut cluster).await;
     replace_leader(&mut cluster).await;
 
     let granted = Instant::now();
     let abandoned = client.lease(ttl).await.unwrap();
-    let puts = Txn::new().put_leased("t", "a", "v", &abandoned).put_leased("u", "b", "v", &abandoned);
+    let puts = Txn::new()
+        .put_leased("t", "a", "v", &abandoned)
+        .put_leased("u", "b", "v", &abandoned);
     let id = abandoned.id();
-    client.txn(puts.put_leased("u", "rewritten", "v", &abandoned).idempotent()).await.unwrap();
+    client
+        .txn(
+            puts.put_leased("u", "rewritten", "v", &abandoned)
+                .idempotent(),
+        )
+        .await
+        .unwrap();
     let written = client.tree("u").put("rewritten", "w").await.unwrap();
     let keys = client.describe_lease(id).await.unwrap().unwrap().keys;
-    assert_eq!(keys, [("t".to_owned(), "a".into()), ("u".to_owned(), "b".into())]);
+    assert_eq!(
+        keys,
+        [("t".to_owned(), "a".into()), ("u".to_owned(), "b".into())]
+    );
     drop(abandoned);
-    let end = client.watch_all(WatchFrom::After(written.position().unwrap())).next().await.unwrap();
-    assert!(granted.elapsed() >= ttl, "it ended after {:?}", granted.elapsed());
+    let end = client
+        .watch_all(WatchFrom::After(written.position().unwrap()))
+        .next()
+        .await
+        .unwrap();
+    assert!(
+        granted.elapsed() >= ttl,
+        "it ended after {:?}",
+        granted.elapsed()
+    );
     let mut deleted: Vec<_> = end.changes().collect();
     deleted.sort_by_key(|(tree, _)| *tree);
-    assert_eq!(deleted, [("t", Change::Delete { key: "a".into() }), ("u", Change::Delete { key: "b".into() })]);
+    assert_eq!(
+        deleted,
+        [
+            ("t", Change::Delete { key: "a".into() }),
+            ("u", Change::Delete { key: "b".into() })
+        ]
+    );
     assert_eq!(client.describe_lease(id).await, Ok(None));
-    let late = client.txn(Txn::new().then(Op::put_leased("t", "a", "v", id))).await.unwrap_err();
+    let late = client
+        .txn(Txn::new().then(Op::put_leased("t", "a", "v", id)))
+        .await
+        .unwrap_err();
     assert_eq!(late.failure().reason, "no_such_lease");
 
     // The last leader has led for longer than the time to live, so only renewals explain this.
@@ -63,25 +97,44 @@ async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() 
 async fn a_lease_that_cannot_be_renewed_is_lost_within_its_time() {
     let mut cluster = super::start().await;
     let (client, ttl) = (cluster.client().await, Duration::from_secs(2));
-    assert_eq!(client.lease(Duration::from_millis(999)).await.unwrap_err().failure().reason, "bad_operation");
+    assert_eq!(
+        client
+            .lease(Duration::from_millis(999))
+            .await
+            .unwrap_err()
+            .failure()
+            .reason,
+        "bad_operation"
+    );
     let lease = client.lease(ttl).await.unwrap();
     cluster.kill_all().await;
     assert!(lease.remaining() < ttl);
     assert_eq!(lease.lost().await.reason, "lease_not_renewed");
     // The cluster gives the lease its full time again, but the client has given it up.
     cluster.restart_all();
-    until("the lease's end", LIMIT, async || (client.describe_lease(lease.id()).await == Ok(None)).then_some(())).await;
+    until("the lease's end", LIMIT, async || {
+        (client.describe_lease(lease.id()).await == Ok(None)).then_some(())
+    })
+    .await;
     assert!(lease.remaining().is_zero());
     cluster.close(&Ledger::default()).await;
 }
 
 /// Takes the lock again and again, and notes each fencing number while it holds it.
-async fn contend(client: Client, held: Arc<AtomicBool>, fences: Arc<Mutex<Vec<u64>>>, stop: Arc<AtomicBool>) {
+async fn contend(
+    client: Client,
+    held: Arc<AtomicBool>,
+    fences: Arc<Mutex<Vec<u64>>>,
+    stop: Arc<AtomicBool>,
+) {
     while !stop.load(Ordering::SeqCst) {
         let lock = client.tree("locks").lock("l", LONG).await.unwrap();
         assert!(!held.swap(true, Ordering::SeqCst), "two holders");
         fences.lock().unwrap().push(lock.fence());
-        let write = Txn::new().when(lock.guard()).then(Op::put("t", "k", lock.key())).idempotent();
+        let write = Txn::new()
+            .when(lock.guard())
+            .then(Op::put("t", "k", lock.key()))
+            .idempotent();
         assert!(client.txn(write).await.unwrap().guards_held);
         held.store(false, Ordering::SeqCst);
         lock.release().await.unwrap();
@@ -91,17 +144,29 @@ async fn contend(client: Client, held: Arc<AtomicBool>, fences: Arc<Mutex<Vec<u6
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_excludes_and_its_fences_rise_through_leader_kills() {
     let mut cluster = super::start().await;
-    let (held, fences, stop) = (Arc::default(), Arc::<Mutex<Vec<u64>>>::default(), Arc::<AtomicBool>::default());
+    let (held, fences, stop) = (
+        Arc::default(),
+        Arc::<Mutex<Vec<u64>>>::default(),
+        Arc::<AtomicBool>::default(),
+    );
     let mut contenders = Vec::new();
     for _ in 0..4 {
-        contenders.push(tokio::spawn(contend(cluster.client().await, Arc::clone(&held), fences.clone(), stop.clone())));
+        contenders.push(tokio::spawn(contend(
+            cluster.client().await,
+            Arc::clone(&held),
+            fences.clone(),
+            stop.clone(),
+        )));
     }
     for round in 0..3 {
         if round > 0 {
             replace_leader(&mut cluster).await;
         }
         let goal = fences.lock().unwrap().len() + 20;
-        until("more holders", LIMIT, async || (fences.lock().unwrap().len() >= goal).then_some(())).await;
+        until("more holders", LIMIT, async || {
+            (fences.lock().unwrap().len() >= goal).then_some(())
+        })
+        .await;
     }
     stop.store(true, Ordering::SeqCst);
     futures::future::try_join_all(contenders).await.unwrap();
@@ -116,21 +181,37 @@ async fn a_lock_is_fair_and_fences_off_its_former_holder() {
     let client = cluster.client().await;
     let locks = client.tree("locks");
     let nested = locks.lock("l/inner", LONG).await.unwrap();
-    let first = locks.lock_unless("l", LONG, async {}).await.unwrap().expect("another name does not count");
+    let first = locks
+        .lock_unless("l", LONG, async {})
+        .await
+        .unwrap()
+        .expect("another name does not count");
     nested.release().await.unwrap();
-    assert!(locks.lock_unless("l", LONG, async {}).await.unwrap().is_none());
+    assert!(
+        locks
+            .lock_unless("l", LONG, async {})
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert_eq!(locks.count(..).await, Ok(1), "it has left the queue");
     let mut waiting = Vec::new();
     for keys in 2..=4 {
         let tree = locks.clone();
-        waiting.push(tokio::spawn(async move { tree.lock("l", LONG).await.unwrap() }));
+        waiting.push(tokio::spawn(
+            async move { tree.lock("l", LONG).await.unwrap() },
+        ));
         until_keys(&locks, keys).await;
     }
     // The one in the middle leaves, which wakes the last. That one must wait on.
     waiting.remove(1).abort();
     until_keys(&locks, 3).await;
 
-    let write = |lock: &calamus_client::Lock| Txn::new().when(lock.guard()).then(Op::put("t", "k", lock.key()));
+    let write = |lock: &calamus_client::Lock| {
+        Txn::new()
+            .when(lock.guard())
+            .then(Op::put("t", "k", lock.key()))
+    };
     assert!(client.txn(write(&first)).await.unwrap().guards_held);
     client.revoke_lease(first.lease().id()).await.unwrap();
     let second = waiting.remove(0).await.unwrap();
@@ -149,7 +230,13 @@ async fn an_election_shows_each_leader_and_its_value() {
     let client = cluster.client().await;
     let election = client.tree("locks").election("e");
     let mut observer = election.observe();
-    let mut next = async || observer.next().await.unwrap().map(|leader| (leader.fence, leader.value));
+    let mut next = async || {
+        observer
+            .next()
+            .await
+            .unwrap()
+            .map(|leader| (leader.fence, leader.value))
+    };
     assert_eq!(next().await, None);
     let first = election.campaign("one", LONG).await.unwrap();
     let fence = first.lock().fence();
@@ -160,11 +247,20 @@ async fn an_election_shows_each_leader_and_its_value() {
     first.proclaim("uno").await.unwrap();
     assert_eq!(next().await, Some((fence, "uno".into())));
 
-    client.revoke_lease(first.lock().lease().id()).await.unwrap();
+    client
+        .revoke_lease(first.lock().lease().id())
+        .await
+        .unwrap();
     let second = second.await.unwrap();
     assert_eq!(next().await, Some((second.lock().fence(), "two".into())));
-    assert_eq!(first.proclaim("late").await.unwrap_err().failure().reason, "lock_lost");
-    assert_eq!(election.leader().await.unwrap().unwrap().key, second.lock().key());
+    assert_eq!(
+        first.proclaim("late").await.unwrap_err().failure().reason,
+        "lock_lost"
+    );
+    assert_eq!(
+        election.leader().await.unwrap().unwrap().key,
+        second.lock().key()
+    );
     second.resign().await.unwrap();
     assert_eq!(next().await, None);
     cluster.close(&Ledger::default()).await;

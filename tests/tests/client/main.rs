@@ -41,7 +41,9 @@ async fn a_program_for_the_released_api_runs() {
 
 /// Every RPC, field and enum value of a protocol, qualified by its package and its enclosing blocks.
 fn declarations(proto: &str) -> BTreeSet<String> {
-    let words = proto.lines().flat_map(|line| line.split("//").next().unwrap().split_whitespace());
+    let words = proto
+        .lines()
+        .flat_map(|line| line.split("//").next().unwrap().split_whitespace());
     let code = words.collect::<Vec<_>>().join(" ");
     let (mut scope, mut found) = (Vec::new(), BTreeSet::new());
     for statement in code.split_inclusive(['{', '}', ';']).map(str::trim) {
@@ -68,7 +70,9 @@ fn every_released_rpc_and_field_is_unchanged() {
         include_str!("../../../proto/calamus/v1/backup.proto"),
         include_str!("../../../proto/calamus/raft/v1/raft.proto"),
     ));
-    assert!(released.contains("package calamus.v1; message Guard { oneof condition { bool exists = 3;"));
+    assert!(
+        released.contains("package calamus.v1; message Guard { oneof condition { bool exists = 3;")
+    );
     let lost: Vec<_> = released.difference(&current).collect();
     assert!(lost.is_empty(), "changed or removed: {lost:#?}");
 }

@@ -21,7 +21,10 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     cluster.restart(shut);
     cluster.ready(shut).await;
     cluster.lead(shut).await;
-    let refused = cluster.get_from(shut, DOCUMENTS, b"key").await.expect_err("the service is disabled");
+    let refused = cluster
+        .get_from(shut, DOCUMENTS, b"key")
+        .await
+        .expect_err("the service is disabled");
     assert_eq!(refused.code(), Code::Unimplemented, "{refused}");
 
     let followers = cluster.others(shut);
@@ -29,11 +32,20 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     for number in 0..50_u32 {
         let (key, value) = (format!("key-{number}"), number.to_string());
         let via = followers[number as usize % 2];
-        let txn_id = cluster.put_to(via, DOCUMENTS, &key, value.clone().into()).await.expect("a follower forwards");
+        let txn_id = cluster
+            .put_to(via, DOCUMENTS, &key, value.clone().into())
+            .await
+            .expect("a follower forwards");
         for node in &followers {
-            let read = cluster.get_from(*node, DOCUMENTS, key.as_bytes()).await.expect("a follower answers");
+            let read = cluster
+                .get_from(*node, DOCUMENTS, key.as_bytes())
+                .await
+                .expect("a follower answers");
             assert_eq!(read.entry.expect("written before").value, value);
-            assert_eq!(read.read_point.expect("a read point").node, cluster.name(*node));
+            assert_eq!(
+                read.read_point.expect("a read point").node,
+                cluster.name(*node)
+            );
         }
         ledger.note(key, value.as_bytes(), txn_id);
     }
@@ -53,20 +65,36 @@ async fn local_reads_see_the_clients_own_writes() {
     let writer = cluster.client().await;
     let mut readers = Vec::new();
     for address in cluster.addresses() {
-        let options = Options { read_from: ReadFrom::Endpoints, ..Options::default() };
-        readers.push(Client::connect([address], options).await.expect("the node responds"));
+        let options = Options {
+            read_from: ReadFrom::Endpoints,
+            ..Options::default()
+        };
+        readers.push(
+            Client::connect([address], options)
+                .await
+                .expect("the node responds"),
+        );
     }
     let mut ledger = Ledger::default();
     for number in 0..60 {
         let (key, value) = (format!("key {number}"), format!("value {number}"));
-        let done = writer.put(DOCUMENTS, key.clone(), value.clone()).await.expect("committed");
+        let done = writer
+            .put(DOCUMENTS, key.clone(), value.clone())
+            .await
+            .expect("committed");
         ledger.note(key.clone(), value.as_bytes(), done.txn_id);
         let mut seen = done.seen();
         for reader in &readers {
-            let got = reader.get_with(DOCUMENTS, key.clone(), ReadAs::local().at_least(seen)).await.expect("applied");
+            let got = reader
+                .get_with(DOCUMENTS, key.clone(), ReadAs::local().at_least(seen))
+                .await
+                .expect("applied");
             assert_eq!(got.entry.expect("its own write").value, value);
             let point = got.read_point.expect("a read point");
-            assert!(point.txn_id >= seen.txn_id && point.timeline == done.timeline, "{point:?} for {seen:?}");
+            assert!(
+                point.txn_id >= seen.txn_id && point.timeline == done.timeline,
+                "{point:?} for {seen:?}"
+            );
             seen = (&point).into();
         }
     }
@@ -77,18 +105,43 @@ async fn local_reads_see_the_clients_own_writes() {
         .read_point
         .expect("the field is set");
     let strangers = [
-        (SeenTxn { timeline: last.timeline + 1, ..(&last).into() }, "other_timeline"),
-        (SeenTxn { txn_id: last.txn_id + 1_000, ..(&last).into() }, "no_such_txn"),
+        (
+            SeenTxn {
+                timeline: last.timeline + 1,
+                ..(&last).into()
+            },
+            "other_timeline",
+        ),
+        (
+            SeenTxn {
+                txn_id: last.txn_id + 1_000,
+                ..(&last).into()
+            },
+            "no_such_txn",
+        ),
     ];
     for (seen, reason) in strangers {
         let read = ReadAs::linearizable().at_least(seen);
         for reader in &readers {
-            assert_eq!(reader.get_with(DOCUMENTS, "key 0", read).await.expect_err("not here").0.reason, reason);
+            assert_eq!(
+                reader
+                    .get_with(DOCUMENTS, "key 0", read)
+                    .await
+                    .expect_err("not here")
+                    .0
+                    .reason,
+                reason
+            );
         }
     }
     let strange = ReadAs::local().at_least(strangers[0].0);
     assert_eq!(
-        readers[1].get_with(DOCUMENTS, "key 0", strange).await.expect_err("not here").0.reason,
+        readers[1]
+            .get_with(DOCUMENTS, "key 0", strange)
+            .await
+            .expect_err("not here")
+            .0
+            .reason,
         "other_timeline"
     );
     cluster.close(&ledger).await;
@@ -99,20 +152,34 @@ async fn local_reads_see_the_clients_own_writes() {
 async fn local_reads_on_an_isolated_node_report_growing_staleness() {
     let mut cluster = Cluster::start(setup()).await;
     let writer = cluster.client().await;
-    let done = writer.put(DOCUMENTS, "key", "value").await.expect("committed");
+    let done = writer
+        .put(DOCUMENTS, "key", "value")
+        .await
+        .expect("committed");
     let mut ledger = Ledger::default();
     ledger.note("key".to_owned(), b"value", done.txn_id);
     let alone = cluster.follower().await;
-    let options = Options { read_from: ReadFrom::Endpoints, ..Options::default() };
-    let reader = Client::connect([cluster.address(alone).to_owned()], options).await.expect("the node responds");
+    let options = Options {
+        read_from: ReadFrom::Endpoints,
+        ..Options::default()
+    };
+    let reader = Client::connect([cluster.address(alone).to_owned()], options)
+        .await
+        .expect("the node responds");
     let age = async || {
         let read = ReadAs::local().at_least(done.seen());
-        let got = reader.get_with(DOCUMENTS, "key", read).await.expect("a local read needs no peer");
+        let got = reader
+            .get_with(DOCUMENTS, "key", read)
+            .await
+            .expect("a local read needs no peer");
         assert_eq!(got.entry.expect("it was applied").value, "value");
         Duration::from_micros(got.read_point.expect("a read point").age_micros)
     };
     // A heartbeat must have arrived within the maximum election timeout, or the node would start an election.
-    until("a recent heartbeat", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
+    until("a recent heartbeat", LIMIT, async || {
+        (age().await < Duration::from_secs(1)).then_some(())
+    })
+    .await;
     let left = std::time::Instant::now();
     for node in cluster.others(alone) {
         cluster.terminate(node, rustix::process::Signal::TERM).await;
@@ -122,10 +189,16 @@ async fn local_reads_on_an_isolated_node_report_growing_staleness() {
         (age > Duration::from_secs(2)).then_some((left.elapsed(), age))
     })
     .await;
-    assert!(found < grown + Duration::from_secs(2), "{found:?} old, {grown:?} after the others began to end");
+    assert!(
+        found < grown + Duration::from_secs(2),
+        "{found:?} old, {grown:?} after the others began to end"
+    );
     for node in cluster.others(alone) {
         cluster.restart(node);
     }
-    until("heartbeats resume", LIMIT, async || (age().await < Duration::from_secs(1)).then_some(())).await;
+    until("heartbeats resume", LIMIT, async || {
+        (age().await < Duration::from_secs(1)).then_some(())
+    })
+    .await;
     cluster.close(&ledger).await;
 }

@@ -28,9 +28,17 @@ async fn nodes_with_different_split_points_end_up_identical() {
     }
     let ledger = load.stop(LOAD_LIMIT).await;
     for node in [0, 1] {
-        assert!(cluster.status_now(node).await.tree_mutations > 0, "{} has led", cluster.name(node));
+        assert!(
+            cluster.status_now(node).await.tree_mutations > 0,
+            "{} has led",
+            cluster.name(node)
+        );
     }
-    assert_eq!(cluster.status_now(2).await.tree_mutations, 0, "a follower executed something");
+    assert_eq!(
+        cluster.status_now(2).await.tree_mutations,
+        0,
+        "a follower executed something"
+    );
     cluster.close(&ledger).await;
 }
 
@@ -39,12 +47,19 @@ async fn nodes_with_different_split_points_end_up_identical() {
 async fn a_custom_split_point_works_with_overflow_values() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 4)).await;
     let leader = cluster.leader().await;
-    cluster.terminate(leader, rustix::process::Signal::TERM).await;
+    cluster
+        .terminate(leader, rustix::process::Signal::TERM)
+        .await;
     cluster.set_environment(leader, &[("CALAMUS_PLANTED_SPLIT_PERCENT", "90")]);
     cluster.restart(leader);
     cluster.ready(leader).await;
     cluster.lead(leader).await;
-    let load = Load::begin(&cluster.addresses(), 4, values("run", 20_000).take(share(400, 4_000))).await;
+    let load = Load::begin(
+        &cluster.addresses(),
+        4,
+        values("run", 20_000).take(share(400, 4_000)),
+    )
+    .await;
     let ledger = load.finish(LOAD_LIMIT).await;
     cluster.close(&ledger).await;
 }

@@ -44,7 +44,14 @@ pub struct CrashPlan {
 impl CrashPlan {
     pub fn new(search: Search) -> Self {
         let tally = Arc::default();
-        Self { search, bounds: Bounds::SAMPLE, unit_bytes: SECTOR_BYTES, seed: 0, tally, max_images: u64::MAX }
+        Self {
+            search,
+            bounds: Bounds::SAMPLE,
+            unit_bytes: SECTOR_BYTES,
+            seed: 0,
+            tally,
+            max_images: u64::MAX,
+        }
     }
 }
 
@@ -83,8 +90,20 @@ impl Watched {
     pub fn attach(node: Node, plan: CrashPlan) -> (Arc<Self>, Node) {
         let (sim, promise, options) = (node.sim.clone(), node.promise.clone(), node.options);
         let steps = Mutex::new((Steps::default(), "start"));
-        let watched = Arc::new(Self { sim, promise, options, plan, findings: Mutex::default(), steps });
-        (watched.clone(), node.with_hook(Arc::new(move |operation, path| watched.crash_before(operation, path))))
+        let watched = Arc::new(Self {
+            sim,
+            promise,
+            options,
+            plan,
+            findings: Mutex::default(),
+            steps,
+        });
+        (
+            watched.clone(),
+            node.with_hook(Arc::new(move |operation, path| {
+                watched.crash_before(operation, path)
+            })),
+        )
     }
 
     fn crash_before(&self, operation: &str, path: &Path) {
@@ -130,8 +149,10 @@ impl Watched {
             if !tally.is_new(step, image.image_hash(), promised) {
                 continue;
             }
-            let result =
-                caught(|| recover(image, promise.clone(), self.options)?.check_still_works(boundary.is_multiple_of(2)));
+            let result = caught(|| {
+                recover(image, promise.clone(), self.options)?
+                    .check_still_works(boundary.is_multiple_of(2))
+            });
             let place = path.display();
             let (unit, count) = (self.plan.unit_bytes, pending.len());
             let what = format!(
@@ -200,16 +221,27 @@ pub fn recover(image: SimDisk, promise: Promise, options: EngineOptions) -> Resu
         return Err(wrong("the database is gone"));
     }
     *node.promise.lock() = promise;
-    if exists { node.open().map(|()| node) } else { node.create(1) }
+    if exists {
+        node.open().map(|()| node)
+    } else {
+        node.create(1)
+    }
 }
 
 /// A workload for a pair of nodes.
 pub type Workload = fn(&mut Pair, &mut Sizes) -> Result<(), Failure>;
 
 /// Runs a workload, and injects a crash before every operation of one node, starting with its creation.
-pub fn enumerate(workload: Workload, node: usize, fail_points: FailPoints, plan: CrashPlan) -> Findings {
+pub fn enumerate(
+    workload: Workload,
+    node: usize,
+    fail_points: FailPoints,
+    plan: CrashPlan,
+) -> Findings {
     let mut sizes = Sizes::new(plan.seed);
     let sim = SimDisk::with_unit(11, plan.unit_bytes);
     let (watched, tested) = Watched::attach(Node::new(&sim, options(fail_points)), plan);
-    watched.finish(caught(|| workload(&mut Pair::around(tested, node)?, &mut sizes)))
+    watched.finish(caught(|| {
+        workload(&mut Pair::around(tested, node)?, &mut sizes)
+    }))
 }

@@ -27,13 +27,28 @@ struct Job {
 
 fn jobs() -> Vec<Job> {
     let lives: [(&'static str, Run); 4] = [
-        ("leader", |plan| enumerate(workloads::leader, 0, FailPoints::default(), plan)),
-        ("follower", |plan| enumerate(workloads::follower, 1, FailPoints::default(), plan)),
-        ("seeded node", |plan| enumerate(workloads::seeded, 1, FailPoints::default(), plan)),
+        ("leader", |plan| {
+            enumerate(workloads::leader, 0, FailPoints::default(), plan)
+        }),
+        ("follower", |plan| {
+            enumerate(workloads::follower, 1, FailPoints::default(), plan)
+        }),
+        ("seeded node", |plan| {
+            enumerate(workloads::seeded, 1, FailPoints::default(), plan)
+        }),
         ("recovery", recovery::enumerate_recovery),
     ];
     let units = [SECTOR_BYTES, LARGE_SECTOR_BYTES];
-    units.into_iter().flat_map(|unit_bytes| lives.map(|(name, run)| Job { name, unit_bytes, run })).collect()
+    units
+        .into_iter()
+        .flat_map(|unit_bytes| {
+            lives.map(|(name, run)| Job {
+                name,
+                unit_bytes,
+                run,
+            })
+        })
+        .collect()
 }
 
 /// Runs all jobs once, on all processors. Returns the first failure.
@@ -46,9 +61,14 @@ fn round(plan: &CrashPlan) -> Option<String> {
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed))
                     && failure.lock().is_none()
                 {
-                    let found = (job.run)(CrashPlan { unit_bytes: job.unit_bytes, ..plan.clone() });
+                    let found = (job.run)(CrashPlan {
+                        unit_bytes: job.unit_bytes,
+                        ..plan.clone()
+                    });
                     if let Some(what) = found.failure {
-                        failure.lock().get_or_insert(format!("{}: {what}", job.name));
+                        failure
+                            .lock()
+                            .get_or_insert(format!("{}: {what}", job.name));
                     }
                 }
             });
@@ -60,15 +80,32 @@ fn round(plan: &CrashPlan) -> Option<String> {
 #[test]
 fn every_image_recovers_all_acknowledged_writes() {
     let started = std::time::Instant::now();
-    let (wanted, first) = (env_number("CALAMUS_CRASH_IMAGES"), env_number("CALAMUS_CRASH_SEED").unwrap_or(0));
-    let bounds = if wanted.is_some() { Bounds::FULL } else { Bounds::SAMPLE };
+    let (wanted, first) = (
+        env_number("CALAMUS_CRASH_IMAGES"),
+        env_number("CALAMUS_CRASH_SEED").unwrap_or(0),
+    );
+    let bounds = if wanted.is_some() {
+        Bounds::FULL
+    } else {
+        Bounds::SAMPLE
+    };
     let tally = Arc::default();
-    let plan = CrashPlan { bounds, tally: Arc::clone(&tally), ..CrashPlan::new(Search::PowerCuts) };
+    let plan = CrashPlan {
+        bounds,
+        tally: Arc::clone(&tally),
+        ..CrashPlan::new(Search::PowerCuts)
+    };
     let mut seed = first;
     loop {
-        let plan = CrashPlan { seed, max_images: wanted.unwrap_or(u64::MAX), ..plan.clone() };
+        let plan = CrashPlan {
+            seed,
+            max_images: wanted.unwrap_or(u64::MAX),
+            ..plan.clone()
+        };
         if let Some(what) = round(&plan) {
-            let wanted = wanted.map_or(String::new(), |wanted| format!("CALAMUS_CRASH_IMAGES={wanted} "));
+            let wanted = wanted.map_or(String::new(), |wanted| {
+                format!("CALAMUS_CRASH_IMAGES={wanted} ")
+            });
             panic!(
                 "{what}\nafter {} images; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo test --release -p \
                  calamus-tests --test crash every_image",
@@ -87,5 +124,8 @@ fn every_image_recovers_all_acknowledged_writes() {
         started.elapsed()
     );
     let all = tally.tried();
-    assert!(wanted.is_some_and(|wanted| wanted < 1_000) || all > 1_000, "only {all} images");
+    assert!(
+        wanted.is_some_and(|wanted| wanted < 1_000) || all > 1_000,
+        "only {all} images"
+    );
 }

@@ -30,11 +30,22 @@ const CASES: [(&str, Workload, usize); 9] = [
 #[test]
 fn power_cuts_detect_every_fail_point() {
     for (name, workload, node) in CASES {
-        let found = enumerate(workload, node, FailPoints::new(name), CrashPlan::new(Search::PowerCuts));
+        let found = enumerate(
+            workload,
+            node,
+            FailPoints::new(name),
+            CrashPlan::new(Search::PowerCuts),
+        );
         let Some(what) = found.failure else {
-            panic!("{} images did not detect {name}; is the feature `mutants` enabled?", found.images)
+            panic!(
+                "{} images did not detect {name}; is the feature `mutants` enabled?",
+                found.images
+            )
         };
-        println!("fail point {name}: detected at operation {}, image {}: {what:.400}", found.boundaries, found.images);
+        println!(
+            "fail point {name}: detected at operation {}, image {}: {what:.400}",
+            found.boundaries, found.images
+        );
     }
 }
 
@@ -44,7 +55,9 @@ fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure>
     let (sim, gate) = (SimDisk::new(5), Arc::new(Gate::default()));
     let mut threaded = options(fail_points);
     threaded.journal.mode = JournalMode::Threaded;
-    let mut node = Node::new(&sim, threaded).with_hook(gate.at_journal_syncs()).create(1)?;
+    let mut node = Node::new(&sim, threaded)
+        .with_hook(gate.at_journal_syncs())
+        .create(1)?;
     let promise = node.promise.clone();
     node.stage_txn(&put_all("a", [(1, vec![7; 900])]))?;
     let first = node.frames(1, 0);
@@ -59,7 +72,9 @@ fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure>
     promise.lock().log_becomes(&node.log);
     promise.lock().committed_log.clone_from(&node.log);
     let frames = second.iter().map(|entry| entry.frame.clone()).collect();
-    node.engine().append(frames, Box::new(|_| ())).map_err(failed("append"))?;
+    node.engine()
+        .append(frames, Box::new(|_| ()))
+        .map_err(failed("append"))?;
     node.apply(2)?;
     // Once the journal thread is blocked at the gate, any queued job must be the checkpoint's sync.
     gate.wait_for_arrival();
@@ -71,7 +86,10 @@ fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure>
     let image = sim.crash(CrashChoice::LoseAll);
     let promised = promise.lock().clone();
     drop(closed);
-    checkpoint.join().expect("no panic").map_err(failed("checkpoint"))?;
+    checkpoint
+        .join()
+        .expect("no panic")
+        .map_err(failed("checkpoint"))?;
     node.close();
 
     recover(image, promised, options(fail_points))?.check_still_works(true)
@@ -79,9 +97,10 @@ fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure>
 
 #[test]
 fn a_checkpoint_ahead_of_the_local_journal_is_detected() {
-    checkpoint_while_a_sync_hangs(FailPoints::default()).expect("a checkpoint waits for the journal");
+    checkpoint_while_a_sync_hangs(FailPoints::default())
+        .expect("a checkpoint waits for the journal");
     let fail_points = FailPoints::new("checkpoint.ahead_of_journal");
-    let what =
-        caught(|| checkpoint_while_a_sync_hangs(fail_points)).expect_err("the data file is ahead of the journal");
+    let what = caught(|| checkpoint_while_a_sync_hangs(fail_points))
+        .expect_err("the data file is ahead of the journal");
     println!("fail point checkpoint.ahead_of_journal: detected: {what:.300}");
 }

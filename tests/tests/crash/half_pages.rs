@@ -13,10 +13,12 @@ use super::workloads::Sizes;
 
 /// Checkpoints a leaf that is over half full, and inserts into it. These multiples of 6 give keys of one byte.
 fn change_first_block(pair: &mut Pair) -> Result<(), Failure> {
-    pair.leader().stage_txn(&put_all("a", (7..17).map(|key| (6 * key, vec![1; 450]))))?;
+    pair.leader()
+        .stage_txn(&put_all("a", (7..17).map(|key| (6 * key, vec![1; 450]))))?;
     pair.settle()?;
     pair.leader().checkpoint()?;
-    pair.leader().stage_txn(&put_all("a", [(6 * 17, vec![2; 700])]))?;
+    pair.leader()
+        .stage_txn(&put_all("a", [(6 * 17, vec![2; 700])]))?;
     pair.settle()
 }
 
@@ -33,10 +35,19 @@ fn the_simulated_disk_receives_half_pages() {
     change_first_block(&mut pair).unwrap();
     // A failed sync leaves the writes pending, where they can be counted.
     sim.plan(Trouble::new(Fault::FailSync).of("data"));
-    pair.leader().engine().checkpoint().expect_err("the sync fails");
+    pair.leader()
+        .engine()
+        .checkpoint()
+        .expect_err("the sync fails");
     let pending = sim.pending();
-    let halves = pending.iter().filter(|write| write.parts * SECTOR_BYTES == BLOCK_BYTES as usize).count();
-    assert!(halves >= 2, "page 0 and the leaf take one block each: {pending:?}");
+    let halves = pending
+        .iter()
+        .filter(|write| write.parts * SECTOR_BYTES == BLOCK_BYTES as usize)
+        .count();
+    assert!(
+        halves >= 2,
+        "page 0 and the leaf take one block each: {pending:?}"
+    );
 }
 
 #[test]
@@ -53,7 +64,9 @@ fn a_second_block_that_a_failed_sync_left_in_the_cache_is_written_again() {
     let mut pair = Pair::around(Node::new(&sim, options), 0).unwrap();
     change_first_block(&mut pair).unwrap();
     // The oldest cell is in the second block.
-    pair.leader().stage_txn(&put_all("a", [(6 * 7, vec![3; 450])])).unwrap();
+    pair.leader()
+        .stage_txn(&put_all("a", [(6 * 7, vec![3; 450])]))
+        .unwrap();
     pair.settle().unwrap();
     sim.plan(Trouble::new(Fault::FailSync).of("data"));
     pair.leader().checkpoint().expect_err("the sync fails");
@@ -63,5 +76,8 @@ fn a_second_block_that_a_failed_sync_left_in_the_cache_is_written_again() {
     restarted.check().unwrap();
     restarted.checkpoint().unwrap();
     let promise = restarted.promise.lock().clone();
-    recover(restarted.sim.crash(CrashChoice::LoseAll), promise, options).unwrap().check().unwrap();
+    recover(restarted.sim.crash(CrashChoice::LoseAll), promise, options)
+        .unwrap()
+        .check()
+        .unwrap();
 }

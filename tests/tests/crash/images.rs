@@ -25,9 +25,21 @@ pub struct Bounds {
 
 impl Bounds {
     /// The default, used in CI.
-    pub const SAMPLE: Self = Self { prefixes: 2, torn: 4, all_subsets: 3, subsets: 4, mixtures: 4 };
+    pub const SAMPLE: Self = Self {
+        prefixes: 2,
+        torn: 4,
+        all_subsets: 3,
+        subsets: 4,
+        mixtures: 4,
+    };
     /// For the long run.
-    pub const FULL: Self = Self { prefixes: 8, torn: 16, all_subsets: 6, subsets: 24, mixtures: 12 };
+    pub const FULL: Self = Self {
+        prefixes: 8,
+        torn: 16,
+        all_subsets: 6,
+        subsets: 24,
+        mixtures: 12,
+    };
 }
 
 /// The pending operations that survive.
@@ -68,16 +80,24 @@ pub fn kept(pending: &[PendingOperation], bounds: &Bounds, seed: u64) -> Vec<Kep
     found.extend((1..count).rev().take(bounds.prefixes).map(Kept::Prefix));
     found.extend(torn(pending, bounds, &mut random));
     if count <= bounds.all_subsets {
-        let subsets = (0..1_u32 << count).map(|mask| (0..count).filter(|place| mask >> place & 1 == 1).collect());
+        let subsets = (0..1_u32 << count)
+            .map(|mask| (0..count).filter(|place| mask >> place & 1 == 1).collect());
         found.extend(subsets.map(Kept::Subset));
     } else {
         for _ in 0..bounds.subsets {
             let odds = random.random_range(1..8);
-            found.push(Kept::Subset((0..count).filter(|_| random.random_ratio(odds, 8)).collect()));
+            found.push(Kept::Subset(
+                (0..count)
+                    .filter(|_| random.random_ratio(odds, 8))
+                    .collect(),
+            ));
         }
     }
     for _ in 0..bounds.mixtures {
-        found.push(Kept::Mixture { seed: random.random(), odds: [16, 64, 128, 192, 240][random.random_range(0..5)] });
+        found.push(Kept::Mixture {
+            seed: random.random(),
+            odds: [16, 64, 128, 192, 240][random.random_range(0..5)],
+        });
     }
     found
 }
@@ -89,21 +109,29 @@ fn torn(pending: &[PendingOperation], bounds: &Bounds, random: &mut StdRng) -> V
     if parts < 2 {
         return Vec::new();
     }
-    let mut ways: Vec<Parts> = (1..parts).flat_map(|part| [Parts::First(part), Parts::From(part)]).collect();
+    let mut ways: Vec<Parts> = (1..parts)
+        .flat_map(|part| [Parts::First(part), Parts::From(part)])
+        .collect();
     ways.extend((0..parts).map(Parts::AllBut));
     ways.extend((0..bounds.torn as u64).map(|_| Parts::Drawn(random.random())));
     ways.shuffle(random);
     ways.truncate(bounds.torn);
-    ways.into_iter().map(|parts| Kept::Torn(last, parts)).collect()
+    ways.into_iter()
+        .map(|parts| Kept::Torn(last, parts))
+        .collect()
 }
 
 /// Builds one image.
 pub fn image(sim: &SimDisk, pending: &[PendingOperation], kept: &Kept) -> SimDisk {
     let place = |operation: u64| {
-        pending.binary_search_by_key(&operation, |pending| pending.operation).expect("an operation that is pending")
+        pending
+            .binary_search_by_key(&operation, |pending| pending.operation)
+            .expect("an operation that is pending")
     };
     let mut random = match kept {
-        Kept::Mixture { seed, .. } | Kept::Torn(_, Parts::Drawn(seed)) => StdRng::seed_from_u64(*seed),
+        Kept::Mixture { seed, .. } | Kept::Torn(_, Parts::Drawn(seed)) => {
+            StdRng::seed_from_u64(*seed)
+        }
         _ => StdRng::seed_from_u64(0),
     };
     sim.crash_keeping(&mut |operation, part| match kept {
@@ -123,12 +151,22 @@ pub fn image(sim: &SimDisk, pending: &[PendingOperation], kept: &Kept) -> SimDis
 #[test]
 fn all_subsets_of_few_operations_are_tried_and_a_sample_of_many() {
     let pending = |count: u64| -> Vec<PendingOperation> {
-        (0..count).map(|operation| PendingOperation { operation, parts: 3 }).collect()
+        (0..count)
+            .map(|operation| PendingOperation {
+                operation,
+                parts: 3,
+            })
+            .collect()
     };
     let subsets = |count: u64| {
         let kept = kept(&pending(count), &Bounds::FULL, 1);
-        let sets =
-            kept.into_iter().filter_map(|kept| if let Kept::Subset(places) = kept { Some(places) } else { None });
+        let sets = kept.into_iter().filter_map(|kept| {
+            if let Kept::Subset(places) = kept {
+                Some(places)
+            } else {
+                None
+            }
+        });
         sets.collect::<BTreeSet<_>>().len()
     };
     assert_eq!((subsets(1), subsets(4), subsets(6)), (2, 16, 64));

@@ -7,14 +7,23 @@ use super::workloads;
 
 fn survives(name: &str, workload: Workload, node: usize) {
     let started = std::time::Instant::now();
-    let found = enumerate(workload, node, FailPoints::default(), CrashPlan::new(Search::Kills));
+    let found = enumerate(
+        workload,
+        node,
+        FailPoints::default(),
+        CrashPlan::new(Search::Kills),
+    );
     println!(
         "crash: {name}: kills: {} operations, {} images recovered, in {:.1?}",
         found.boundaries,
         found.images,
         started.elapsed()
     );
-    assert!(found.boundaries > 100, "only {} operations", found.boundaries);
+    assert!(
+        found.boundaries > 100,
+        "only {} operations",
+        found.boundaries
+    );
     if let Some(what) = found.failure {
         panic!("{name}: {what}\nrun it again: cargo test -p calamus-tests --test crash {name}");
     }

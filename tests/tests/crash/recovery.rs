@@ -24,7 +24,10 @@ fn torn_disks(plan: &CrashPlan) -> Vec<(SimDisk, Promise)> {
         let mut at = at.lock();
         *at += u64::from(path.ends_with("data") && promised.lock().created);
         if path.ends_with("data") && *at % 10 == 9 {
-            to.lock().push((from.crash(CrashChoice::Seeded(*at)), promised.lock().clone()));
+            to.lock().push((
+                from.crash(CrashChoice::Seeded(*at)),
+                promised.lock().clone(),
+            ));
         }
     };
     let mut pair = Pair::around(node.with_hook(Arc::new(hook)), 0).expect("new databases");
@@ -38,8 +41,12 @@ fn torn_disks(plan: &CrashPlan) -> Vec<(SimDisk, Promise)> {
 pub fn enumerate_recovery(plan: CrashPlan) -> Findings {
     let mut all = Findings::default();
     for (number, (sim, promise)) in (1..).zip(torn_disks(&plan)) {
-        let plan = CrashPlan { seed: plan.seed ^ number << 48, ..plan.clone() };
-        let (watched, mut node) = Watched::attach(Node::new(&sim, options(FailPoints::default())), plan);
+        let plan = CrashPlan {
+            seed: plan.seed ^ number << 48,
+            ..plan.clone()
+        };
+        let (watched, mut node) =
+            Watched::attach(Node::new(&sim, options(FailPoints::default())), plan);
         *node.promise.lock() = promise;
         let done = caught(move || {
             node.open()?;
@@ -49,7 +56,10 @@ pub fn enumerate_recovery(plan: CrashPlan) -> Findings {
         all.boundaries += found.boundaries;
         all.images += found.images;
         if found.failure.is_some() {
-            return Findings { failure: found.failure, ..all };
+            return Findings {
+                failure: found.failure,
+                ..all
+            };
         }
     }
     assert!(all.boundaries > 20, "only {} operations", all.boundaries);

@@ -46,7 +46,10 @@ fn history(random: &mut StdRng, entries: usize) -> Result<History, Failure> {
         node.checkpoint()?;
         files.push(node.data_file()?);
     }
-    Ok(History { log: node.log.clone(), files })
+    Ok(History {
+        log: node.log.clone(),
+        files,
+    })
 }
 
 /// A directory with the whole log and a finished checkpoint at `checkpoint`. The next checkpoint has saved its
@@ -58,10 +61,13 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
     let (from, to, when) = (sim.clone(), taken.clone(), armed.clone());
     let hook = move |_: &'static str, path: &Path| {
         if path == Path::new(DATA) && *when.lock() {
-            to.lock().get_or_insert_with(|| from.crash(CrashChoice::KeepAll));
+            to.lock()
+                .get_or_insert_with(|| from.crash(CrashChoice::KeepAll));
         }
     };
-    let mut node = Node::new(&sim, small()).with_hook(Arc::new(hook)).create(1)?;
+    let mut node = Node::new(&sim, small())
+        .with_hook(Arc::new(hook))
+        .create(1)?;
     node.append(&history.log[..checkpoint])?;
     node.apply(checkpoint)?;
     node.checkpoint()?;
@@ -77,7 +83,11 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
 /// shortest and the longest version.
 fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) -> Vec<u8> {
     let versions = &files[first..=last];
-    let unit = if random.random_ratio(1, 4) { 8192 } else { SECTOR_BYTES };
+    let unit = if random.random_ratio(1, 4) {
+        8192
+    } else {
+        SECTOR_BYTES
+    };
     let lengths = versions.iter().map(|file| file.len() / 8192);
     let (shortest, longest) = (lengths.clone().min().unwrap(), lengths.max().unwrap());
     let mut mixed = vec![0; 8192 * random.random_range(shortest..=longest)];
@@ -93,11 +103,16 @@ fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) ->
 /// Recovers with `data` as the data file, and returns the resulting file.
 fn recovered(begun: &SimDisk, data: &[u8]) -> Result<Vec<u8>, Failure> {
     let sim = begun.crash(CrashChoice::KeepAll);
-    let file = sim.open(Path::new(DATA), OpenMode::Write).map_err(failed("open"))?;
-    file.set_len(data.len() as u64).map_err(failed("set length"))?;
-    file.write_at(&[IoSlice::new(data)], 0).map_err(failed("write"))?;
+    let file = sim
+        .open(Path::new(DATA), OpenMode::Write)
+        .map_err(failed("open"))?;
+    file.set_len(data.len() as u64)
+        .map_err(failed("set length"))?;
+    file.write_at(&[IoSlice::new(data)], 0)
+        .map_err(failed("write"))?;
     file.sync_data().map_err(failed("sync"))?;
-    let (engine, _) = Engine::open(Arc::new(sim.clone()), Path::new("/db"), small()).map_err(failed("open"))?;
+    let (engine, _) =
+        Engine::open(Arc::new(sim.clone()), Path::new("/db"), small()).map_err(failed("open"))?;
     engine.checkpoint().map_err(failed("checkpoint"))?;
     read_file(&sim, Path::new(DATA))
 }
@@ -116,15 +131,24 @@ fn any_mixture_up_to_the_target_ends_in_the_same_bytes_and_stopping_earlier_does
         for _ in 0..12 {
             let mixed = mixture(&mut random, &history.files, checkpoint, target);
             let place = format!("seed {seed}: from {checkpoint} to {target}");
-            let found = recovered(&at_target, &mixed).unwrap_or_else(|failure| panic!("{place}: {failure}"));
+            let found = recovered(&at_target, &mixed)
+                .unwrap_or_else(|failure| panic!("{place}: {failure}"));
             assert!(found == history.files[target], "{place}: the bytes differ");
             mixtures += 1;
             // The same mixture, with a target that is too early.
             let found = recovered(&at_earlier, &mixed);
             stopped += 1;
-            differed += u64::from(found.is_err() || found.is_ok_and(|found| found != history.files[earlier]));
+            differed += u64::from(
+                found.is_err() || found.is_ok_and(|found| found != history.files[earlier]),
+            );
         }
     }
-    println!("replay: {mixtures} mixtures end in the target's bytes; stopped early, {differed} of {stopped} do not");
-    assert!(differed > stopped / 2, "stopping early was right {} times of {stopped}", stopped - differed);
+    println!(
+        "replay: {mixtures} mixtures end in the target's bytes; stopped early, {differed} of {stopped} do not"
+    );
+    assert!(
+        differed > stopped / 2,
+        "stopping early was right {} times of {stopped}",
+        stopped - differed
+    );
 }

@@ -52,21 +52,30 @@ impl Steps {
         if operation != "sync" {
             self.slots_written += 1;
         }
-        if matches!(self.slots_written % 4, 1 | 2) { "checkpoint-target" } else { "checkpoint-finish" }
+        if matches!(self.slots_written % 4, 1 | 2) {
+            "checkpoint-target"
+        } else {
+            "checkpoint-finish"
+        }
     }
 
     fn spare(&mut self, operation: &str, path: &Path) -> &'static str {
         if operation == "create" {
             self.fresh.insert(path.to_path_buf());
         }
-        if operation == "rename" && !self.fresh.remove(path) { "segment-recycle" } else { "segment-new" }
+        if operation == "rename" && !self.fresh.remove(path) {
+            "segment-recycle"
+        } else {
+            "segment-new"
+        }
     }
 }
 
 #[test]
 fn steps_have_names() {
     let mut steps = Steps::default();
-    let mut name = |operation, path: &str, activity| steps.next(operation, Path::new(path), activity);
+    let mut name =
+        |operation, path: &str, activity| steps.next(operation, Path::new(path), activity);
     let (meta, data) = ("/db/node.meta", "/db/g1/data");
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-target");
     assert_eq!(name("sync", meta, "checkpoint"), "checkpoint-target");
@@ -75,9 +84,15 @@ fn steps_have_names() {
     assert_eq!(name("extend", data, "checkpoint"), "file-grow");
     assert_eq!(name("sync", data, "checkpoint"), "checkpoint-sync");
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-finish");
-    let (segment, spare) = ("/db/g1/journal/00000000000000000001.seg", "/db/g1/journal/spare-1");
+    let (segment, spare) = (
+        "/db/g1/journal/00000000000000000001.seg",
+        "/db/g1/journal/spare-1",
+    );
     assert_eq!(name("rename", segment, "checkpoint"), "purge");
-    assert_eq!(name("sync directory", "/db/g1/journal", "checkpoint"), "purge");
+    assert_eq!(
+        name("sync directory", "/db/g1/journal", "checkpoint"),
+        "purge"
+    );
     assert_eq!(name("rename", spare, "append"), "segment-recycle");
     assert_eq!(name("create", spare, "append"), "segment-new");
     assert_eq!(name("rename", spare, "append"), "segment-new");

@@ -53,17 +53,27 @@ impl Tally {
     /// The counts as a Markdown table.
     pub fn table(&self) -> String {
         let counts = self.0.lock();
-        let mut table =
-            String::from("| step | crash points | images tried | distinct |\n| --- | ---: | ---: | ---: |\n");
+        let mut table = String::from(
+            "| step | crash points | images tried | distinct |\n| --- | ---: | ---: | ---: |\n",
+        );
         let mut all = Count::default();
         for (step, count) in &counts.steps {
-            let Count { boundaries, tried, distinct } = count;
+            let Count {
+                boundaries,
+                tried,
+                distinct,
+            } = count;
             writeln!(table, "| {step} | {boundaries} | {tried} | {distinct} |").unwrap();
             all.boundaries += boundaries;
             all.tried += tried;
             all.distinct += distinct;
         }
-        writeln!(table, "| all | {} | {} | {} |", all.boundaries, all.tried, all.distinct).unwrap();
+        writeln!(
+            table,
+            "| all | {} | {} | {} |",
+            all.boundaries, all.tried, all.distinct
+        )
+        .unwrap();
         writeln!(table, "{} duplicates were skipped", counts.duplicates).unwrap();
         table
     }
@@ -74,5 +84,9 @@ fn the_same_image_counts_again_only_with_another_promise() {
     let tally = Tally::default();
     assert!(tally.is_new("a", 1, 1) && tally.is_new("b", 1, 2) && !tally.is_new("b", 1, 1));
     assert_eq!(tally.tried(), 2);
-    assert!(tally.table().contains("| all | 0 | 2 | 1 |"), "{}", tally.table());
+    assert!(
+        tally.table().contains("| all | 0 | 2 | 1 |"),
+        "{}",
+        tally.table()
+    );
 }

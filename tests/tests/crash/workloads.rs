@@ -21,7 +21,9 @@ impl Sizes {
     }
 
     fn near(&mut self, length: usize) -> usize {
-        self.0.as_mut().map_or(length, |random| length - length / 5 + random.random_range(0..=length / 5 * 2))
+        self.0.as_mut().map_or(length, |random| {
+            length - length / 5 + random.random_range(0..=length / 5 * 2)
+        })
     }
 }
 
@@ -35,15 +37,29 @@ fn puts(
     length: usize,
 ) -> Result<(), Failure> {
     let length = sizes.near(length);
-    let value = |number| (0..length as u32).map(|at| (at + number + first) as u8).collect();
-    pair.leader().stage_txn(&put_all(tree, (first..first + count).map(|number| (number, value(number)))))
+    let value = |number| {
+        (0..length as u32)
+            .map(|at| (at + number + first) as u8)
+            .collect()
+    };
+    pair.leader().stage_txn(&put_all(
+        tree,
+        (first..first + count).map(|number| (number, value(number))),
+    ))
 }
 
 /// Stages a batch that adds or removes `count` values under one key of a multi-value tree.
 fn values(pair: &mut Pair, key: u32, first: u32, count: u32, add: bool) -> Result<(), Failure> {
-    let change = if add { Change::AddValue } else { Change::RemoveValue };
+    let change = if add {
+        Change::AddValue
+    } else {
+        Change::RemoveValue
+    };
     let changes = (first..first + count).map(|number| change(multi_key(key), multi_value(number)));
-    pair.leader().stage_txn(&on_tree("tags", [Change::Create(TreeKind::Multi)].into_iter().chain(changes)))
+    pair.leader().stage_txn(&on_tree(
+        "tags",
+        [Change::Create(TreeKind::Multi)].into_iter().chain(changes),
+    ))
 }
 
 fn drop_tree(pair: &mut Pair, tree: &'static str) -> Result<(), Failure> {
@@ -53,7 +69,11 @@ fn drop_tree(pair: &mut Pair, tree: &'static str) -> Result<(), Failure> {
 /// Covers groups, votes, pipelined and dropped batches, a file that grows and shrinks, checkpoints with an open reader,
 /// and new, purged and recycled segments.
 pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
-    pair.leader().vote(Vote { term: Term(1), node: Some(RaftId(1)), committed: false })?;
+    pair.leader().vote(Vote {
+        term: Term(1),
+        node: Some(RaftId(1)),
+        committed: false,
+    })?;
     puts(pair, sizes, "a", 0, 12, 60)?;
     pair.settle()?;
     puts(pair, sizes, "a", 8, 6, 900)?;
@@ -94,7 +114,11 @@ pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     pair.leader().checkpoint()?;
     pair.settle()?;
     pair.leader().checkpoint()?;
-    pair.leader().vote(Vote { term: Term(2), node: None, committed: false })?;
+    pair.leader().vote(Vote {
+        term: Term(2),
+        node: None,
+        committed: false,
+    })?;
     for number in 0..4 {
         puts(pair, sizes, "c", number, 3, 5_500)?;
         pair.send(false)?;

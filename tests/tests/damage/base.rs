@@ -60,14 +60,24 @@ impl Base {
     pub fn all() -> Vec<Base> {
         let (closed, earlier) = build();
         let interrupted = interrupted(&closed);
-        vec![Self::of("closed", closed, &earlier), Self::of("interrupted checkpoint", interrupted, &earlier)]
+        vec![
+            Self::of("closed", closed, &earlier),
+            Self::of("interrupted checkpoint", interrupted, &earlier),
+        ]
     }
 
     fn of(name: &'static str, disk: SimDisk, earlier: &SimDisk) -> Self {
         let engine = open(&disk.crash(CrashChoice::KeepAll)).expect("undamaged");
         let (contents, vote) = (contents(&engine.read()).expect("undamaged"), engine.vote());
         let (files, earlier) = (files(&disk), files(earlier));
-        Self { name, sound: disk, contents, vote, files, earlier }
+        Self {
+            name,
+            sound: disk,
+            contents,
+            vote,
+            files,
+            earlier,
+        }
     }
 
     /// A private copy of the disk.
@@ -78,11 +88,17 @@ impl Base {
 
 /// Opens a directory, and applies all frames of its journal.
 pub fn open(disk: &SimDisk) -> Result<Engine, String> {
-    let (engine, _) = Engine::open(shared(disk), directory(), options()).map_err(|error| error.to_string())?;
+    let (engine, _) =
+        Engine::open(shared(disk), directory(), options()).map_err(|error| error.to_string())?;
     let end = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
-    let next = engine.applied().log_id.map_or(0, |log_id| log_id.index.0 + 1);
+    let next = engine
+        .applied()
+        .log_id
+        .map_or(0, |log_id| log_id.index.0 + 1);
     if next < end {
-        let frames = engine.read_frames(LogIndex(next), LogIndex(end), 64 << 20).map_err(|error| error.to_string())?;
+        let frames = engine
+            .read_frames(LogIndex(next), LogIndex(end), 64 << 20)
+            .map_err(|error| error.to_string())?;
         for frame in frames {
             engine.apply(&frame).map_err(|error| error.to_string())?;
         }
@@ -96,15 +112,25 @@ pub fn contents(snapshot: &ReadTxn) -> Result<Contents, ReadError> {
     for (name, state) in snapshot.trees()? {
         let tree = all.entry(name.clone()).or_default();
         if state.kind == TreeKind::Multi {
-            let Some(mut keys) = snapshot.keys(&name)? else { continue };
+            let Some(mut keys) = snapshot.keys(&name)? else {
+                continue;
+            };
             while keys.next()? {
-                tree.insert(keys.key().to_vec(), (keys.version(), all_values(&mut keys.values()?)?));
+                tree.insert(
+                    keys.key().to_vec(),
+                    (keys.version(), all_values(&mut keys.values()?)?),
+                );
             }
             continue;
         }
-        let Some(mut cursor) = snapshot.cursor(&name)? else { continue };
+        let Some(mut cursor) = snapshot.cursor(&name)? else {
+            continue;
+        };
         while cursor.next()? {
-            tree.insert(cursor.key().to_vec(), (cursor.version(), vec![cursor.value().to_vec()?]));
+            tree.insert(
+                cursor.key().to_vec(),
+                (cursor.version(), vec![cursor.value().to_vec()?]),
+            );
         }
     }
     Ok(all)
@@ -145,13 +171,19 @@ struct Builder {
 
 impl Builder {
     fn append(&self, kind: FrameKind, payload: Bytes) -> Frame {
-        let index = self.engine.log_state().last.map_or(0, |last| last.index.0 + 1);
+        let index = self
+            .engine
+            .log_state()
+            .last
+            .map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
         let (log_id, chain) = (LogId::new(self.term, index), self.engine.last_chain());
         let frame = Frame::encode(kind, log_id, commit, chain, Payload::new(payload));
         let (done, synced) = mpsc::channel();
         let acknowledged = move |result| done.send(result).expect("waited for");
-        self.engine.append(vec![frame.clone()], Box::new(acknowledged)).expect("the disk works");
+        self.engine
+            .append(vec![frame.clone()], Box::new(acknowledged))
+            .expect("the disk works");
         synced.recv().expect("called").expect("the disk works");
         frame
     }
@@ -176,8 +208,14 @@ impl Builder {
     fn lead(&mut self) {
         self.term += 1;
         for committed in [false, true] {
-            let vote = Vote { term: Term(self.term), node: Some(RaftId(1)), committed };
-            self.engine.save_vote(vote, Box::new(|saved| saved.expect("the disk works"))).expect("queued");
+            let vote = Vote {
+                term: Term(self.term),
+                node: Some(RaftId(1)),
+                committed,
+            };
+            self.engine
+                .save_vote(vote, Box::new(|saved| saved.expect("the disk works")))
+                .expect("queued");
         }
         let blank = self.append(FrameKind::Blank, Bytes::new());
         self.engine.apply(&blank).expect("applies");
@@ -203,7 +241,9 @@ impl Builder {
         self.engine.drop_staged();
         let (done, durable) = mpsc::channel();
         let acknowledged = move |result| done.send(result).expect("waited for");
-        self.engine.cut_after(last, Box::new(acknowledged)).expect("the disk works");
+        self.engine
+            .cut_after(last, Box::new(acknowledged))
+            .expect("the disk works");
         durable.recv().expect("called").expect("the disk works");
     }
 
@@ -212,7 +252,9 @@ impl Builder {
     }
 
     fn purge(&self) {
-        self.engine.purge(self.engine.applied().log_id.expect("something is applied")).expect("the disk works");
+        self.engine
+            .purge(self.engine.applied().log_id.expect("something is applied"))
+            .expect("the disk works");
     }
 }
 
@@ -229,7 +271,11 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     }
     let byte = (part % 251) as u8;
     for key in 0..40 {
-        batch.put("small", &number(part * 40 + key), &vec![byte; 20 + 9 * key as usize])?;
+        batch.put(
+            "small",
+            &number(part * 40 + key),
+            &vec![byte; 20 + 9 * key as usize],
+        )?;
         if key % 3 == 0 && part > 3 {
             batch.delete("small", &number((part - 3) * 40 + key))?;
         }
@@ -262,16 +308,30 @@ fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
         }
     }
     for value in 0..40 {
-        batch.add(TREE, b"key of many", &[number(part * 40 + value), vec![b'v'; 40]].concat())?;
+        batch.add(
+            TREE,
+            b"key of many",
+            &[number(part * 40 + value), vec![b'v'; 40]].concat(),
+        )?;
         if value % 5 == 0 && part > 3 {
-            batch.remove_value(TREE, b"key of many", &[number((part - 3) * 40 + value), vec![b'v'; 40]].concat())?;
+            batch.remove_value(
+                TREE,
+                b"key of many",
+                &[number((part - 3) * 40 + value), vec![b'v'; 40]].concat(),
+            )?;
         }
     }
     // The values differ only at their ends, so four separators fill a branch.
-    let tall = [vec![b'x'; 1_900], format!("{:03}", part * 37 % 101).into_bytes()].concat();
+    let tall = [
+        vec![b'x'; 1_900],
+        format!("{:03}", part * 37 % 101).into_bytes(),
+    ]
+    .concat();
     batch.add(TREE, b"key of long ones", &tall)?;
     match part % 6 {
-        1 => (0..60).try_for_each(|value| batch.add(TREE, b"key that goes", &[value; 60]).map(drop)),
+        1 => {
+            (0..60).try_for_each(|value| batch.add(TREE, b"key that goes", &[value; 60]).map(drop))
+        }
         4 => batch.delete(TREE, b"key that goes").map(drop),
         _ => Ok(()),
     }
@@ -280,8 +340,19 @@ fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
 /// Returns the disk after a clean shutdown, and a copy from an earlier time.
 fn build() -> (SimDisk, SimDisk) {
     let disk = SimDisk::new(5);
-    let engine = Engine::create(shared(&disk), directory(), &identity(1), DatabaseId(9), options()).expect("a new one");
-    let mut builder = Builder { disk, engine, term: 0 };
+    let engine = Engine::create(
+        shared(&disk),
+        directory(),
+        &identity(1),
+        DatabaseId(9),
+        options(),
+    )
+    .expect("a new one");
+    let mut builder = Builder {
+        disk,
+        engine,
+        term: 0,
+    };
     builder.lead();
     (0..12).for_each(|part| builder.grow(part));
     builder.commit(|batch| batch.drop_tree("gone").map(drop));

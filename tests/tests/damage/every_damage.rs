@@ -32,10 +32,16 @@ fn run(bases: &[Base], seed: u64, tally: &Mutex<Tally>) -> Result<(), String> {
 #[test]
 fn every_damage_is_found_or_harmless() {
     let started = Instant::now();
-    let (count, first) =
-        (env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES), env_number("CALAMUS_DAMAGE_SEED").unwrap_or(0));
+    let (count, first) = (
+        env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES),
+        env_number("CALAMUS_DAMAGE_SEED").unwrap_or(0),
+    );
     let bases = Base::all();
-    let (next, tally, failures) = (AtomicU64::new(first), Mutex::new(Tally::default()), Mutex::new(Vec::new()));
+    let (next, tally, failures) = (
+        AtomicU64::new(first),
+        Mutex::new(Tally::default()),
+        Mutex::new(Vec::new()),
+    );
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -53,8 +59,15 @@ fn every_damage_is_found_or_harmless() {
         }
     });
     let (tally, failures) = (tally.into_inner(), failures.into_inner());
-    println!("{}damage: {count} from seed {first}, in {:.1?}", tally.table(), started.elapsed());
-    let seed = failures.first().map(|_| "CALAMUS_DAMAGES=1 CALAMUS_DAMAGE_SEED=<seed>").unwrap_or_default();
+    println!(
+        "{}damage: {count} from seed {first}, in {:.1?}",
+        tally.table(),
+        started.elapsed()
+    );
+    let seed = failures
+        .first()
+        .map(|_| "CALAMUS_DAMAGES=1 CALAMUS_DAMAGE_SEED=<seed>")
+        .unwrap_or_default();
     assert!(
         failures.is_empty(),
         "{} failures; run one again: {seed} cargo test -p calamus-tests --test damage every_damage -- --nocapture\n{}",
@@ -63,7 +76,12 @@ fn every_damage_is_found_or_harmless() {
     );
     assert_eq!(tally.count(), count);
     if count >= DEFAULT_CASES {
-        for verdict in [Verdict::Refused, Verdict::AtRead, Verdict::ByCheck, Verdict::Harmless] {
+        for verdict in [
+            Verdict::Refused,
+            Verdict::AtRead,
+            Verdict::ByCheck,
+            Verdict::Harmless,
+        ] {
             assert!(tally.of(verdict) > 0, "no damage was {verdict:?}");
         }
     }
@@ -77,9 +95,18 @@ fn base_contents(base: &Base) -> Contents {
 #[test]
 fn silent_data_loss_fails_the_test() {
     for base in Base::all() {
-        let verdict_of = |base: &Base| classify(base, &base.disk().crash(CrashChoice::KeepAll), true);
-        assert_eq!(verdict_of(&base).map(|sound| sound.verdict), Ok(Verdict::Harmless), "{}", base.name);
-        let mut other = Base { contents: base.contents.clone(), ..base };
+        let verdict_of =
+            |base: &Base| classify(base, &base.disk().crash(CrashChoice::KeepAll), true);
+        assert_eq!(
+            verdict_of(&base).map(|sound| sound.verdict),
+            Ok(Verdict::Harmless),
+            "{}",
+            base.name
+        );
+        let mut other = Base {
+            contents: base.contents.clone(),
+            ..base
+        };
         other.contents.get_mut("small").unwrap().pop_first();
         assert!(verdict_of(&other).is_err_and(|what| what.contains("\"small\" differs")));
         other.contents = base_contents(&other);
@@ -89,8 +116,15 @@ fn silent_data_loss_fails_the_test() {
         other.contents.remove("small");
         assert!(verdict_of(&other).is_err_and(|what| what.contains("the trees are")));
         let contents = base_contents(&other);
-        let vote = other.vote.map(|vote| calamus_engine::replica::Vote { term: vote.term.next(), ..vote });
-        let forgetful = Base { contents, vote, ..other };
+        let vote = other.vote.map(|vote| calamus_engine::replica::Vote {
+            term: vote.term.next(),
+            ..vote
+        });
+        let forgetful = Base {
+            contents,
+            vote,
+            ..other
+        };
         assert!(verdict_of(&forgetful).is_err_and(|what| what.contains("the vote is")));
     }
 }

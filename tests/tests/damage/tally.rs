@@ -18,10 +18,17 @@ pub struct Tally {
 impl Tally {
     pub fn add(&mut self, change: &Change, outcome: &Outcome) {
         let file = format!("{:?}", FileClass::of(&change.file)).to_lowercase();
-        let row = self.rows.entry((file, format!("{:?}", change.kind).to_lowercase())).or_default();
+        let row = self
+            .rows
+            .entry((file, format!("{:?}", change.kind).to_lowercase()))
+            .or_default();
         *row.entry(outcome.verdict).or_default() += 1;
         if let Some(words) = &outcome.asserted {
-            let first: String = words.chars().take_while(|letter| !letter.is_ascii_digit()).take(48).collect();
+            let first: String = words
+                .chars()
+                .take_while(|letter| !letter.is_ascii_digit())
+                .take(48)
+                .collect();
             *self.asserted.entry(first).or_default() += 1;
         }
     }
@@ -42,15 +49,24 @@ impl Tally {
              | --- | --- | ---: | ---: | ---: | ---: | ---: |\n",
         );
         let mut line = |file: &str, kind: &str, count: &dyn Fn(Verdict) -> u64| {
-            let counts: Vec<String> = VERDICTS.iter().map(|verdict| count(*verdict).to_string()).collect();
+            let counts: Vec<String> = VERDICTS
+                .iter()
+                .map(|verdict| count(*verdict).to_string())
+                .collect();
             writeln!(table, "| {file} | {kind} | {} |", counts.join(" | ")).unwrap();
         };
         for ((file, kind), row) in &self.rows {
-            line(file, kind, &|verdict| row.get(&verdict).copied().unwrap_or(0));
+            line(file, kind, &|verdict| {
+                row.get(&verdict).copied().unwrap_or(0)
+            });
         }
         line("all", "", &|verdict| self.of(verdict));
         for (words, count) in &self.asserted {
-            writeln!(table, "{count} writes over a stale block ended at the assertion {words:?}").unwrap();
+            writeln!(
+                table,
+                "{count} writes over a stale block ended at the assertion {words:?}"
+            )
+            .unwrap();
         }
         table
     }

@@ -42,7 +42,10 @@ async fn corrupt_pages_and_frames_are_repaired_from_peers() {
     let node = cluster.follower().await;
     cluster.terminate(node, Signal::TERM).await;
     let page = compare::damage_a_page(cluster.directory(node));
-    assert!(!compare::report(cluster.directory(node)).is_clean(), "the damage to page {page} was not detected");
+    assert!(
+        !compare::report(cluster.directory(node)).is_clean(),
+        "the damage to page {page} was not detected"
+    );
     cluster.restart(node);
     cluster.ready(node).await;
     repaired(&mut cluster, node, 1, &ledger).await;

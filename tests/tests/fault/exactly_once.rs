@@ -83,7 +83,14 @@ impl Worker {
     fn new(number: usize, home: &std::path::Path) -> Self {
         let state = home.join(format!("worker-{number}"));
         let (committed, counted) = (BTreeSet::new(), BTreeSet::new());
-        Self { number, state, begun: 0, committed, counted, not_committed: 0 }
+        Self {
+            number,
+            state,
+            begun: 0,
+            committed,
+            counted,
+            not_committed: 0,
+        }
     }
 
     fn counter(&self) -> String {
@@ -91,7 +98,10 @@ impl Worker {
     }
 
     async fn client(addresses: &[String]) -> Client {
-        let options = Options { deadline: LIMIT, ..Options::default() };
+        let options = Options {
+            deadline: LIMIT,
+            ..Options::default()
+        };
         loop {
             // All nodes may still be starting.
             if let Ok(client) = Client::connect(addresses.to_vec(), options.clone()).await {
@@ -120,17 +130,31 @@ impl Worker {
     /// for later delivery.
     async fn send(&mut self, addresses: &[String], rng: &mut StdRng) -> Vec<Late> {
         let session = self.session(addresses).await;
-        assert!(session.unanswered().is_empty(), "the previous round must be fully resolved");
+        assert!(
+            session.unanswered().is_empty(),
+            "the previous round must be fully resolved"
+        );
         let mut pending = Vec::new();
         for _ in 0..EACH {
             let mark = format!("{}-{:07}", self.number, self.begun);
             self.begun += 1;
-            let txn = Txn::new().add(COUNTERS, self.counter(), 1).put(MARKS, mark, "");
-            let txn = if rng.random_bool(0.2) { txn.guard_exists(COUNTERS, "gate") } else { txn };
+            let txn = Txn::new()
+                .add(COUNTERS, self.counter(), 1)
+                .put(MARKS, mark, "");
+            let txn = if rng.random_bool(0.2) {
+                txn.guard_exists(COUNTERS, "gate")
+            } else {
+                txn
+            };
             pending.push(session.begin(txn).await.expect("the window is not full"));
         }
         self.save(&session);
-        let late = pending.iter().map(|pending| Late { request: copy_of(&session, pending) }).collect();
+        let late = pending
+            .iter()
+            .map(|pending| Late {
+                request: copy_of(&session, pending),
+            })
+            .collect();
         let mut sent = JoinSet::new();
         for pending in pending {
             let lost_after = Duration::from_micros(rng.random_range(0..40_000));
@@ -154,13 +178,22 @@ impl Worker {
             let resolves = rng.random_bool(0.1);
             reported.spawn(async move {
                 let mark = mark_of(&pending);
-                let result = if resolves { pending.resolve().await } else { pending.run().await.map(Some) };
+                let result = if resolves {
+                    pending.resolve().await
+                } else {
+                    pending.run().await.map(Some)
+                };
                 (pending.sequence(), mark, result)
             });
         }
         while let Some(ended) = reported.join_next().await {
             let (sequence, mark, result) = ended.expect("a client panicked");
-            assert_ne!(Outcome::of(&result), Outcome::Unknown, "sequence {sequence} of {}: {result:?}", self.number);
+            assert_ne!(
+                Outcome::of(&result),
+                Outcome::Unknown,
+                "sequence {sequence} of {}: {result:?}",
+                self.number
+            );
             match result {
                 Ok(Some(done)) if done.txn_id != 0 => self.is_committed(mark, &done),
                 _ => self.not_committed += 1,
@@ -172,17 +205,35 @@ impl Worker {
 
     fn is_committed(&mut self, mark: String, done: &Committed) {
         let value = done.added(0).expect("small answers are kept whole");
-        assert!(self.counted.insert(value), "worker {}: {value} was reported twice", self.number);
-        assert!(self.committed.insert(mark), "worker {}: a transaction was reported twice", self.number);
+        assert!(
+            self.counted.insert(value),
+            "worker {}: {value} was reported twice",
+            self.number
+        );
+        assert!(
+            self.committed.insert(mark),
+            "worker {}: a transaction was reported twice",
+            self.number
+        );
     }
 }
 
 fn copy_of(session: &Session, pending: &Pending) -> TxnRequest {
-    let named = TxnSession { id: session.id(), sequence: pending.sequence(), lowest_unanswered: 1 };
+    let named = TxnSession {
+        id: session.id(),
+        sequence: pending.sequence(),
+        lowest_unanswered: 1,
+    };
     // The original request carried at least this value.
     let lowest = session.unanswered().first().map_or(1, Pending::sequence);
-    let session = Some(TxnSession { lowest_unanswered: lowest, ..named });
-    TxnRequest { session, ..pending.request().expect("it is unanswered") }
+    let session = Some(TxnSession {
+        lowest_unanswered: lowest,
+        ..named
+    });
+    TxnRequest {
+        session,
+        ..pending.request().expect("it is unanswered")
+    }
 }
 
 fn mark_of(pending: &Pending) -> String {
@@ -208,7 +259,10 @@ impl ForwardRoute {
     /// The route to the current leader in its term.
     async fn to_leader(cluster: &Cluster) -> Self {
         let leader = cluster.leader().await;
-        let (status, from) = (cluster.status_now(leader).await, cluster.status_now(cluster.others(leader)[0]).await);
+        let (status, from) = (
+            cluster.status_now(leader).await,
+            cluster.status_now(cluster.others(leader)[0]).await,
+        );
         let id = u128::from_str_radix(&status.cluster_id, 16).expect("a cluster id is hex digits");
         Self {
             address: cluster.address(leader).to_owned(),
@@ -222,12 +276,26 @@ impl ForwardRoute {
     /// Delivers duplicates as if a node had forwarded them. Returns how many were rejected. No client sees the
     /// responses.
     async fn deliver(self, copies: Vec<Late>) -> usize {
-        let Ok(client) = RaftClient::connect(format!("http://{}", self.address)).await else { return 0 };
+        let Ok(client) = RaftClient::connect(format!("http://{}", self.address)).await else {
+            return 0;
+        };
         let mut refused = 0;
         for late in copies {
-            let envelope = Envelope { cluster_id: self.cluster_id.clone(), from: self.from, to: self.to };
-            let txn = Some(TxnRequest { timeout_ms: 5_000, ..late.request });
-            let request = ForwardRequest { envelope: Some(envelope), term: self.term, txn, system: false };
+            let envelope = Envelope {
+                cluster_id: self.cluster_id.clone(),
+                from: self.from,
+                to: self.to,
+            };
+            let txn = Some(TxnRequest {
+                timeout_ms: 5_000,
+                ..late.request
+            });
+            let request = ForwardRequest {
+                envelope: Some(envelope),
+                term: self.term,
+                txn,
+                system: false,
+            };
             let answer = tokio::time::timeout(LIMIT, client.clone().forward(request)).await;
             refused += usize::from(answer.is_ok_and(|answer| answer.is_err()));
         }
@@ -239,8 +307,13 @@ impl ForwardRoute {
 async fn deliver_own(addresses: Vec<String>, copies: Vec<Late>) {
     for (number, late) in copies.into_iter().enumerate() {
         let address = &addresses[number % addresses.len()];
-        let Ok(mut client) = KvClient::connect(format!("http://{address}")).await else { continue };
-        let request = TxnRequest { timeout_ms: 5_000, ..late.request };
+        let Ok(mut client) = KvClient::connect(format!("http://{address}")).await else {
+            continue;
+        };
+        let request = TxnRequest {
+            timeout_ms: 5_000,
+            ..late.request
+        };
         let _ = tokio::time::timeout(LIMIT, client.txn(request)).await;
     }
 }
@@ -264,10 +337,16 @@ async fn disturb(cluster: &mut Cluster, disturbance: Disturbance) {
             let follower = cluster.follower().await;
             cluster.wipe(follower);
             let host = cluster.leader_other_than(follower).await;
-            until("the journal's beginning is purged", LIMIT, async || cluster.status(host).await?.purged).await;
+            until("the journal's beginning is purged", LIMIT, async || {
+                cluster.status(host).await?.purged
+            })
+            .await;
             cluster.rejoin(follower, host);
             cluster.voters().await;
-            assert!(cluster.status_now(follower).await.generation > 1, "the node was not seeded");
+            assert!(
+                cluster.status_now(follower).await.generation > 1,
+                "the node was not seeded"
+            );
         }
         Disturbance::Nothing => {}
     }
@@ -276,20 +355,38 @@ async fn disturb(cluster: &mut Cluster, disturbance: Disturbance) {
 /// The minimum number of requests to retry.
 fn retries() -> usize {
     let count = std::env::var("CALAMUS_RETRIES").ok();
-    count.map_or(DISTURBANCES.len() * WORKERS * EACH, |count| count.parse().expect("CALAMUS_RETRIES is a number"))
+    count.map_or(DISTURBANCES.len() * WORKERS * EACH, |count| {
+        count.parse().expect("CALAMUS_RETRIES is a number")
+    })
 }
 
 fn seed() -> u64 {
     let seed = std::env::var("CALAMUS_SEED").ok();
-    seed.map_or_else(rand::random, |seed| seed.parse().expect("CALAMUS_SEED is a number"))
+    seed.map_or_else(rand::random, |seed| {
+        seed.parse().expect("CALAMUS_SEED is a number")
+    })
 }
 
-async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Disturbance, rng: &mut StdRng) -> usize {
+async fn round(
+    cluster: &mut Cluster,
+    workers: &mut [Worker],
+    disturbance: Disturbance,
+    rng: &mut StdRng,
+) -> usize {
     let addresses = cluster.addresses();
     // Some guards hold in every other round.
     let gate = Txn::new().create_tree(COUNTERS);
-    let gate = if rng.random() { gate.put(COUNTERS, "gate", "") } else { gate.delete(COUNTERS, "gate") };
-    cluster.client().await.txn(gate.idempotent()).await.expect("it is idempotent");
+    let gate = if rng.random() {
+        gate.put(COUNTERS, "gate", "")
+    } else {
+        gate.delete(COUNTERS, "gate")
+    };
+    cluster
+        .client()
+        .await
+        .txn(gate.idempotent())
+        .await
+        .expect("it is idempotent");
     let before = ForwardRoute::to_leader(cluster).await;
     let seeds: Vec<u64> = workers.iter().map(|_| rng.random()).collect();
     let sends = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
@@ -300,10 +397,19 @@ async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Distu
 
     disturb(cluster, disturbance).await;
 
-    let some = |rng: &mut StdRng| late.iter().filter(|_| rng.random_bool(0.3)).cloned().collect::<Vec<Late>>();
+    let some = |rng: &mut StdRng| {
+        late.iter()
+            .filter(|_| rng.random_bool(0.3))
+            .cloned()
+            .collect::<Vec<Late>>()
+    };
     let now = ForwardRoute::to_leader(cluster).await;
     let mut delivered = JoinSet::new();
-    for (route, copies) in [(before.clone(), some(rng)), (now.clone(), some(rng)), (now.clone(), some(rng))] {
+    for (route, copies) in [
+        (before.clone(), some(rng)),
+        (now.clone(), some(rng)),
+        (now.clone(), some(rng)),
+    ] {
         delivered.spawn(route.deliver(copies));
     }
     let asks = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
@@ -325,18 +431,38 @@ async fn round(cluster: &mut Cluster, workers: &mut [Worker], disturbance: Distu
 async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
     for node in 0..cluster.len() {
         let marks = cluster.scan_from(node, MARKS).await.expect("a scan");
-        let found: BTreeSet<String> =
-            marks.into_iter().map(|mark| String::from_utf8(mark.key.to_vec()).expect("UTF-8")).collect();
-        let reported: BTreeSet<String> = workers.iter().flat_map(|worker| worker.committed.iter().cloned()).collect();
+        let found: BTreeSet<String> = marks
+            .into_iter()
+            .map(|mark| String::from_utf8(mark.key.to_vec()).expect("UTF-8"))
+            .collect();
+        let reported: BTreeSet<String> = workers
+            .iter()
+            .flat_map(|worker| worker.committed.iter().cloned())
+            .collect();
         let applied: Vec<&String> = found.difference(&reported).collect();
-        assert!(applied.is_empty(), "seed {seed}: applied, but reported as not committed: {applied:?}");
+        assert!(
+            applied.is_empty(),
+            "seed {seed}: applied, but reported as not committed: {applied:?}"
+        );
         let lost: Vec<&String> = reported.difference(&found).collect();
-        assert!(lost.is_empty(), "seed {seed}: reported as committed, but missing: {lost:?}");
+        assert!(
+            lost.is_empty(),
+            "seed {seed}: reported as committed, but missing: {lost:?}"
+        );
         for worker in workers {
-            let counter = cluster.get_from(node, COUNTERS, worker.counter().as_bytes()).await.expect("a read");
-            let value =
-                counter.entry.map_or(0, |entry| i64::from_le_bytes(entry.value[..].try_into().expect("8 bytes")));
-            assert_eq!(value, worker.committed.len() as i64, "seed {seed}: worker {}: runs", worker.number);
+            let counter = cluster
+                .get_from(node, COUNTERS, worker.counter().as_bytes())
+                .await
+                .expect("a read");
+            let value = counter.entry.map_or(0, |entry| {
+                i64::from_le_bytes(entry.value[..].try_into().expect("8 bytes"))
+            });
+            assert_eq!(
+                value,
+                worker.committed.len() as i64,
+                "seed {seed}: worker {}: runs",
+                worker.number
+            );
         }
     }
 }
@@ -352,7 +478,9 @@ async fn retries_after_lost_responses_apply_exactly_once() {
     let mut load = Load::begin(&cluster.addresses(), 2, values("filler", 256 << 10)).await;
     load.reach(48, LOAD_LIMIT).await;
     let ledger: Ledger = load.stop(LOAD_LIMIT).await;
-    let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, home.path())).collect();
+    let mut workers: Vec<Worker> = (0..WORKERS)
+        .map(|number| Worker::new(number, home.path()))
+        .collect();
     let (mut asked, mut refused, mut rounds) = (0, 0, [0; DISTURBANCES.len()]);
     for number in (0..DISTURBANCES.len()).cycle() {
         if asked >= retries {
@@ -370,7 +498,10 @@ async fn retries_after_lost_responses_apply_exactly_once() {
     let committed: usize = workers.iter().map(|worker| worker.committed.len()).sum();
     let not: usize = workers.iter().map(|worker| worker.not_committed).sum();
     assert_eq!(committed + not, asked);
-    assert!(committed > 0 && not > 0 && refused > 0, "an outcome never occurred: {committed} {not} {refused}");
+    assert!(
+        committed > 0 && not > 0 && refused > 0,
+        "an outcome never occurred: {committed} {not} {refused}"
+    );
     eprintln!(
         "{asked} retries: {committed} committed, {not} not; 0 applied twice, 0 applied after their client was reported that they \
          are not; {refused} copies of forwarded ones refused; rounds {:?}",
@@ -383,14 +514,34 @@ async fn retries_after_lost_responses_apply_exactly_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_command_run_again_runs_once() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let path = |name: &str| home.path().join(name).to_str().expect("temporary paths are UTF-8").to_owned();
-    std::fs::write(path("txn"), r#"{"operations": [{"add": {"tree": "counted", "key": "n", "amount": 1}}]}"#)
-        .expect("the file is writable");
+    let path = |name: &str| {
+        home.path()
+            .join(name)
+            .to_str()
+            .expect("temporary paths are UTF-8")
+            .to_owned()
+    };
+    std::fs::write(
+        path("txn"),
+        r#"{"operations": [{"add": {"tree": "counted", "key": "n", "amount": 1}}]}"#,
+    )
+    .expect("the file is writable");
     let mut cluster = Cluster::start(setup()).await;
     let command = |timeout: &str| {
-        let (txn, session, endpoints) = (path("txn"), path("session"), cluster.addresses().join(","));
-        ["txn", &txn, "--session", &session, "--endpoints", &endpoints, "--timeout", timeout, "--json"]
-            .map(str::to_owned)
+        let (txn, session, endpoints) =
+            (path("txn"), path("session"), cluster.addresses().join(","));
+        [
+            "txn",
+            &txn,
+            "--session",
+            &session,
+            "--endpoints",
+            &endpoints,
+            "--timeout",
+            timeout,
+            "--json",
+        ]
+        .map(str::to_owned)
     };
     let (brief, patient) = (command("4"), command("60"));
     let binary = std::path::Path::new(env!("CARGO_BIN_EXE_calamus-fault"));
@@ -405,7 +556,11 @@ async fn the_same_command_run_again_runs_once() {
     // Without a quorum there is no response, but the leader has accepted the request and may have persisted it.
     let leader = cluster.leader().await;
     for follower in cluster.others(leader) {
-        cluster.process(follower).freeze().await.expect("the node freezes");
+        cluster
+            .process(follower)
+            .freeze()
+            .await
+            .expect("the node freezes");
     }
     let (code, lost) = run(&brief, "lost").await;
     assert_eq!(code, Some(3), "{lost}");
@@ -414,7 +569,13 @@ async fn the_same_command_run_again_runs_once() {
     let (code, again) = run(&patient, "again").await;
     assert_eq!(code, Some(0), "{again}");
     assert!(again.contains(r#"[{"add":{"value":2}}]"#), "{again}");
-    let counter = cluster.client().await.get("counted", "n").await.expect("a read").expect("it was counted");
+    let counter = cluster
+        .client()
+        .await
+        .get("counted", "n")
+        .await
+        .expect("a read")
+        .expect("it was counted");
     assert_eq!(counter.value[..], 2_i64.to_le_bytes(), "{lost}{again}");
     cluster.close(&Ledger::default()).await;
 }

@@ -17,7 +17,9 @@ const DAMAGED: &str = "`calamus check DIR` says what is damaged";
 
 /// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its directory damaged.
 async fn loses_something(mutants: &str) -> bool {
-    let setup = setup().environment(SLOW.0, SLOW.1).environment("CALAMUS_MUTANTS", mutants);
+    let setup = setup()
+        .environment(SLOW.0, SLOW.1)
+        .environment("CALAMUS_MUTANTS", mutants);
     let mut cluster = Cluster::start(setup).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 2_000)).await;
     load.reach(300, LOAD_LIMIT).await;
@@ -26,7 +28,11 @@ async fn loses_something(mutants: &str) -> bool {
     let damaged = until("the nodes lead again, or do not start", LIMIT, async || {
         if let Some(node) = (0..cluster.len()).find(|node| cluster.has_ended(*node)) {
             let log = cluster.process(node).log_tail();
-            assert!(log.contains(DAMAGED), "{} ended, and not for damage:\n{log}", cluster.name(node));
+            assert!(
+                log.contains(DAMAGED),
+                "{} ended, and not for damage:\n{log}",
+                cluster.name(node)
+            );
             return Some(true);
         }
         for node in 0..cluster.len() {
@@ -41,7 +47,10 @@ async fn loses_something(mutants: &str) -> bool {
     };
     if mutants.is_empty() && !lost {
         for node in 0..cluster.len() {
-            until("every node serves again", LIMIT, async || cluster.scan_from(node, DOCUMENTS).await.ok()).await;
+            until("every node serves again", LIMIT, async || {
+                cluster.scan_from(node, DOCUMENTS).await.ok()
+            })
+            .await;
         }
     }
     cluster.abandon();
@@ -50,14 +59,22 @@ async fn loses_something(mutants: &str) -> bool {
 
 /// Only the leader is sure to answer after a loss. A node that had committed the lost writes may stop its consensus.
 async fn scan_from_leader(cluster: &Cluster, tree: &str) -> Option<Vec<Entry>> {
-    cluster.scan_from(cluster.leader_now().await?, tree).await.ok()
+    cluster
+        .scan_from(cluster.leader_now().await?, tree)
+        .await
+        .ok()
 }
 
 /// Whether the leader's data differs from the acknowledged writes.
 pub async fn differs(cluster: &Cluster, ledger: &Ledger) -> bool {
     for tree in ledger.trees() {
-        let found = until("a scan", LIMIT, async || scan_from_leader(cluster, tree).await).await;
-        let compared = std::panic::catch_unwind(AssertUnwindSafe(|| ledger.compare("the leader", tree, &found)));
+        let found = until("a scan", LIMIT, async || {
+            scan_from_leader(cluster, tree).await
+        })
+        .await;
+        let compared = std::panic::catch_unwind(AssertUnwindSafe(|| {
+            ledger.compare("the leader", tree, &found)
+        }));
         if compared.is_err() {
             return true;
         }
@@ -76,7 +93,9 @@ async fn acknowledging_before_the_sync_is_found() {
             return;
         }
     }
-    panic!("nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests prove nothing");
+    panic!(
+        "nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests prove nothing"
+    );
 }
 
 /// The control test: without the injected bug, nothing is lost.

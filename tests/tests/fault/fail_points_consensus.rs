@@ -17,15 +17,25 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Three nodes with these faults.
 fn plan(mutants: &str) -> Plan {
     let mut plan = Plan::new(env!("CARGO_BIN_EXE_calamus-fault"), &["drill-node"]);
-    plan.environment.push(("CALAMUS_MUTANTS".to_owned(), mutants.to_owned()));
+    plan.environment
+        .push(("CALAMUS_MUTANTS".to_owned(), mutants.to_owned()));
     plan
 }
 
 /// One round of a scenario on nodes with these faults.
 async fn drill(name: &str, mutants: &str, seed: u64) -> Verdict {
     let scenario = scenario::find(name).expect("the scenario exists");
-    let settings = Settings { plan: plan(mutants), rounds: 1, seed, rate: 600, keep: false };
-    scenario::run(&scenario, settings, &|_| ()).await.expect("the scenario runs").verdict
+    let settings = Settings {
+        plan: plan(mutants),
+        rounds: 1,
+        seed,
+        rate: 600,
+        keep: false,
+    };
+    scenario::run(&scenario, settings, &|_| ())
+        .await
+        .expect("the scenario runs")
+        .verdict
 }
 
 async fn is_found(name: &str, mutants: &str, finds: impl Fn(&Verdict) -> Option<String>) {
@@ -42,19 +52,43 @@ async fn is_found(name: &str, mutants: &str, finds: impl Fn(&Verdict) -> Option<
 
 async fn is_good(name: &str) {
     let verdict = drill(name, "", 1).await;
-    assert!(verdict.is_good(), "{name} with seed {} and no injected bug: {:#?}", verdict.seed, verdict.complaints());
+    assert!(
+        verdict.is_good(),
+        "{name} with seed {} and no injected bug: {:#?}",
+        verdict.seed,
+        verdict.complaints()
+    );
 }
 
 /// Isolates the leader from its peers, but not from clients, and commits a new value on the peers. Returns the result
 /// of a linearizable read on the old leader, or `None` if it fails.
 async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
     let (tree, key) = ("planted", "key");
-    let mut cluster = Cluster::start(Plan { proxied: true, ..plan(mutants) }).await.expect("startup succeeds");
-    let client = cluster.client(Options::default()).await.expect("the node responds");
-    let put = |value: &'static str| client.txn(Txn::new().put(tree, key, value).idempotent().deadline(TIMEOUT));
+    let mut cluster = Cluster::start(Plan {
+        proxied: true,
+        ..plan(mutants)
+    })
+    .await
+    .expect("startup succeeds");
+    let client = cluster
+        .client(Options::default())
+        .await
+        .expect("the node responds");
+    let put = |value: &'static str| {
+        client.txn(
+            Txn::new()
+                .put(tree, key, value)
+                .idempotent()
+                .deadline(TIMEOUT),
+        )
+    };
     put("old").await.expect("all are there");
     let leader = cluster.leader().await.expect("a leader exists");
-    cluster.links().isolate(cluster.name(leader)).await.expect("the proxies listen");
+    cluster
+        .links()
+        .isolate(cluster.name(leader))
+        .await
+        .expect("the proxies listen");
     // Only another leader can commit it.
     put("new").await.expect("two of three reach each other");
     let address = format!("http://{}", cluster.nodes()[leader].address());
@@ -65,13 +99,27 @@ async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
         consistency: Consistency::Linearizable.into(),
         at_least: None,
     };
-    let answer = tokio::time::timeout(TIMEOUT, cut_off.get(request)).await.expect("a read is answered or refused");
-    Some(answer.ok()?.into_inner().entry.expect("it was written").value.into())
+    let answer = tokio::time::timeout(TIMEOUT, cut_off.get(request))
+        .await
+        .expect("a read is answered or refused");
+    Some(
+        answer
+            .ok()?
+            .into_inner()
+            .entry
+            .expect("it was written")
+            .value
+            .into(),
+    )
 }
 
 /// Returns the finding about an unnecessary election, if any.
 fn unnecessary_election(verdict: &Verdict) -> Option<String> {
-    verdict.findings.iter().find(|finding| finding.contains("an unnecessary election")).cloned()
+    verdict
+        .findings
+        .iter()
+        .find(|finding| finding.contains("an unnecessary election"))
+        .cloned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,7 +136,11 @@ async fn a_leader_that_reads_without_a_quorum_is_found() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quorum_check_prevents_stale_reads() {
-    assert_eq!(read_of_a_leader_that_was_cut_off("").await, None, "it cannot know what the others have committed");
+    assert_eq!(
+        read_of_a_leader_that_was_cut_off("").await,
+        None,
+        "it cannot know what the others have committed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

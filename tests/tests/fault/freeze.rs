@@ -18,9 +18,17 @@ async fn freeze_during_a_load(leader: bool) {
     let cluster = Cluster::start(setup()).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, endless_cities()).await;
     load.reach(200, LOAD_LIMIT).await;
-    let node = if leader { cluster.leader().await } else { cluster.follower().await };
+    let node = if leader {
+        cluster.leader().await
+    } else {
+        cluster.follower().await
+    };
     let until = Instant::now() + frozen();
-    cluster.process(node).freeze().await.expect("the node freezes");
+    cluster
+        .process(node)
+        .freeze()
+        .await
+        .expect("the node freezes");
     if leader {
         cluster.leader_other_than(node).await;
     }

@@ -20,14 +20,22 @@ const VALUE_BYTES: usize = 50_000;
 
 /// Starts a cluster whose disks are controlled by [`fill`] and [`free`].
 async fn begin(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Cluster {
-    let setup = setup().flag("--reserve-mib", reserve_mib).flag("--retention-mib", 0);
-    let setup = setup.flag("--space-low-mib", low_mib).flag("--space-high-mib", high_mib);
-    let cluster = Cluster::start_with(setup, |cluster| cluster.control_disks().expect("control files")).await;
+    let setup = setup()
+        .flag("--reserve-mib", reserve_mib)
+        .flag("--retention-mib", 0);
+    let setup = setup
+        .flag("--space-low-mib", low_mib)
+        .flag("--space-high-mib", high_mib);
+    let cluster = Cluster::start_with(setup, |cluster| {
+        cluster.control_disks().expect("control files")
+    })
+    .await;
     for node in 0..cluster.len() {
         let what = format!("{} has its reserve and a spare segment", cluster.name(node));
         until(&what, LIMIT, async || {
             let reserve_bytes = cluster.status(node).await?.reserve_bytes;
-            (reserve_bytes == u64::from(reserve_mib) << 20 && has_spare(cluster.directory(node))).then_some(())
+            (reserve_bytes == u64::from(reserve_mib) << 20 && has_spare(cluster.directory(node)))
+                .then_some(())
         })
         .await;
     }
@@ -38,19 +46,30 @@ async fn begin(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Cluster {
 /// can free more space than the watermarks of these tests.
 fn has_spare(directory: &Path) -> bool {
     let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries(directory).flat_map(|generation| entries(&generation.path().join("journal"))).any(|file| {
-        file.file_name().to_string_lossy().starts_with("spare-")
-            && file.metadata().is_ok_and(|file| file.len() == EngineOptions::default().journal.segment_bytes)
-    })
+    entries(directory)
+        .flat_map(|generation| entries(&generation.path().join("journal")))
+        .any(|file| {
+            file.file_name().to_string_lossy().starts_with("spare-")
+                && file
+                    .metadata()
+                    .is_ok_and(|file| file.len() == EngineOptions::default().journal.segment_bytes)
+        })
 }
 
 /// Prevents the node's files from growing.
 fn fill(cluster: &Cluster, node: usize) {
-    cluster.nodes()[node].set_disk(DiskFault { space_limit: Some(0), ..DiskFault::default() }).expect("a control file");
+    cluster.nodes()[node]
+        .set_disk(DiskFault {
+            space_limit: Some(0),
+            ..DiskFault::default()
+        })
+        .expect("a control file");
 }
 
 fn free(cluster: &Cluster, node: usize) {
-    cluster.nodes()[node].set_disk(DiskFault::default()).expect("a control file");
+    cluster.nodes()[node]
+        .set_disk(DiskFault::default())
+        .expect("a control file");
 }
 
 /// Kills a node and restarts it on a disk that is already full.
@@ -64,7 +83,10 @@ fn kill_on_a_full_disk(cluster: &mut Cluster, node: usize) {
 async fn short(cluster: &mut Cluster, node: usize) -> NodeStatus {
     until("the node reports low space", LIMIT, async || {
         cluster.assert_running();
-        cluster.status(node).await.filter(|status| status.space_level != "normal")
+        cluster
+            .status(node)
+            .await
+            .filter(|status| status.space_level != "normal")
     })
     .await
 }
@@ -120,8 +142,13 @@ async fn the_leader() {
 
 async fn put(client: &Client, ledger: &mut Ledger, key: u64) -> Result<(), TxnError> {
     let value = value(key, VALUE_BYTES);
-    let done =
-        client.txn(Txn::new().put(calamus_tests::acknowledged::DOCUMENTS, key.to_string(), value.clone())).await?;
+    let done = client
+        .txn(Txn::new().put(
+            calamus_tests::acknowledged::DOCUMENTS,
+            key.to_string(),
+            value.clone(),
+        ))
+        .await?;
     ledger.note(key.to_string(), &value, done.txn_id);
     Ok(())
 }
@@ -136,9 +163,13 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
             Ok(()) => None,
             Err(error) => {
                 let failure = error.failure().clone();
-                assert!(matches!(error, TxnError::NotCommitted(_)) && failure.reason == "disk_full", "{failure}");
                 assert!(
-                    failure.message.contains("short of space") && failure.message.contains("Free space"),
+                    matches!(error, TxnError::NotCommitted(_)) && failure.reason == "disk_full",
+                    "{failure}"
+                );
+                assert!(
+                    failure.message.contains("short of space")
+                        && failure.message.contains("Free space"),
                     "{failure}"
                 );
                 Some(())
@@ -156,8 +187,13 @@ async fn all_three() {
     let client = cluster.client().await;
     let (mut ledger, mut next) = (Ledger::default(), 0);
     for key in 0..20_u64 {
-        client.txn(Txn::new().put(SCRATCH, key.to_string(), value(key, VALUE_BYTES))).await.expect("there is space");
-        put(&client, &mut ledger, 1_000_000 + key).await.expect("there is space");
+        client
+            .txn(Txn::new().put(SCRATCH, key.to_string(), value(key, VALUE_BYTES)))
+            .await
+            .expect("there is space");
+        put(&client, &mut ledger, 1_000_000 + key)
+            .await
+            .expect("there is space");
     }
     for node in 0..cluster.len() {
         fill(&cluster, node);
@@ -166,26 +202,43 @@ async fn all_three() {
         // A node that is just starting a segment reports "full" until it has taken the space from its reserve.
         until("the node accepts only deletes", LIMIT, async || {
             cluster.assert_running();
-            cluster.status(node).await.filter(|status| status.space_level == "deletes only")
+            cluster
+                .status(node)
+                .await
+                .filter(|status| status.space_level == "deletes only")
         })
         .await;
     }
     refused(&client, &mut ledger, &mut next).await;
     for node in 0..cluster.len() {
         // Retry, because a busy machine can cause an unrelated election.
-        let read = until("reads still work", LIMIT, async || cluster.get_from(node, SCRATCH, b"7").await.ok()).await;
+        let read = until("reads still work", LIMIT, async || {
+            cluster.get_from(node, SCRATCH, b"7").await.ok()
+        })
+        .await;
         assert!(read.entry.is_some());
     }
-    let deleted = client.txn(Txn::new().delete(SCRATCH, "7")).await.expect("deletes still work");
+    let deleted = client
+        .txn(Txn::new().delete(SCRATCH, "7"))
+        .await
+        .expect("deletes still work");
     assert!(deleted.txn_id > 0);
     // Retry, because the table shows a member that answers late as unreachable.
-    until("`cluster status` shows the level of all three", LIMIT, async || {
-        let status = Command::new(env!("CARGO_BIN_EXE_calamus-fault"))
-            .args(["cluster", "status", "--endpoints", cluster.address(0)])
-            .output()
-            .expect("the process runs");
-        (String::from_utf8_lossy(&status.stdout).matches("deletes only").count() == 3).then_some(())
-    })
+    until(
+        "`cluster status` shows the level of all three",
+        LIMIT,
+        async || {
+            let status = Command::new(env!("CARGO_BIN_EXE_calamus-fault"))
+                .args(["cluster", "status", "--endpoints", cluster.address(0)])
+                .output()
+                .expect("the process runs");
+            (String::from_utf8_lossy(&status.stdout)
+                .matches("deletes only")
+                .count()
+                == 3)
+                .then_some(())
+        },
+    )
     .await;
 
     cluster.kill_all().await;
@@ -197,9 +250,15 @@ async fn all_three() {
         cluster.ready(node).await;
     }
     refused(&client, &mut ledger, &mut next).await;
-    client.txn(Txn::new().delete_range(SCRATCH, range::all())).await.expect("deletes still work");
+    client
+        .txn(Txn::new().delete_range(SCRATCH, range::all()))
+        .await
+        .expect("deletes still work");
     for node in 0..cluster.len() {
-        let gone = until("reads still work", LIMIT, async || cluster.scan_from(node, SCRATCH).await.ok()).await;
+        let gone = until("reads still work", LIMIT, async || {
+            cluster.scan_from(node, SCRATCH).await.ok()
+        })
+        .await;
         assert!(gone.is_empty());
     }
 

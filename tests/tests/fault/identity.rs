@@ -19,18 +19,27 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     let leader = cluster.leader().await;
     let (wiped, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let old = cluster.status_now(wiped).await.raft_id;
-    cluster.process(lagging).freeze().await.expect("the node freezes");
+    cluster
+        .process(lagging)
+        .freeze()
+        .await
+        .expect("the node freezes");
     let mut ledger = Ledger::default();
     for number in 0..WRITES {
         let (key, value) = (format!("key {number}"), format!("value {number}"));
-        let put = cluster.put_to(leader, DOCUMENTS, &key, value.clone().into()).await;
+        let put = cluster
+            .put_to(leader, DOCUMENTS, &key, value.clone().into())
+            .await;
         ledger.note(key, value.as_bytes(), put.expect("a quorum is available"));
     }
     cluster.wipe(wiped);
     cluster.kill(leader);
     cluster.process(lagging).thaw().expect("the process runs");
     cluster.rejoin(wiped, lagging);
-    let back = until("the wiped node answers", LIMIT, async || cluster.status(wiped).await).await;
+    let back = until("the wiped node answers", LIMIT, async || {
+        cluster.status(wiped).await
+    })
+    .await;
     assert_eq!(back.raft_id == old, keeps_its_raft_id);
     if keeps_its_raft_id {
         // The empty node votes for the lagging node.
@@ -50,10 +59,16 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiping_a_node_loses_no_acknowledged_write() {
-    assert!(!loses_what_a_wiped_node_acknowledged(false).await, "acknowledged writes are lost");
+    assert!(
+        !loses_what_a_wiped_node_acknowledged(false).await,
+        "acknowledged writes are lost"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reusing_a_raft_id_after_a_wipe_loses_writes() {
-    assert!(loses_what_a_wiped_node_acknowledged(true).await, "nothing is lost: the test above proves nothing");
+    assert!(
+        loses_what_a_wiped_node_acknowledged(true).await,
+        "nothing is lost: the test above proves nothing"
+    );
 }

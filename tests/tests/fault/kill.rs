@@ -28,7 +28,11 @@ async fn begin() -> (Cluster, Load) {
 fn assert_nearly_all_acknowledged(ledger: &Ledger) {
     // Only requests in flight during a kill have an unknown outcome, at most a few per client.
     let acknowledged = ledger.acknowledged();
-    assert!(acknowledged + 4 * CLIENTS >= documents(), "only {acknowledged} of {} documents", documents());
+    assert!(
+        acknowledged + 4 * CLIENTS >= documents(),
+        "only {acknowledged} of {} documents",
+        documents()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,9 +66,13 @@ async fn all_three_at_once() {
     for _ in 0..share(2, 10) {
         cluster.kill_all().await;
         let directories = cluster.directories();
-        let replayed = tokio::task::spawn_blocking(move || compare::assert_equal_as_left(&directories));
+        let replayed =
+            tokio::task::spawn_blocking(move || compare::assert_equal_as_left(&directories));
         let replayed = replayed.await.expect("the directories as left are equal");
-        assert!(replayed >= 1, "no two directories had a common entry to be replayed to");
+        assert!(
+            replayed >= 1,
+            "no two directories had a common entry to be replayed to"
+        );
         cluster.restart_all();
         if load.acknowledged() < tenths(8) {
             load.progress(tenths(1) / 2, LOAD_LIMIT).await;

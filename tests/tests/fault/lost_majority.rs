@@ -22,7 +22,10 @@ fn recover(directories: &[&Path], accepts: Option<&str>) -> (i32, Result<Value, 
     }
     let output = command.output().expect("the process runs");
     let answer = serde_json::from_slice(&output.stdout);
-    (output.status.code().expect("it ends"), answer.map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned()))
+    (
+        output.status.code().expect("it ends"),
+        answer.map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned()),
+    )
 }
 
 async fn put(cluster: &Cluster, node: usize, key: &str) -> u64 {
@@ -44,9 +47,16 @@ async fn the_only_survivor_forms_a_new_cluster() {
         last = put(&cluster, leader, &key).await;
         ledger.note(key.clone(), format!("value of {key}").as_bytes(), last);
     }
-    until("all have applied it", LIMIT, async || (cluster.status(left).await?.applied_txn == last).then_some(())).await;
+    until("all have applied it", LIMIT, async || {
+        (cluster.status(left).await?.applied_txn == last).then_some(())
+    })
+    .await;
     let before = cluster.status_now(left).await;
-    cluster.process(left).freeze().await.expect("the node freezes");
+    cluster
+        .process(left)
+        .freeze()
+        .await
+        .expect("the node freezes");
     let lost = put(&cluster, leader, "acknowledged by those that are lost").await;
     assert!(lost > last);
     cluster.kill(left);
@@ -54,11 +64,21 @@ async fn the_only_survivor_forms_a_new_cluster() {
     cluster.kill(second);
 
     // Recovery chooses the directory with the longer log, regardless of argument order.
-    let directories = [cluster.directory(left).to_path_buf(), cluster.directory(second).to_path_buf()];
-    for order in [[&*directories[0], &*directories[1]], [&*directories[1], &*directories[0]]] {
+    let directories = [
+        cluster.directory(left).to_path_buf(),
+        cluster.directory(second).to_path_buf(),
+    ];
+    for order in [
+        [&*directories[0], &*directories[1]],
+        [&*directories[1], &*directories[0]],
+    ] {
         let (code, answer) = recover(&order, None);
         let answer = answer.expect("an answer");
-        assert_eq!((code, answer["chosen"].as_str()), (4, directories[1].to_str()), "{answer}");
+        assert_eq!(
+            (code, answer["chosen"].as_str()),
+            (4, directories[1].to_str()),
+            "{answer}"
+        );
     }
     cluster.wipe(second);
 
@@ -67,7 +87,10 @@ async fn the_only_survivor_forms_a_new_cluster() {
     let answer = answer.expect("an answer");
     assert_eq!((code, &answer["recovered"]), (4, &Value::Null), "{answer}");
     assert_eq!(answer["directories"][0]["last_txn"], last, "{answer}");
-    let cluster_id = answer["cluster_id"].as_str().expect("the field is set").to_owned();
+    let cluster_id = answer["cluster_id"]
+        .as_str()
+        .expect("the field is set")
+        .to_owned();
     assert_eq!(cluster_id, before.cluster_id);
     let (code, refusal) = recover(&[directory], Some("yes"));
     assert!(code == 1 && refusal.expect_err("no answer").contains("nothing was done"));
@@ -76,21 +99,34 @@ async fn the_only_survivor_forms_a_new_cluster() {
     let answer = answer.expect("an answer");
     assert_eq!(code, 0, "{answer}");
     let (code, again) = recover(&[directory], Some(&cluster_id));
-    assert!(code == 1 && again.expect_err("no answer").contains("nothing was done"), "it is another cluster now");
+    assert!(
+        code == 1 && again.expect_err("no answer").contains("nothing was done"),
+        "it is another cluster now"
+    );
 
     cluster.restart(left);
     cluster.ready(left).await;
     let after = cluster.status_now(left).await;
-    assert!(after.cluster_id != before.cluster_id && after.raft_id != before.raft_id, "{after:?}");
+    assert!(
+        after.cluster_id != before.cluster_id && after.raft_id != before.raft_id,
+        "{after:?}"
+    );
     assert_eq!(after.cluster_id, answer["recovered"]["cluster_id"]);
     for node in [leader, second] {
         cluster.rejoin(node, left);
         cluster.ready(node).await;
     }
     cluster.voters().await;
-    let read = cluster.get_from(left, DOCUMENTS, b"acknowledged by those that are lost").await.expect("it reads");
+    let read = cluster
+        .get_from(left, DOCUMENTS, b"acknowledged by those that are lost")
+        .await
+        .expect("it reads");
     assert!(read.entry.is_none(), "only the lost nodes had this write");
     let key = "after";
-    ledger.note(key.to_owned(), format!("value of {key}").as_bytes(), put(&cluster, leader, key).await);
+    ledger.note(
+        key.to_owned(),
+        format!("value of {key}").as_bytes(),
+        put(&cluster, leader, key).await,
+    );
     cluster.close(&ledger).await;
 }

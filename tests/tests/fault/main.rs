@@ -36,5 +36,7 @@ const CLIENTS: usize = 8;
 
 /// Three nodes with frequent checkpoints, on disks that lose unsynced writes.
 fn setup() -> Setup {
-    Setup::new(env!("CARGO_BIN_EXE_calamus-fault")).losing().flag("--checkpoint-mib", 1)
+    Setup::new(env!("CARGO_BIN_EXE_calamus-fault"))
+        .losing()
+        .flag("--checkpoint-mib", 1)
 }

@@ -19,7 +19,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     let value = vec![b'v'; VALUE_BYTES];
     let txn_id = until("a write succeeds", LIMIT, async || {
-        cluster.put_to(node, DOCUMENTS, &key, value.clone().into()).await.ok()
+        cluster
+            .put_to(node, DOCUMENTS, &key, value.clone().into())
+            .await
+            .ok()
     })
     .await;
     ledger.note(key, &value, txn_id);
@@ -31,16 +34,30 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
 async fn all_peer_traffic_uses_the_reach_addresses() {
     // The nodes advertise these ports, where every call hangs because no connection is ever accepted.
     let dead_ends = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let setup = setup().flag("--retention-mib", 0).flag("--election-timeout-ms", ELECTION_TIMEOUT.as_millis());
+    let setup = setup()
+        .flag("--retention-mib", 0)
+        .flag("--election-timeout-ms", ELECTION_TIMEOUT.as_millis());
     let mut fourth = None;
     let hide = |cluster: &mut Cluster| {
         let fourth = fourth.insert(Node::new(cluster.home(), "n4").expect("a free port"));
         let reach = |node: &Node| format!("--reach={}={}", node.name(), node.address());
-        let routes: Vec<String> = cluster.nodes().iter().chain([&*fourth]).map(reach).collect();
+        let routes: Vec<String> = cluster
+            .nodes()
+            .iter()
+            .chain([&*fourth])
+            .map(reach)
+            .collect();
         for (number, dead_end) in dead_ends.iter().enumerate() {
-            let node = if number < 3 { cluster.node_mut(number) } else { &mut *fourth };
+            let node = if number < 3 {
+                cluster.node_mut(number)
+            } else {
+                &mut *fourth
+            };
             node.flags.clone_from(&routes);
-            node.flags[number] = format!("--advertise={}", dead_end.local_addr().expect("it is bound"));
+            node.flags[number] = format!(
+                "--advertise={}",
+                dead_end.local_addr().expect("it is bound")
+            );
         }
     };
     let mut cluster = Cluster::start_with(setup, hide).await;
@@ -48,17 +65,36 @@ async fn all_peer_traffic_uses_the_reach_addresses() {
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
 
     put(&cluster, follower, &mut ledger, "forwarded".to_owned()).await;
-    let read = cluster.get_from(follower, DOCUMENTS, b"forwarded").await.expect("the leader is asked for a read point");
+    let read = cluster
+        .get_from(follower, DOCUMENTS, b"forwarded")
+        .await
+        .expect("the leader is asked for a read point");
     assert!(read.entry.is_some());
-    let mut asked =
-        ClusterClient::connect(format!("http://{}", cluster.address(follower))).await.expect("the node listens");
-    let all = asked.status(StatusRequest { all_nodes: true }).await.expect("the node responds").into_inner().members;
-    assert!(all.len() == 3 && all.iter().all(|node| !node.unreachable), "{all:?}");
+    let mut asked = ClusterClient::connect(format!("http://{}", cluster.address(follower)))
+        .await
+        .expect("the node listens");
+    let all = asked
+        .status(StatusRequest { all_nodes: true })
+        .await
+        .expect("the node responds")
+        .into_inner()
+        .members;
+    assert!(
+        all.len() == 3 && all.iter().all(|node| !node.unreachable),
+        "{all:?}"
+    );
     let to = cluster.name(follower).to_owned();
-    until("the leader accepts a forwarded transfer", LIMIT, async || {
-        let answer = asked.transfer(TransferRequest { to: to.clone() }).await.ok()?;
-        (answer.into_inner().leader == to).then_some(())
-    })
+    until(
+        "the leader accepts a forwarded transfer",
+        LIMIT,
+        async || {
+            let answer = asked
+                .transfer(TransferRequest { to: to.clone() })
+                .await
+                .ok()?;
+            (answer.into_inner().leader == to).then_some(())
+        },
+    )
     .await;
     let leader = cluster.leader_other_than(leader).await;
 
@@ -67,7 +103,9 @@ async fn all_peer_traffic_uses_the_reach_addresses() {
         put(&cluster, leader, &mut ledger, format!("key {writes}")).await;
         writes += 1;
     }
-    let joins = cluster.adopt(fourth.expect("created above")).expect("the node is added");
+    let joins = cluster
+        .adopt(fourth.expect("created above"))
+        .expect("the node is added");
     cluster.rejoin(joins, leader);
     cluster.voters().await;
     let seeded = cluster.status_now(joins).await;

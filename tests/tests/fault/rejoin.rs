@@ -11,7 +11,11 @@ async fn wipe_during_a_load(leader: bool) {
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 3_000)).await;
     load.reach(share(2_000, 50_000), LOAD_LIMIT).await;
-    let node = if leader { cluster.leader().await } else { cluster.follower().await };
+    let node = if leader {
+        cluster.leader().await
+    } else {
+        cluster.follower().await
+    };
     let old = cluster.status_now(node).await.raft_id;
     cluster.wipe(node);
     let host = cluster.leader_other_than(node).await;
@@ -27,8 +31,15 @@ async fn wipe_during_a_load(leader: bool) {
     let ledger = load.stop(LOAD_LIMIT).await;
 
     let status = cluster.status_now(node).await;
-    assert_ne!(status.raft_id, old, "a raft id was reused with a different log");
-    assert!(status.generation > 1, "the node was not seeded: its data is of generation {}", status.generation);
+    assert_ne!(
+        status.raft_id, old,
+        "a raft id was reused with a different log"
+    );
+    assert!(
+        status.generation > 1,
+        "the node was not seeded: its data is of generation {}",
+        status.generation
+    );
     assert!(status.voter, "it votes again");
     cluster.close(&ledger).await;
 }

@@ -27,7 +27,12 @@ fn copy(from: &Path, to: &Path) {
 fn put_back(saved: &Path, directory: &Path) {
     for entry in std::fs::read_dir(directory).expect("readable") {
         let path = entry.expect("readable").path();
-        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.expect("removed");
+        if path.is_dir() {
+            std::fs::remove_dir_all(path)
+        } else {
+            std::fs::remove_file(path)
+        }
+        .expect("removed");
     }
     copy(saved, directory);
 }
@@ -51,7 +56,11 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     }
     let saved = tempfile::tempdir().expect("a temporary directory");
     if while_it_runs {
-        cluster.process(node).freeze().await.expect("the node freezes");
+        cluster
+            .process(node)
+            .freeze()
+            .await
+            .expect("the node freezes");
         copy(cluster.directory(node), saved.path());
         cluster.process(node).thaw().expect("the process runs");
     } else {
@@ -60,21 +69,47 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
         cluster.restart(node);
         cluster.ready(node).await;
     }
-    assert_eq!(cluster.leader().await, leader, "the leader changed unexpectedly");
-    cluster.process(lagging).freeze().await.expect("the node freezes");
+    assert_eq!(
+        cluster.leader().await,
+        leader,
+        "the leader changed unexpectedly"
+    );
+    cluster
+        .process(lagging)
+        .freeze()
+        .await
+        .expect("the node freezes");
     for number in 0..20 {
-        put(&cluster, leader, &mut ledger, format!("acknowledged by it {number}")).await;
+        put(
+            &cluster,
+            leader,
+            &mut ledger,
+            format!("acknowledged by it {number}"),
+        )
+        .await;
     }
     cluster.kill(node);
     put_back(saved.path(), cluster.directory(node));
 
     // This node and the lagging node would form a quorum that lacks those writes.
     cluster.restart(node);
-    until("it does not start", LIMIT, async || cluster.has_ended(node).then_some(())).await;
+    until("it does not start", LIMIT, async || {
+        cluster.has_ended(node).then_some(())
+    })
+    .await;
     let log = cluster.process(node).log_tail();
-    assert!(log.contains("put back to an earlier state") && log.contains("--join"), "{log}");
+    assert!(
+        log.contains("put back to an earlier state") && log.contains("--join"),
+        "{log}"
+    );
     cluster.process(lagging).thaw().expect("the process runs");
-    put(&cluster, lagging, &mut ledger, "the others continue".to_owned()).await;
+    put(
+        &cluster,
+        lagging,
+        &mut ledger,
+        "the others continue".to_owned(),
+    )
+    .await;
     let old = cluster.status_now(leader).await.raft_id;
     cluster.wipe(node);
     cluster.rejoin(node, leader);

@@ -24,8 +24,10 @@ struct MemorySampler {
 
 impl MemorySampler {
     fn begin(nodes: usize) -> Self {
-        let highest: Arc<Vec<AtomicU64>> = Arc::new((0..nodes).map(|_| AtomicU64::new(0)).collect());
-        let processes: Arc<Vec<AtomicU32>> = Arc::new((0..nodes).map(|_| AtomicU32::new(0)).collect());
+        let highest: Arc<Vec<AtomicU64>> =
+            Arc::new((0..nodes).map(|_| AtomicU64::new(0)).collect());
+        let processes: Arc<Vec<AtomicU32>> =
+            Arc::new((0..nodes).map(|_| AtomicU32::new(0)).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let run = {
             let (highest, processes, stop) = (highest.clone(), processes.clone(), stop.clone());
@@ -39,7 +41,12 @@ impl MemorySampler {
                 }
             }
         };
-        Self { highest, processes, stop, thread: Some(std::thread::spawn(run)) }
+        Self {
+            highest,
+            processes,
+            stop,
+            thread: Some(std::thread::spawn(run)),
+        }
     }
 
     fn track(&self, cluster: &Cluster, node: usize) {
@@ -62,7 +69,9 @@ async fn seeding_under_load_stays_within_the_memory_limit() {
     let data_bytes: usize = share(384 << 20, 1 << 30);
     // Use real disks. The losing disk buffers unsynced writes in memory, which would distort the measurement.
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault"));
-    let setup = setup.flag("--checkpoint-mib", 16).flag("--retention-mib", 16);
+    let setup = setup
+        .flag("--checkpoint-mib", 16)
+        .flag("--retention-mib", 16);
     let mut cluster = Cluster::start(setup).await;
     let watch = MemorySampler::begin(cluster.len());
     for node in 0..cluster.len() {
@@ -92,12 +101,28 @@ async fn seeding_under_load_stays_within_the_memory_limit() {
 
     let seeded = cluster.status_now(node).await;
     assert!(seeded.generation > 1, "the node was not seeded");
-    assert!(seeded.page_count * 8192 >= data_bytes as u64, "{} pages are too few to show anything", seeded.page_count);
-    assert!(finished.iter().all(|count| *count >= 3), "checkpoints finished meanwhile on the others: {finished:?}");
-    let highest: Vec<u64> = watch.highest.iter().map(|bytes| bytes.load(Ordering::Relaxed) >> 20).collect();
-    eprintln!("highest anonymous memory of the nodes, in MiB: {highest:?}; checkpoints meanwhile: {finished:?}");
+    assert!(
+        seeded.page_count * 8192 >= data_bytes as u64,
+        "{} pages are too few to show anything",
+        seeded.page_count
+    );
+    assert!(
+        finished.iter().all(|count| *count >= 3),
+        "checkpoints finished meanwhile on the others: {finished:?}"
+    );
+    let highest: Vec<u64> = watch
+        .highest
+        .iter()
+        .map(|bytes| bytes.load(Ordering::Relaxed) >> 20)
+        .collect();
+    eprintln!(
+        "highest anonymous memory of the nodes, in MiB: {highest:?}; checkpoints meanwhile: {finished:?}"
+    );
     drop(watch);
     assert!(highest.iter().all(|mib| *mib > 0), "nothing was measured");
-    assert!(highest.iter().all(|mib| mib << 20 <= MEMORY_LIMIT_BYTES), "more than 256 MiB: {highest:?}");
+    assert!(
+        highest.iter().all(|mib| mib << 20 <= MEMORY_LIMIT_BYTES),
+        "more than 256 MiB: {highest:?}"
+    );
     cluster.close(&ledger).await;
 }

@@ -15,8 +15,13 @@ const SPACE_LIMIT: &str = "CALAMUS_DISK_SPACE_LIMIT";
 async fn write_all(client: &Client, ledger: &mut Ledger, round: u64) {
     for key in 0..VALUES {
         let value = value(round * VALUES + key, VALUE_BYTES);
-        let put = Txn::new().put(DOCUMENTS, key.to_string(), value.clone()).idempotent();
-        let done = client.txn(put).await.unwrap_or_else(|error| panic!("round {round}, key {key}: {error}"));
+        let put = Txn::new()
+            .put(DOCUMENTS, key.to_string(), value.clone())
+            .idempotent();
+        let done = client
+            .txn(put)
+            .await
+            .unwrap_or_else(|error| panic!("round {round}, key {key}: {error}"));
         ledger.note(key.to_string(), &value, done.txn_id);
     }
 }
@@ -35,13 +40,26 @@ async fn data_is_rewritten_and_a_follower_that_missed_it_returns() {
     cluster.kill(follower);
     write_all(&client, &mut ledger, 2).await;
     // The limit counts from the start of a process.
-    cluster.set_environment(follower, &[(SPACE_LIMIT, &before.free_disk_bytes.to_string())]);
+    cluster.set_environment(
+        follower,
+        &[(SPACE_LIMIT, &before.free_disk_bytes.to_string())],
+    );
     cluster.restart(follower);
-    until("the follower votes again, under a new raft id", LIMIT, async || {
-        cluster.status(follower).await.filter(|status| status.voter && status.raft_id != before.raft_id)
-    })
+    until(
+        "the follower votes again, under a new raft id",
+        LIMIT,
+        async || {
+            cluster
+                .status(follower)
+                .await
+                .filter(|status| status.voter && status.raft_id != before.raft_id)
+        },
+    )
     .await;
-    assert!(!cluster.directory(follower).join("damaged-1").exists(), "the outdated files are kept");
+    assert!(
+        !cluster.directory(follower).join("damaged-1").exists(),
+        "the outdated files are kept"
+    );
     cluster.voters().await;
     write_all(&client, &mut ledger, 3).await;
     cluster.close(&ledger).await;

@@ -14,9 +14,13 @@ async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
     until("half of the pages have come", LIMIT, async || {
         cluster.assert_running();
         let status = cluster.status(node).await?;
-        assert_eq!(status.generation, 1, "seeding finished too quickly for this test");
+        assert_eq!(
+            status.generation, 1,
+            "seeding finished too quickly for this test"
+        );
         let seeding = status.seeding?;
-        (seeding.total_bytes > 0 && seeding.received_bytes > seeding.total_bytes / 2).then_some(seeding.from)
+        (seeding.total_bytes > 0 && seeding.received_bytes > seeding.total_bytes / 2)
+            .then_some(seeding.from)
     })
     .await
 }
@@ -36,13 +40,20 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
     let source = cluster.others(leader)[0];
     let preferred = format!("node:{}", cluster.name(source));
     let joins = cluster.add_node().expect("a free port");
-    cluster.first_start(joins, Some(leader), &["--seed-from", &preferred]).expect("the node starts");
-    assert_eq!(half_has_come(&mut cluster, joins).await, cluster.name(source), "the operator's choice");
+    cluster
+        .first_start(joins, Some(leader), &["--seed-from", &preferred])
+        .expect("the node starts");
+    assert_eq!(
+        half_has_come(&mut cluster, joins).await,
+        cluster.name(source),
+        "the operator's choice"
+    );
     cluster.kill(source);
     until("another source takes over", LIMIT, async || {
         let status = cluster.status(joins).await?;
         let from = status.seeding.map(|seeding| seeding.from);
-        (status.generation > 1 || from.is_some_and(|from| from != cluster.name(source))).then_some(())
+        (status.generation > 1 || from.is_some_and(|from| from != cluster.name(source)))
+            .then_some(())
     })
     .await;
     load.progress(50, LOAD_LIMIT).await;
@@ -53,6 +64,9 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
     assert!(status.generation > 1, "the node was not seeded");
     assert_eq!(status.seedings_begun, 1, "pages were sent twice");
     assert!(status.seedings_resumed > 0, "the seeding was not resumed");
-    assert!(!cluster.directory(joins).join("seed-from").exists(), "the preferred source is cleared after seeding");
+    assert!(
+        !cluster.directory(joins).join("seed-from").exists(),
+        "the preferred source is cleared after seeding"
+    );
     cluster.close(&ledger).await;
 }

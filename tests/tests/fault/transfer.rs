@@ -15,26 +15,46 @@ async fn costs_the_leader(mutants: &str) -> bool {
     let leader = cluster.leader().await;
     let lags = cluster.others(leader)[0];
     let mut ledger = Ledger::default();
-    cluster.process(lags).freeze().await.expect("the node freezes");
+    cluster
+        .process(lags)
+        .freeze()
+        .await
+        .expect("the node freezes");
     for number in 0..300 {
         let (key, value) = (format!("key {number}"), format!("value {number}"));
-        let txn_id =
-            cluster.put_to(leader, DOCUMENTS, &key, value.clone().into()).await.expect("a quorum is available");
+        let txn_id = cluster
+            .put_to(leader, DOCUMENTS, &key, value.clone().into())
+            .await
+            .expect("a quorum is available");
         ledger.note(key, value.as_bytes(), txn_id);
     }
     let term = cluster.status_now(leader).await.term;
-    let mut asked =
-        ClusterClient::connect(format!("http://{}", cluster.address(leader))).await.expect("the node listens");
-    let answer = asked.transfer(TransferRequest { to: cluster.name(lags).to_owned() }).await;
+    let mut asked = ClusterClient::connect(format!("http://{}", cluster.address(leader)))
+        .await
+        .expect("the node listens");
+    let answer = asked
+        .transfer(TransferRequest {
+            to: cluster.name(lags).to_owned(),
+        })
+        .await;
     let refused = answer.is_err_and(|status| status.code() == Code::FailedPrecondition);
     if refused {
         let (key, value) = ("after", "the transfer");
-        let txn_id =
-            cluster.put_to(leader, DOCUMENTS, key, value.into()).await.expect("the leader still accepts writes");
+        let txn_id = cluster
+            .put_to(leader, DOCUMENTS, key, value.into())
+            .await
+            .expect("the leader still accepts writes");
         ledger.note(key.to_owned(), value.as_bytes(), txn_id);
-        assert_eq!(cluster.status_now(leader).await.term, term, "leadership moved, and the transfer was refused");
+        assert_eq!(
+            cluster.status_now(leader).await.term,
+            term,
+            "leadership moved, and the transfer was refused"
+        );
     } else {
-        until("another election", LIMIT, async || (cluster.status(leader).await?.term > term).then_some(())).await;
+        until("another election", LIMIT, async || {
+            (cluster.status(leader).await?.term > term).then_some(())
+        })
+        .await;
     }
     cluster.process(lags).thaw().expect("the process runs");
     cluster.voters().await;
@@ -44,10 +64,16 @@ async fn costs_the_leader(mutants: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_does_not_go_to_a_node_that_lags() {
-    assert!(!costs_the_leader("").await, "the leader was lost for a node that cannot lead");
+    assert!(
+        !costs_the_leader("").await,
+        "the leader was lost for a node that cannot lead"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unchecked_transfer_deposes_the_leader() {
-    assert!(costs_the_leader("transfer_blindly").await, "nothing was lost: the test above proves nothing");
+    assert!(
+        costs_the_leader("transfer_blindly").await,
+        "nothing was lost: the test above proves nothing"
+    );
 }

@@ -8,7 +8,9 @@ use calamus_tests::engine_driver::{Failure, small_options};
 use calamus_tests::oracle::generator::put_all;
 
 fn stage(pair: &mut Pair, lengths: &[usize]) -> Result<(), Failure> {
-    let entries = (0..).zip(lengths).map(|(number, length)| (number, vec![number as u8 + 1; *length]));
+    let entries = (0..)
+        .zip(lengths)
+        .map(|(number, length)| (number, vec![number as u8 + 1; *length]));
     pair.leader().stage_txn(&put_all("t", entries))
 }
 
@@ -35,16 +37,33 @@ fn the_largest_value_survives_a_power_cut_and_can_be_replaced() -> Result<(), Fa
 
 #[test]
 fn oversized_input_is_rejected_and_changes_nothing() {
-    let mut node = Node::new(&SimDisk::new(1), small_options()).create(1).expect("a new database");
+    let mut node = Node::new(&SimDisk::new(1), small_options())
+        .create(1)
+        .expect("a new database");
     let changed = node.stage(&mut |batch, _| {
         batch.begin_txn();
-        assert!(matches!(batch.put("t", b"k", b"v"), Err(BatchError::NoSuchTree(_))));
+        assert!(matches!(
+            batch.put("t", b"k", b"v"),
+            Err(BatchError::NoSuchTree(_))
+        ));
         let long = vec![1; MAX_KEY_BYTES + 1];
-        assert!(matches!(batch.put("t", &long, b"v"), Err(BatchError::KeyLength(_))));
-        assert!(matches!(batch.put("t", b"", b"v"), Err(BatchError::KeyLength(0))));
+        assert!(matches!(
+            batch.put("t", &long, b"v"),
+            Err(BatchError::KeyLength(_))
+        ));
+        assert!(matches!(
+            batch.put("t", b"", b"v"),
+            Err(BatchError::KeyLength(0))
+        ));
         let large = vec![1; MAX_VALUE_BYTES + 1];
-        assert!(matches!(batch.put("t", b"k", &large), Err(BatchError::ValueLength(_))));
-        assert!(matches!(batch.create_tree(&"n".repeat(256)), Err(BatchError::NameLength(256))));
+        assert!(matches!(
+            batch.put("t", b"k", &large),
+            Err(BatchError::ValueLength(_))
+        ));
+        assert!(matches!(
+            batch.create_tree(&"n".repeat(256)),
+            Err(BatchError::NameLength(256))
+        ));
         batch.commit_txn();
         Ok(())
     });

@@ -31,7 +31,15 @@ fn run_lives(test: &str, default_cases: u64, real_files: bool) {
     for seed in first..first + cases {
         let home = real_files.then(|| tempfile::tempdir().expect("a temporary directory"));
         let mut trace = Vec::new();
-        let result = caught(|| Life::begin(seed, home.as_ref().map(AsRef::as_ref), &mut tally, &mut trace)?.run());
+        let result = caught(|| {
+            Life::begin(
+                seed,
+                home.as_ref().map(AsRef::as_ref),
+                &mut tally,
+                &mut trace,
+            )?
+            .run()
+        });
         if let Err(what) = result {
             let last = &trace[trace.len().saturating_sub(30)..];
             panic!(
@@ -40,7 +48,10 @@ fn run_lives(test: &str, default_cases: u64, real_files: bool) {
             );
         }
     }
-    println!("model: {cases} cases from seed {first} agree, in {:.1?}: {tally:?}", started.elapsed());
+    println!(
+        "model: {cases} cases from seed {first} agree, in {:.1?}: {tally:?}",
+        started.elapsed()
+    );
 }
 
 /// How often each event happened.
@@ -76,20 +87,38 @@ impl<'a> Life<'a> {
             options.retention_bytes = 100 << 10;
         }
         let mut create = |raft_id: u64| {
-            let unit_bytes = if random.random() { SECTOR_BYTES } else { LARGE_SECTOR_BYTES };
+            let unit_bytes = if random.random() {
+                SECTOR_BYTES
+            } else {
+                LARGE_SECTOR_BYTES
+            };
             let mut node = Node::new(&SimDisk::with_unit(seed ^ raft_id, unit_bytes), options);
             node.sim.set_short_io(random.random());
             if random.random_ratio(3, 4) {
                 node.options.split_percent = random.random_range(20..80);
             }
             if let Some(home) = home {
-                (node.disk, node.directory) = (Arc::new(RealDisk::new()), home.join(raft_id.to_string()));
+                (node.disk, node.directory) =
+                    (Arc::new(RealDisk::new()), home.join(raft_id.to_string()));
             }
             node.create(raft_id)
         };
         let (pair, real_files) = (Pair::new([create(1)?, create(2)?]), home.is_some());
-        let max_value_bytes = if random.random_ratio(1, 4) { 150_000 } else { 30_000 };
-        Ok(Self { random, max_value_bytes, real_files, pair, needs_leader: false, barrier: 0, tally, trace })
+        let max_value_bytes = if random.random_ratio(1, 4) {
+            150_000
+        } else {
+            30_000
+        };
+        Ok(Self {
+            random,
+            max_value_bytes,
+            real_files,
+            pair,
+            needs_leader: false,
+            barrier: 0,
+            tally,
+            trace,
+        })
     }
 
     fn count(&mut self, event: &'static str, times: usize) {
@@ -99,10 +128,17 @@ impl<'a> Life<'a> {
     fn run(&mut self) -> Result<(), Failure> {
         for _ in 0..self.random.random_range(20..=70) {
             self.count("steps", 1);
-            let done = if self.needs_leader { self.elect() } else { self.step() };
+            let done = if self.needs_leader {
+                self.elect()
+            } else {
+                self.step()
+            };
             self.recover_after(done)?;
             if self.real_files {
-                self.pair.nodes.iter_mut().try_for_each(Node::check_readers)?;
+                self.pair
+                    .nodes
+                    .iter_mut()
+                    .try_for_each(Node::check_readers)?;
             }
         }
         self.end()
@@ -122,13 +158,18 @@ impl<'a> Life<'a> {
         self.trace.push("finish".into());
         let committed_log = self.pair.nodes[self.pair.leader].log.clone();
         self.count("entries", committed_log.len());
-        self.count("void_records", committed_log.iter().filter(|entry| entry.void).count());
+        self.count(
+            "void_records",
+            committed_log.iter().filter(|entry| entry.void).count(),
+        );
         self.pair.finish()
     }
 
     /// Recovers the nodes that lost power. Only then is a failure of the step expected.
     fn recover_after(&mut self, done: Result<(), Failure>) -> Result<(), Failure> {
-        let gone: Vec<usize> = (0..2).filter(|node| self.pair.nodes[*node].power_is_gone()).collect();
+        let gone: Vec<usize> = (0..2)
+            .filter(|node| self.pair.nodes[*node].power_is_gone())
+            .collect();
         if gone.is_empty() {
             return done;
         }
@@ -141,8 +182,13 @@ impl<'a> Life<'a> {
             1 => CrashChoice::KeepAll,
             _ => CrashChoice::Seeded(self.random.random()),
         };
-        let again = self.random.random_ratio(1, 4).then(|| self.random.random_range(0..25));
-        self.trace.push(format!("power cut of {node}: {choice:?}, once more within recovery: {again:?}"));
+        let again = self
+            .random
+            .random_ratio(1, 4)
+            .then(|| self.random.random_range(0..25));
+        self.trace.push(format!(
+            "power cut of {node}: {choice:?}, once more within recovery: {again:?}"
+        ));
         self.count("power_cuts", 1);
         self.count("cuts_in_recovery", usize::from(again.is_some()));
         self.needs_leader |= node == self.pair.leader;
@@ -151,7 +197,10 @@ impl<'a> Life<'a> {
 
     fn elect(&mut self) -> Result<(), Failure> {
         let able: Vec<usize> = (0..2).filter(|node| self.pair.may_lead(*node)).collect();
-        assert!(!able.is_empty(), "the previous leader has all committed entries");
+        assert!(
+            !able.is_empty(),
+            "the previous leader has all committed entries"
+        );
         let node = able[self.random.random_range(0..able.len())];
         self.trace.push(format!("{node} leads"));
         self.count("elections", 1);
@@ -188,19 +237,33 @@ impl<'a> Life<'a> {
                 for _ in 0..self.random.random_range(1..=3) {
                     self.stage()?;
                 }
-                if self.random.random_ratio(3, 4) { self.pair.send(self.random.random()) } else { Ok(()) }
+                if self.random.random_ratio(3, 4) {
+                    self.pair.send(self.random.random())
+                } else {
+                    Ok(())
+                }
             }
             30..42 => {
-                let upto = self.random.random_range(self.pair.committed_log.len()..=self.pair.leader().log.len());
+                let upto = self
+                    .random
+                    .random_range(self.pair.committed_log.len()..=self.pair.leader().log.len());
                 self.pair.commit(upto);
                 Ok(())
             }
             42..54 => {
-                let most = if self.random.random() { usize::MAX } else { self.random.random_range(1..4) };
+                let most = if self.random.random() {
+                    usize::MAX
+                } else {
+                    self.random.random_range(1..4)
+                };
                 self.pair.replicate(most)
             }
             54..68 => {
-                let most = if self.random.random() { usize::MAX } else { self.random.random_range(1..4) };
+                let most = if self.random.random() {
+                    usize::MAX
+                } else {
+                    self.random.random_range(1..4)
+                };
                 self.pair.apply(node, most)
             }
             68..75 => {
@@ -209,7 +272,10 @@ impl<'a> Life<'a> {
             }
             75..78 => {
                 let engine = self.pair.nodes[node].engine();
-                let checkpointed = engine.checkpointed().log_id.map_or(0, |id| id.index.0 as usize + 1);
+                let checkpointed = engine
+                    .checkpointed()
+                    .log_id
+                    .map_or(0, |id| id.index.0 as usize + 1);
                 self.pair.nodes[node].purge(checkpointed)
             }
             78..81 => {
@@ -236,11 +302,15 @@ impl<'a> Life<'a> {
             94..95 => self.seed(),
             _ if self.real_files => {
                 // Instead of a power cut, open a reader whose pages are all in the map.
-                self.pair.nodes[node].checkpoint().map(|()| self.pair.nodes[node].open_reader())
+                self.pair.nodes[node]
+                    .checkpoint()
+                    .map(|()| self.pair.nodes[node].open_reader())
             }
             _ => {
                 let operations = self.random.random_range(0..60);
-                self.trace.push(format!("the power of {node} fails after {operations} operations"));
+                self.trace.push(format!(
+                    "the power of {node} fails after {operations} operations"
+                ));
                 self.pair.nodes[node].power_ends_after(operations);
                 Ok(())
             }
@@ -258,7 +328,11 @@ impl<'a> Life<'a> {
     fn seed(&mut self) -> Result<(), Failure> {
         self.count("seedings", 1);
         let random = &mut self.random;
-        let pieces = if random.random() { u32::MAX } else { random.random_range(2..6) };
+        let pieces = if random.random() {
+            u32::MAX
+        } else {
+            random.random_range(2..6)
+        };
         self.pair.seed(pieces, &mut |pair, chunk| {
             if chunk >= 6 || random.random() {
                 return Ok(());
@@ -267,7 +341,11 @@ impl<'a> Life<'a> {
                 pair.leader().stage_random(random, self.max_value_bytes)?;
             }
             pair.settle()?;
-            if random.random() { pair.leader().checkpoint() } else { Ok(()) }
+            if random.random() {
+                pair.leader().checkpoint()
+            } else {
+                Ok(())
+            }
         })
     }
 }

@@ -21,12 +21,20 @@ fn open(dir: &Path, fail_points: FailPoints) -> Result<Database> {
     let mut options = EngineOptions::default();
     options.background = false;
     options.fail_points = fail_points;
-    Ok(Database::open_with(Arc::new(RealDisk::new()), dir, options)?)
+    Ok(Database::open_with(
+        Arc::new(RealDisk::new()),
+        dir,
+        options,
+    )?)
 }
 
 /// Every byte of the value is the round number.
 fn value_of(round: u32, key: u32) -> Vec<u8> {
-    let bytes = if key.is_multiple_of(97) { 20_000 } else { 40 + key as usize % 200 };
+    let bytes = if key.is_multiple_of(97) {
+        20_000
+    } else {
+        40 + key as usize % 200
+    };
     vec![round as u8; bytes]
 }
 
@@ -34,10 +42,16 @@ fn write_round(database: &Database, round: u32) -> Result<()> {
     database.write(|txn| {
         txn.create_tree(TREE)?;
         // Every key has the value of one round, so that a snapshot shows one round throughout.
-        (0..KEYS).try_for_each(|key| txn.put(TREE, &key.to_be_bytes(), &value_of(round, key)).map(drop))?;
+        (0..KEYS).try_for_each(|key| {
+            txn.put(TREE, &key.to_be_bytes(), &value_of(round, key))
+                .map(drop)
+        })?;
         if round.is_multiple_of(2) {
             txn.create_tree(TRANSIENT)?;
-            (0..60_u32).try_for_each(|key| txn.put(TRANSIENT, &key.to_be_bytes(), &[round as u8; 9_000]).map(drop))
+            (0..60_u32).try_for_each(|key| {
+                txn.put(TRANSIENT, &key.to_be_bytes(), &[round as u8; 9_000])
+                    .map(drop)
+            })
         } else {
             txn.drop_tree(TRANSIENT).map(drop)
         }
@@ -56,10 +70,17 @@ fn is_all(value: &Value<'_>, byte: u8) -> Result<bool> {
 
 /// Loads a sample of a snapshot's values. Returns their round too.
 fn hold(snapshot: &ReadTxn) -> Result<(u8, Vec<Value<'_>>)> {
-    let tree = snapshot.open_tree(TREE)?.context("the tree exists before the readers start")?;
+    let tree = snapshot
+        .open_tree(TREE)?
+        .context("the tree exists before the readers start")?;
     let mut held = Vec::new();
     for key in (0..KEYS).step_by(7) {
-        held.push(tree.get(&key.to_be_bytes())?.context("a key that was written")?.value.load()?);
+        held.push(
+            tree.get(&key.to_be_bytes())?
+                .context("a key that was written")?
+                .value
+                .load()?,
+        );
     }
     let first = held[0].chunks().next().context("no value is empty")??[0];
     Ok((first, held))
@@ -72,7 +93,10 @@ fn read_until(database: &Database, ended: &AtomicBool) -> Result<u32> {
         let (round, held) = hold(&snapshot)?;
         for _ in 0..3 {
             for value in &held {
-                ensure!(is_all(value, round)?, "a value held by a reader of round {round} has changed");
+                ensure!(
+                    is_all(value, round)?,
+                    "a value held by a reader of round {round} has changed"
+                );
             }
             std::thread::yield_now();
         }
@@ -80,7 +104,10 @@ fn read_until(database: &Database, ended: &AtomicBool) -> Result<u32> {
         let mut keys = 0;
         while cursor.next()? {
             keys += 1;
-            ensure!(is_all(&cursor.value(), round)?, "a snapshot of round {round} shows another");
+            ensure!(
+                is_all(&cursor.value(), round)?,
+                "a snapshot of round {round} shows another"
+            );
         }
         ensure!(keys == KEYS, "a snapshot of round {round} has {keys} keys");
         rounds += 1;
@@ -96,7 +123,9 @@ fn values_held_by_readers_never_change() -> Result<()> {
     database.engine().checkpoint()?;
     let ended = AtomicBool::new(false);
     let (read, lengths) = std::thread::scope(|scope| {
-        let readers: Vec<_> = (0..2).map(|_| scope.spawn(|| read_until(&database, &ended))).collect();
+        let readers: Vec<_> = (0..2)
+            .map(|_| scope.spawn(|| read_until(&database, &ended)))
+            .collect();
         let write = || -> Result<Vec<u64>> {
             let mut lengths = Vec::new();
             for round in 2..ROUNDS {
@@ -108,12 +137,17 @@ fn values_held_by_readers_never_change() -> Result<()> {
         };
         let lengths = write();
         ended.store(true, Ordering::SeqCst);
-        let read: Result<Vec<u32>> =
-            readers.into_iter().map(|reader| reader.join().expect("a reader that panicked")).collect();
+        let read: Result<Vec<u32>> = readers
+            .into_iter()
+            .map(|reader| reader.join().expect("a reader that panicked"))
+            .collect();
         (read, lengths)
     });
     ensure!(read?.iter().sum::<u32>() > 0, "no reader finished a round");
-    ensure!(lengths?.windows(2).any(|pair| pair[1] < pair[0]), "the file never shrank");
+    ensure!(
+        lengths?.windows(2).any(|pair| pair[1] < pair[0]),
+        "the file never shrank"
+    );
     Ok(())
 }
 
@@ -127,12 +161,16 @@ fn values_stay(fail_points: FailPoints) -> Result<bool> {
     let (round, held) = hold(&snapshot)?;
     write_round(&database, 2)?;
     database.engine().checkpoint()?;
-    held.iter().try_fold(true, |stayed, value| Ok(stayed && is_all(value, round)?))
+    held.iter()
+        .try_fold(true, |stayed, value| Ok(stayed && is_all(value, round)?))
 }
 
 #[test]
 fn a_checkpoint_that_ignores_readers_is_detected() -> Result<()> {
     ensure!(values_stay(FailPoints::default())?);
-    ensure!(!values_stay(FailPoints::new("checkpoint.ignores_readers"))?, "nothing changed");
+    ensure!(
+        !values_stay(FailPoints::new("checkpoint.ignores_readers"))?,
+        "nothing changed"
+    );
     Ok(())
 }

@@ -61,10 +61,22 @@ impl Entry {
         let (effect, ended) = match operation.outcome {
             Outcome::Failed => return None,
             Outcome::Unknown => (Entry::effect_if_any(operation.call.action)?, None),
-            Outcome::Ok(returned) => (Entry::effect_seen(operation.call.action, returned), operation.ended),
+            Outcome::Ok(returned) => (
+                Entry::effect_seen(operation.call.action, returned),
+                operation.ended,
+            ),
         };
-        assert_eq!(ended.is_some(), matches!(operation.outcome, Outcome::Ok(_)), "a result must have an end");
-        Some(Entry { effect, invoked: operation.invoked, ended, source })
+        assert_eq!(
+            ended.is_some(),
+            matches!(operation.outcome, Outcome::Ok(_)),
+            "a result must have an end"
+        );
+        Some(Entry {
+            effect,
+            invoked: operation.invoked,
+            ended,
+            source,
+        })
     }
 
     fn effect_if_any(action: KeyAction) -> Option<Effect> {
@@ -82,7 +94,9 @@ impl Entry {
             (KeyAction::Read, KeyResult::Value(value)) => Effect::Is(value),
             (KeyAction::Write(value), KeyResult::Done) => Effect::Set(Some(value)),
             (KeyAction::Delete, KeyResult::Done) => Effect::Set(None),
-            (KeyAction::Cas { expected, new }, KeyResult::Swapped(true)) => Effect::Swap(expected, Some(new)),
+            (KeyAction::Cas { expected, new }, KeyResult::Swapped(true)) => {
+                Effect::Swap(expected, Some(new))
+            }
             (KeyAction::Cas { expected, .. }, KeyResult::Swapped(false)) => Effect::IsNot(expected),
             _ => panic!("the result does not match the call: {action:?} gave {returned:?}"),
         }

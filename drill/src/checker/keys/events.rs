@@ -33,7 +33,8 @@ impl EventList {
             moments.extend(entry.ended.map(|ended| (ended, Event::End(number))));
         }
         moments.sort_by_key(|(moment, _)| *moment);
-        let count = u32::try_from(moments.len() + 2).expect("a history in memory has fewer than 2^31 operations");
+        let count = u32::try_from(moments.len() + 2)
+            .expect("a history in memory has fewer than 2^31 operations");
         let mut nodes = vec![(0, None); entries.len()];
         for (node, (_, event)) in (1u32..).zip(&moments) {
             match *event {

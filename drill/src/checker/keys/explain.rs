@@ -50,13 +50,18 @@ impl KeyViolation {
         let culprit = &entries[blocked.entry as usize];
         let stuck = |number: &u32| Stuck {
             operation: operation(number),
-            right_here: entries[*number as usize].effect.after(blocked.state).is_some(),
+            right_here: entries[*number as usize]
+                .effect
+                .after(blocked.state)
+                .is_some(),
         };
         let saw = match culprit.effect {
             Effect::Is(state) | Effect::Swap(state, _) => state,
             Effect::IsNot(_) | Effect::Set(_) => None,
         };
-        let wrote = |operation: &&Operation<KeyCall>| saw.is_some() && written(operation.call.action) == saw;
+        let wrote = |operation: &&Operation<KeyCall>| {
+            saw.is_some() && written(operation.call.action) == saw
+        };
         KeyViolation {
             key,
             culprit: operations[culprit.source].clone(),
@@ -79,7 +84,11 @@ fn written(action: KeyAction) -> KeyState {
 
 impl fmt::Display for KeyViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "no order of the operations on {} explains this one:", self.key)?;
+        writeln!(
+            f,
+            "no order of the operations on {} explains this one:",
+            self.key
+        )?;
         writeln!(f, "    {}", self.culprit)?;
         let value = crate::history::shown_value(self.value);
         writeln!(
@@ -92,7 +101,11 @@ impl fmt::Display for KeyViolation {
         }
         writeln!(f, "Of the operations in flight, none can come next:")?;
         for stuck in &self.stuck {
-            let why = if stuck.right_here { "possible here, but then the rest is not" } else { "not with this value" };
+            let why = if stuck.right_here {
+                "possible here, but then the rest is not"
+            } else {
+                "not with this value"
+            };
             writeln!(f, "    {}: {why}", stuck.operation)?;
         }
         if !self.saw_a_value {
@@ -101,8 +114,15 @@ impl fmt::Display for KeyViolation {
         if self.writers.is_empty() {
             return writeln!(f, "No operation wrote the value that it saw.");
         }
-        if self.writers.iter().all(|writer| writer.outcome == Outcome::Failed) {
-            writeln!(f, "The value that it saw was written only by failed operations:")?;
+        if self
+            .writers
+            .iter()
+            .all(|writer| writer.outcome == Outcome::Failed)
+        {
+            writeln!(
+                f,
+                "The value that it saw was written only by failed operations:"
+            )?;
         } else {
             writeln!(f, "The value that it saw was written by:")?;
         }

@@ -5,16 +5,36 @@ use std::time::Duration;
 use super::super::{Bounds, Conclusion, Undecided};
 use super::{KeyViolation, linearizable};
 use crate::history::{
-    ClientId, History, Key, KeyAction, KeyCall, KeyHistory, KeyResult, Moment, Operation, Outcome, Value,
+    ClientId, History, Key, KeyAction, KeyCall, KeyHistory, KeyResult, Moment, Operation, Outcome,
+    Value,
 };
 
-pub(super) fn on_key(key: u64, action: KeyAction, when: (u64, u64), outcome: Outcome<KeyResult>) -> Operation<KeyCall> {
-    let call = KeyCall { key: Key(key), action };
-    Operation { client: ClientId(0), invoked: Moment(when.0), ended: Some(Moment(when.1)), call, outcome }
+pub(super) fn on_key(
+    key: u64,
+    action: KeyAction,
+    when: (u64, u64),
+    outcome: Outcome<KeyResult>,
+) -> Operation<KeyCall> {
+    let call = KeyCall {
+        key: Key(key),
+        action,
+    };
+    Operation {
+        client: ClientId(0),
+        invoked: Moment(when.0),
+        ended: Some(Moment(when.1)),
+        call,
+        outcome,
+    }
 }
 
 fn write(value: u64, when: (u64, u64)) -> Operation<KeyCall> {
-    on_key(1, KeyAction::Write(Value(value)), when, Outcome::Ok(KeyResult::Done))
+    on_key(
+        1,
+        KeyAction::Write(Value(value)),
+        when,
+        Outcome::Ok(KeyResult::Done),
+    )
 }
 
 fn delete(when: (u64, u64)) -> Operation<KeyCall> {
@@ -23,11 +43,19 @@ fn delete(when: (u64, u64)) -> Operation<KeyCall> {
 
 /// A read that returns `value`. 0 means an absent key.
 fn read(value: u64, when: (u64, u64)) -> Operation<KeyCall> {
-    on_key(1, KeyAction::Read, when, Outcome::Ok(KeyResult::Value(value_of(value))))
+    on_key(
+        1,
+        KeyAction::Read,
+        when,
+        Outcome::Ok(KeyResult::Value(value_of(value))),
+    )
 }
 
 fn swap(expected: u64, new: u64, swapped: bool, when: (u64, u64)) -> Operation<KeyCall> {
-    let action = KeyAction::Cas { expected: value_of(expected), new: Value(new) };
+    let action = KeyAction::Cas {
+        expected: value_of(expected),
+        new: Value(new),
+    };
     on_key(1, action, when, Outcome::Ok(KeyResult::Swapped(swapped)))
 }
 
@@ -36,11 +64,17 @@ fn value_of(value: u64) -> Option<Value> {
 }
 
 fn unknown(operation: Operation<KeyCall>) -> Operation<KeyCall> {
-    Operation { outcome: Outcome::Unknown, ..operation }
+    Operation {
+        outcome: Outcome::Unknown,
+        ..operation
+    }
 }
 
 fn failed(operation: Operation<KeyCall>) -> Operation<KeyCall> {
-    Operation { outcome: Outcome::Failed, ..operation }
+    Operation {
+        outcome: Outcome::Failed,
+        ..operation
+    }
 }
 
 fn check(operations: &[Operation<KeyCall>]) -> Conclusion<KeyViolation> {
@@ -58,7 +92,10 @@ fn good(operations: &[Operation<KeyCall>]) {
 fn bad(operations: &[Operation<KeyCall>], culprit: usize) -> KeyViolation {
     match check(operations) {
         Conclusion::Violation(violation) => {
-            assert_eq!(violation.culprit, operations[culprit], "another operation was blamed: {violation}");
+            assert_eq!(
+                violation.culprit, operations[culprit],
+                "another operation was blamed: {violation}"
+            );
             *violation
         }
         verdict => panic!("the violation was not found: {verdict}"),
@@ -74,7 +111,14 @@ fn an_empty_history_and_a_key_that_is_only_read_are_good() {
 
 #[test]
 fn sequential_operations_are_seen_in_their_order() {
-    good(&[write(1, (1, 2)), read(1, (3, 4)), write(2, (5, 6)), read(2, (7, 8)), delete((9, 10)), read(0, (11, 12))]);
+    good(&[
+        write(1, (1, 2)),
+        read(1, (3, 4)),
+        write(2, (5, 6)),
+        read(2, (7, 8)),
+        delete((9, 10)),
+        read(0, (11, 12)),
+    ]);
 }
 
 #[test]
@@ -95,7 +139,15 @@ fn concurrent_reads_may_see_a_write_or_not_but_never_go_back() {
 #[test]
 fn a_lost_write_is_found() {
     bad(&[write(1, (1, 2)), read(0, (3, 4))], 1);
-    bad(&[write(1, (1, 2)), write(2, (3, 4)), read(2, (5, 6)), read(1, (7, 8))], 3);
+    bad(
+        &[
+            write(1, (1, 2)),
+            write(2, (3, 4)),
+            read(2, (5, 6)),
+            read(1, (7, 8)),
+        ],
+        3,
+    );
 }
 
 #[test]
@@ -103,60 +155,139 @@ fn a_failed_write_that_is_read_is_found_and_one_that_is_not_read_is_good() {
     let history = [write(1, (1, 2)), failed(write(2, (3, 4))), read(2, (5, 6))];
     let violation = bad(&history, 2);
     assert_eq!(violation.writers, [history[1].clone()]);
-    assert!(violation.to_string().contains("only by failed operations"), "{violation}");
+    assert!(
+        violation.to_string().contains("only by failed operations"),
+        "{violation}"
+    );
     good(&[write(1, (1, 2)), failed(write(2, (3, 4))), read(1, (5, 6))]);
 }
 
 #[test]
 fn an_unknown_write_may_take_effect_late_or_never() {
     good(&[unknown(write(1, (1, 2))), read(0, (3, 4)), read(0, (5, 6))]);
-    good(&[unknown(write(1, (1, 2))), read(0, (3, 4)), read(1, (5, 6)), read(1, (7, 8))]);
-    good(&[unknown(write(1, (1, 2))), write(2, (3, 4)), read(2, (5, 6)), read(1, (7, 8)), read(1, (9, 10))]);
+    good(&[
+        unknown(write(1, (1, 2))),
+        read(0, (3, 4)),
+        read(1, (5, 6)),
+        read(1, (7, 8)),
+    ]);
+    good(&[
+        unknown(write(1, (1, 2))),
+        write(2, (3, 4)),
+        read(2, (5, 6)),
+        read(1, (7, 8)),
+        read(1, (9, 10)),
+    ]);
 }
 
 #[test]
 fn an_unknown_write_takes_effect_once_and_not_before_it_began() {
-    bad(&[unknown(write(1, (1, 2))), read(1, (3, 4)), write(2, (5, 6)), read(2, (7, 8)), read(1, (9, 10))], 4);
+    bad(
+        &[
+            unknown(write(1, (1, 2))),
+            read(1, (3, 4)),
+            write(2, (5, 6)),
+            read(2, (7, 8)),
+            read(1, (9, 10)),
+        ],
+        4,
+    );
     bad(&[read(1, (1, 2)), unknown(write(1, (3, 4)))], 0);
     // A second unknown write explains the history.
     let twice = [unknown(write(1, (1, 2))), unknown(write(1, (3, 4)))];
-    let seen_twice = [read(1, (5, 6)), write(2, (7, 8)), read(2, (9, 10)), read(1, (11, 12))];
+    let seen_twice = [
+        read(1, (5, 6)),
+        write(2, (7, 8)),
+        read(2, (9, 10)),
+        read(1, (11, 12)),
+    ];
     good(&[&twice[..], &seen_twice[..]].concat());
 }
 
 #[test]
 fn an_unknown_operation_may_enable_another_unknown_one() {
     let swap_unknown = unknown(swap(1, 2, true, (3, 4)));
-    good(&[unknown(write(1, (1, 2))), swap_unknown.clone(), read(2, (5, 6))]);
+    good(&[
+        unknown(write(1, (1, 2))),
+        swap_unknown.clone(),
+        read(2, (5, 6)),
+    ]);
     bad(&[swap_unknown, read(2, (5, 6))], 1);
-    good(&[write(5, (1, 2)), unknown(delete((3, 4))), swap(0, 6, true, (5, 7)), read(6, (8, 9))]);
+    good(&[
+        write(5, (1, 2)),
+        unknown(delete((3, 4))),
+        swap(0, 6, true, (5, 7)),
+        read(6, (8, 9)),
+    ]);
 }
 
 #[test]
 fn an_unknown_write_may_explain_a_rejected_swap() {
-    good(&[write(1, (1, 2)), unknown(write(2, (3, 4))), swap(1, 3, false, (5, 6)), read(2, (7, 8))]);
-    good(&[write(1, (1, 2)), unknown(write(2, (3, 4))), swap(1, 3, false, (5, 6))]);
-    bad(&[write(1, (1, 2)), unknown(write(2, (3, 4))), swap(1, 3, false, (5, 6)), read(1, (7, 8))], 3);
+    good(&[
+        write(1, (1, 2)),
+        unknown(write(2, (3, 4))),
+        swap(1, 3, false, (5, 6)),
+        read(2, (7, 8)),
+    ]);
+    good(&[
+        write(1, (1, 2)),
+        unknown(write(2, (3, 4))),
+        swap(1, 3, false, (5, 6)),
+    ]);
+    bad(
+        &[
+            write(1, (1, 2)),
+            unknown(write(2, (3, 4))),
+            swap(1, 3, false, (5, 6)),
+            read(1, (7, 8)),
+        ],
+        3,
+    );
 }
 
 #[test]
 fn a_swap_succeeds_only_on_the_expected_value() {
-    good(&[swap(0, 1, true, (1, 2)), swap(1, 2, true, (3, 4)), swap(1, 3, false, (5, 6)), read(2, (7, 8))]);
+    good(&[
+        swap(0, 1, true, (1, 2)),
+        swap(1, 2, true, (3, 4)),
+        swap(1, 3, false, (5, 6)),
+        read(2, (7, 8)),
+    ]);
     bad(&[write(1, (1, 2)), swap(2, 3, true, (3, 4))], 1);
     bad(&[write(1, (1, 2)), swap(1, 3, false, (3, 4))], 1);
     // Two swaps from the same value cannot both succeed.
-    bad(&[write(1, (1, 2)), swap(1, 2, true, (3, 5)), swap(1, 3, true, (4, 6))], 2);
+    bad(
+        &[
+            write(1, (1, 2)),
+            swap(1, 2, true, (3, 5)),
+            swap(1, 3, true, (4, 6)),
+        ],
+        2,
+    );
 }
 
 #[test]
 fn a_write_of_the_current_value_may_still_have_to_come_later() {
-    good(&[write(1, (1, 2)), write(1, (3, 10)), write(2, (4, 5)), read(2, (6, 7)), read(1, (8, 9))]);
+    good(&[
+        write(1, (1, 2)),
+        write(1, (3, 10)),
+        write(2, (4, 5)),
+        read(2, (6, 7)),
+        read(1, (8, 9)),
+    ]);
 }
 
 #[test]
 fn keys_are_checked_separately_and_the_bad_one_is_named() {
     let done = Outcome::Ok(KeyResult::Done);
-    let read = |key, value, when| on_key(key, KeyAction::Read, when, Outcome::Ok(KeyResult::Value(value_of(value))));
+    let read = |key, value, when| {
+        on_key(
+            key,
+            KeyAction::Read,
+            when,
+            Outcome::Ok(KeyResult::Value(value_of(value))),
+        )
+    };
     let mut operations = vec![
         on_key(1, KeyAction::Write(Value(1)), (1, 2), done),
         on_key(2, KeyAction::Write(Value(1)), (3, 4), done),
@@ -169,7 +300,13 @@ fn keys_are_checked_separately_and_the_bad_one_is_named() {
 
 #[test]
 fn a_violation_says_where_the_history_breaks() {
-    let history = [write(1, (1, 2)), write(2, (3, 9)), read(2, (4, 5)), read(1, (6, 7)), write(3, (8, 11))];
+    let history = [
+        write(1, (1, 2)),
+        write(2, (3, 9)),
+        read(2, (4, 5)),
+        read(1, (6, 7)),
+        write(3, (8, 11)),
+    ];
     let violation = bad(&history, 3);
     assert_eq!((violation.placed, violation.value), (3, value_of(2)));
     let text = violation.to_string();
@@ -186,7 +323,9 @@ fn a_violation_says_where_the_history_breaks() {
 /// Many concurrent writes, and a read of a value that was never written. The search has to try all orders.
 fn hard(writes: u64) -> Vec<Operation<KeyCall>> {
     let end = 10 * writes;
-    let mut operations: Vec<_> = (1..=writes).map(|value| write(value, (value, end + value))).collect();
+    let mut operations: Vec<_> = (1..=writes)
+        .map(|value| write(value, (value, end + value)))
+        .collect();
     operations.push(read(writes + 1, (2 * end, 2 * end + 1)));
     operations
 }
@@ -196,11 +335,35 @@ fn a_search_that_reaches_a_bound_is_undecided_and_not_good() {
     let history = History::new(hard(40));
     let memory_bytes = 1 << 20;
     let key = Key(1);
-    let verdict = linearizable(&history, &Bounds { memory_bytes, ..Bounds::default() });
-    assert_eq!(verdict, Conclusion::Undecided(Undecided::Memory { key, allowed_bytes: memory_bytes }));
+    let verdict = linearizable(
+        &history,
+        &Bounds {
+            memory_bytes,
+            ..Bounds::default()
+        },
+    );
+    assert_eq!(
+        verdict,
+        Conclusion::Undecided(Undecided::Memory {
+            key,
+            allowed_bytes: memory_bytes
+        })
+    );
     assert!(!verdict.is_ok());
-    let verdict = linearizable(&history, &Bounds { time: Duration::ZERO, ..Bounds::default() });
-    assert_eq!(verdict, Conclusion::Undecided(Undecided::Time { key, allowed: Duration::ZERO }));
+    let verdict = linearizable(
+        &history,
+        &Bounds {
+            time: Duration::ZERO,
+            ..Bounds::default()
+        },
+    );
+    assert_eq!(
+        verdict,
+        Conclusion::Undecided(Undecided::Time {
+            key,
+            allowed: Duration::ZERO
+        })
+    );
     // With fewer writes the search completes.
     let few = hard(10);
     bad(&few, few.len() - 1);

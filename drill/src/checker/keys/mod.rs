@@ -56,23 +56,39 @@ pub use explain::{KeyViolation, Stuck};
 pub fn linearizable(history: &KeyHistory, bounds: &Bounds) -> Conclusion<KeyViolation> {
     let mut keys: BTreeMap<_, Vec<Operation<KeyCall>>> = BTreeMap::new();
     for operation in history.operations() {
-        keys.entry(operation.call.key).or_default().push(operation.clone());
+        keys.entry(operation.call.key)
+            .or_default()
+            .push(operation.clone());
     }
     let deadline = std::time::Instant::now().checked_add(bounds.time);
     let mut undecided = None;
     for (key, operations) in keys {
-        let entries: Vec<Entry> =
-            operations.iter().enumerate().filter_map(|(source, operation)| Entry::of(operation, source)).collect();
+        let entries: Vec<Entry> = operations
+            .iter()
+            .enumerate()
+            .filter_map(|(source, operation)| Entry::of(operation, source))
+            .collect();
         match Search::new(&entries, bounds.memory_bytes, deadline).run() {
             SearchResult::Order => {}
             SearchResult::None(stuck) => {
-                return Conclusion::Violation(Box::new(KeyViolation::new(key, &operations, &entries, &stuck)));
+                return Conclusion::Violation(Box::new(KeyViolation::new(
+                    key,
+                    &operations,
+                    &entries,
+                    &stuck,
+                )));
             }
             SearchResult::TimeIsUp => {
-                undecided.get_or_insert(Undecided::Time { key, allowed: bounds.time });
+                undecided.get_or_insert(Undecided::Time {
+                    key,
+                    allowed: bounds.time,
+                });
             }
             SearchResult::MemoryIsFull => {
-                undecided.get_or_insert(Undecided::Memory { key, allowed_bytes: bounds.memory_bytes });
+                undecided.get_or_insert(Undecided::Memory {
+                    key,
+                    allowed_bytes: bounds.memory_bytes,
+                });
             }
         }
     }

@@ -33,8 +33,16 @@ impl Placed {
     pub(super) fn none(entries: &[Entry]) -> Placed {
         let (mut definite, mut unknown) = (0usize, 0usize);
         let bit = |entry: &Entry| {
-            let count = if entry.ended.is_some() { &mut definite } else { &mut unknown };
-            let bit = Bit { definite: entry.ended.is_some(), word: (*count / 64) as u32, mask: 1 << (*count % 64) };
+            let count = if entry.ended.is_some() {
+                &mut definite
+            } else {
+                &mut unknown
+            };
+            let bit = Bit {
+                definite: entry.ended.is_some(),
+                word: (*count / 64) as u32,
+                mask: 1 << (*count % 64),
+            };
             *count += 1;
             bit
         };
@@ -56,9 +64,21 @@ impl Placed {
 
     /// Adds an entry that is not in the set.
     pub(super) fn insert(&mut self, entry: u32) {
-        let Bit { definite, word, mask } = self.bits[entry as usize];
-        let words = if definite { &mut self.definite } else { &mut self.unknown };
-        assert_eq!(words[word as usize] & mask, 0, "an operation is placed once");
+        let Bit {
+            definite,
+            word,
+            mask,
+        } = self.bits[entry as usize];
+        let words = if definite {
+            &mut self.definite
+        } else {
+            &mut self.unknown
+        };
+        assert_eq!(
+            words[word as usize] & mask,
+            0,
+            "an operation is placed once"
+        );
         words[word as usize] |= mask;
         if definite {
             self.missing -= 1;
@@ -71,9 +91,21 @@ impl Placed {
 
     /// Removes an entry that is in the set.
     pub(super) fn remove(&mut self, entry: u32) {
-        let Bit { definite, word, mask } = self.bits[entry as usize];
-        let words = if definite { &mut self.definite } else { &mut self.unknown };
-        assert_ne!(words[word as usize] & mask, 0, "only a placed operation can be removed");
+        let Bit {
+            definite,
+            word,
+            mask,
+        } = self.bits[entry as usize];
+        let words = if definite {
+            &mut self.definite
+        } else {
+            &mut self.unknown
+        };
+        assert_ne!(
+            words[word as usize] & mask,
+            0,
+            "only a placed operation can be removed"
+        );
         words[word as usize] &= !mask;
         if definite {
             self.missing += 1;

@@ -67,7 +67,11 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     /// Prepares a search. `entries` must be in invocation order.
-    pub(super) fn new(entries: &'a [Entry], memory_bytes: usize, deadline: Option<Instant>) -> Search<'a> {
+    pub(super) fn new(
+        entries: &'a [Entry],
+        memory_bytes: usize,
+        deadline: Option<Instant>,
+    ) -> Search<'a> {
         Search {
             entries,
             events: EventList::new(entries),
@@ -94,7 +98,9 @@ impl<'a> Search<'a> {
             }
             self.states += 1;
             if self.states.is_multiple_of(STATES_PER_CLOCK_CHECK)
-                && self.deadline.is_some_and(|deadline| Instant::now() > deadline)
+                && self
+                    .deadline
+                    .is_some_and(|deadline| Instant::now() > deadline)
             {
                 return SearchResult::TimeIsUp;
             }
@@ -108,7 +114,10 @@ impl<'a> Search<'a> {
                 levels.pop();
             }
         }
-        SearchResult::None(self.furthest.expect("a search that found no order was blocked somewhere"))
+        SearchResult::None(
+            self.furthest
+                .expect("a search that found no order was blocked somewhere"),
+        )
     }
 
     /// Places an entry and all read-only operations that become legal, then lists the next candidates.
@@ -116,15 +125,26 @@ impl<'a> Search<'a> {
         let order_from = self.order.len();
         let mut state = before;
         if let Some(entry) = entry {
-            state = self.entries[entry as usize].effect.after(before).expect("a candidate is legal");
+            state = self.entries[entry as usize]
+                .effect
+                .after(before)
+                .expect("a candidate is legal");
             self.place(entry);
         }
         let (open, blocked) = self.place_read_only(state);
         if let Some((node, entry)) = blocked {
             self.note_blocked(node, entry, state, &open);
         }
-        let untried = if self.remember(state) { self.candidates(&open, state) } else { Vec::new() };
-        Level { order_from, state, untried }
+        let untried = if self.remember(state) {
+            self.candidates(&open, state)
+        } else {
+            Vec::new()
+        };
+        Level {
+            order_from,
+            state,
+            untried,
+        }
     }
 
     /// Places every open, legal, read-only entry. Returns the entries that remain open, and the first end after them.
@@ -154,16 +174,22 @@ impl<'a> Search<'a> {
     fn candidates(&self, open: &[u32], state: KeyState) -> Vec<u32> {
         let entry = |number: &u32| &self.entries[*number as usize];
         let needed = |by: u32, state: KeyState| {
-            let depends_on_it = |other: &Entry| other.effect.reads_state() && other.effect.after(state).is_some();
-            open.iter().any(|number| *number != by && depends_on_it(entry(number)))
+            let depends_on_it =
+                |other: &Entry| other.effect.reads_state() && other.effect.after(state).is_some();
+            open.iter()
+                .any(|number| *number != by && depends_on_it(entry(number)))
         };
         let worth_trying = |number: &&u32| match entry(number).effect.after(state) {
-            Some(after) if entry(number).ended.is_none() => after != state && needed(**number, after),
+            Some(after) if entry(number).ended.is_none() => {
+                after != state && needed(**number, after)
+            }
             after => after.is_some(),
         };
         let mut candidates: Vec<u32> = open.iter().filter(worth_trying).copied().collect();
         // Unknown operations have no end. They sort to the front and are tried last.
-        candidates.sort_by_key(|number| std::cmp::Reverse(entry(number).ended.map_or((1, None), |end| (0, Some(end)))));
+        candidates.sort_by_key(|number| {
+            std::cmp::Reverse(entry(number).ended.map_or((1, None), |end| (0, Some(end))))
+        });
         candidates
     }
 
@@ -179,12 +205,23 @@ impl<'a> Search<'a> {
     }
 
     fn note_blocked(&mut self, node: u32, entry: u32, state: KeyState, open: &[u32]) {
-        if self.furthest.as_ref().is_some_and(|furthest| furthest.node >= node) {
+        if self
+            .furthest
+            .as_ref()
+            .is_some_and(|furthest| furthest.node >= node)
+        {
             return;
         }
         let last_placed = self.order[self.order.len().saturating_sub(LAST_PLACED)..].to_vec();
         let placed = self.order.len();
-        self.furthest = Some(Blocked { node, entry, state, placed, last_placed, open: open.to_vec() });
+        self.furthest = Some(Blocked {
+            node,
+            entry,
+            state,
+            placed,
+            last_placed,
+            open: open.to_vec(),
+        });
     }
 
     fn place(&mut self, entry: u32) {

@@ -89,8 +89,11 @@ impl Tarjan<'_> {
         if low != self.order[node as usize] {
             return;
         }
-        let from =
-            self.stack.iter().rposition(|other| *other == node).expect("a node stays on the stack until it is left");
+        let from = self
+            .stack
+            .iter()
+            .rposition(|other| *other == node)
+            .expect("a node stays on the stack until it is left");
         let component = self.stack.split_off(from);
         for member in &component {
             self.on_stack[*member as usize] = false;

@@ -13,8 +13,14 @@ const STARTS: usize = 64;
 /// The edge masks, in search order. A cycle with fewer kinds of edge is more severe and easier to understand.
 const LEVELS: [(u8, CycleKind); 3] = [
     (kinds::WRITE_WRITE, CycleKind::Writes),
-    (kinds::WRITE_WRITE | kinds::WRITE_READ, CycleKind::Information),
-    (kinds::WRITE_WRITE | kinds::WRITE_READ | kinds::READ_WRITE, CycleKind::AntiDependencies),
+    (
+        kinds::WRITE_WRITE | kinds::WRITE_READ,
+        CycleKind::Information,
+    ),
+    (
+        kinds::WRITE_WRITE | kinds::WRITE_READ | kinds::READ_WRITE,
+        CycleKind::AntiDependencies,
+    ),
 ];
 
 /// Returns a cycle of the most severe class, if the graph has any cycle.
@@ -26,14 +32,24 @@ pub(super) fn find(facts: &Facts<'_>, graph: &Graph) -> Option<Anomaly> {
         for (level, kind) in LEVELS {
             let allowed = level | kinds::UNSEEN | if real_time { kinds::REAL_TIME } else { 0 };
             let components = components(graph, allowed);
-            let Some(smallest) = components.into_iter().min_by_key(Vec::len) else { continue };
+            let Some(smallest) = components.into_iter().min_by_key(Vec::len) else {
+                continue;
+            };
             let members: HashSet<Node> = smallest.iter().copied().collect();
-            let search = CycleSearch { graph, members, allowed };
+            let search = CycleSearch {
+                graph,
+                members,
+                allowed,
+            };
             let (cycle, kind) = match kind {
                 CycleKind::AntiDependencies => search.cycle_with_few_anti_dependencies(),
                 kind => (search.short_cycle(), kind),
             };
-            return Some(Anomaly::Cycle { kind, real_time, edges: describe(facts, graph, &cycle) });
+            return Some(Anomaly::Cycle {
+                kind,
+                real_time,
+                edges: describe(facts, graph, &cycle),
+            });
         }
     }
     panic!("the last level allows all edges, so it must find the component")
@@ -43,9 +59,15 @@ pub(super) fn find(facts: &Facts<'_>, graph: &Graph) -> Option<Anomaly> {
 /// real-time edges.
 fn describe(facts: &Facts<'_>, graph: &Graph, cycle: &[Edge]) -> Vec<CycleEdge> {
     let before = |place: usize| cycle[(place + cycle.len() - 1) % cycle.len()];
-    let continues_run = |place: usize| cycle[place].kind == kinds::REAL_TIME && before(place).kind == kinds::REAL_TIME;
-    let kept = (0..cycle.len()).filter(|place| graph.is_transaction(cycle[*place].from) && !continues_run(*place));
-    let describe = |edge: Edge| CycleEdge { from: facts.transaction(edge.from), dependency: edge.dependency() };
+    let continues_run = |place: usize| {
+        cycle[place].kind == kinds::REAL_TIME && before(place).kind == kinds::REAL_TIME
+    };
+    let kept = (0..cycle.len())
+        .filter(|place| graph.is_transaction(cycle[*place].from) && !continues_run(*place));
+    let describe = |edge: Edge| CycleEdge {
+        from: facts.transaction(edge.from),
+        dependency: edge.dependency(),
+    };
     kept.map(|place| describe(cycle[place])).collect()
 }
 
@@ -61,19 +83,32 @@ impl CycleSearch<'_> {
     fn short_cycle(&self) -> Vec<Edge> {
         let mut starts: Vec<Node> = self.members.iter().copied().collect();
         starts.sort_unstable();
-        let cycles = starts.into_iter().take(STARTS).filter_map(|start| self.path(start, start, self.allowed));
-        cycles.min_by_key(Vec::len).expect("each node of a component is on a cycle")
+        let cycles = starts
+            .into_iter()
+            .take(STARTS)
+            .filter_map(|start| self.path(start, start, self.allowed));
+        cycles
+            .min_by_key(Vec::len)
+            .expect("each node of a component is on a cycle")
     }
 
     /// A cycle with one anti-dependency, if one is found, else one with several.
     fn cycle_with_few_anti_dependencies(&self) -> (Vec<Edge>, CycleKind) {
         let anti = |edge: &&Edge| edge.kind == kinds::READ_WRITE;
-        let within = |edge: &&Edge| self.members.contains(&edge.from) && self.members.contains(&edge.to);
+        let within =
+            |edge: &&Edge| self.members.contains(&edge.from) && self.members.contains(&edge.to);
         let closed = |edge: &Edge| {
             let back = self.path(edge.to, edge.from, self.allowed & !kinds::READ_WRITE)?;
             Some([&[*edge], &back[..]].concat())
         };
-        let cycles = self.graph.edges().iter().filter(anti).filter(within).take(STARTS).filter_map(closed);
+        let cycles = self
+            .graph
+            .edges()
+            .iter()
+            .filter(anti)
+            .filter(within)
+            .take(STARTS)
+            .filter_map(closed);
         if let Some(cycle) = cycles.min_by_key(Vec::len) {
             return (cycle, CycleKind::OneAntiDependency);
         }

@@ -7,7 +7,9 @@ use std::collections::HashMap;
 
 use super::anomaly::Anomaly;
 use crate::checker::Undecided;
-use crate::history::{Element, Key, Operation, Outcome, Step, TransactionCall, TransactionHistory, TransactionResult};
+use crate::history::{
+    Element, Key, Operation, Outcome, Step, TransactionCall, TransactionHistory, TransactionResult,
+};
 
 /// A transaction's index in the history.
 pub(super) type TransactionNumber = u32;
@@ -62,7 +64,10 @@ impl<'a> Facts<'a> {
             for (key, element) in operation.call.appends() {
                 let facts = keys.entry(key).or_default();
                 if facts.appender.insert(element, number).is_some() {
-                    return Err(EarlyResult::Undecided(Undecided::SameElementTwice { key, element: element.0 }));
+                    return Err(EarlyResult::Undecided(Undecided::SameElementTwice {
+                        key,
+                        element: element.0,
+                    }));
                 }
                 facts.appended.entry(number).or_default().push(element);
             }
@@ -70,7 +75,10 @@ impl<'a> Facts<'a> {
         for (number, operation) in (0u32..).zip(operations) {
             if let Outcome::Ok(returned) = &operation.outcome {
                 for (key, list) in found(operation, returned)? {
-                    keys.entry(key).or_default().reads.push(Read { reader: number, list });
+                    keys.entry(key).or_default().reads.push(Read {
+                        reader: number,
+                        list,
+                    });
                 }
             }
         }
@@ -90,7 +98,10 @@ fn found<'a>(
     operation: &'a Operation<TransactionCall>,
     returned: &'a TransactionResult,
 ) -> Result<Vec<(Key, &'a [Element])>, Anomaly> {
-    let not_one_state = |key| Anomaly::NotOneState { key, transaction: Box::new(operation.clone()) };
+    let not_one_state = |key| Anomaly::NotOneState {
+        key,
+        transaction: Box::new(operation.clone()),
+    };
     let mut own: HashMap<Key, Vec<Element>> = HashMap::new();
     let mut found: Vec<(Key, &[Element])> = Vec::new();
     let mut lists = returned.lists.iter();
@@ -102,7 +113,11 @@ fn found<'a>(
                 let own = own.get(&key).map_or(&[][..], Vec::as_slice);
                 let list = list.strip_suffix(own).ok_or_else(|| not_one_state(key))?;
                 // The transaction's own appends, earlier or later, must not appear in the rest of the list.
-                if operation.call.appends().any(|(other, element)| other == key && list.contains(&element)) {
+                if operation
+                    .call
+                    .appends()
+                    .any(|(other, element)| other == key && list.contains(&element))
+                {
                     return Err(not_one_state(key));
                 }
                 match found.iter().find(|(other, _)| *other == key) {

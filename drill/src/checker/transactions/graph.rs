@@ -45,14 +45,16 @@ pub(super) struct Graph {
 
 impl Graph {
     pub(super) fn of(facts: &Facts<'_>, versions: &Versions) -> Graph {
-        let transactions = u32::try_from(facts.operations.len()).expect("fewer than 2^32 transactions are in memory");
+        let transactions = u32::try_from(facts.operations.len())
+            .expect("fewer than 2^32 transactions are in memory");
         let mut edges = Vec::new();
         for (node, key) in (transactions..).zip(&versions.keys) {
             add_versions(&mut edges, key);
             add_unseen(&mut edges, key, node);
         }
         add_real_time(&mut edges, facts, &versions.committed);
-        let nodes = transactions + u32::try_from(versions.keys.len()).expect("fewer than 2^32 keys are in memory");
+        let nodes = transactions
+            + u32::try_from(versions.keys.len()).expect("fewer than 2^32 keys are in memory");
         Graph::from_edges(transactions, nodes, edges)
     }
 
@@ -68,7 +70,11 @@ impl Graph {
         for node in 0..nodes {
             begin[node + 1] += begin[node];
         }
-        Graph { transactions, begin, edges }
+        Graph {
+            transactions,
+            begin,
+            edges,
+        }
     }
 
     /// The number of nodes.
@@ -112,15 +118,30 @@ impl Edge {
 fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
     let key = of_key.key;
     for pair in of_key.writers.windows(2) {
-        edges.push(Edge { from: pair[0], to: pair[1], kind: kinds::WRITE_WRITE, key });
+        edges.push(Edge {
+            from: pair[0],
+            to: pair[1],
+            kind: kinds::WRITE_WRITE,
+            key,
+        });
     }
     for (reader, length) in &of_key.reads {
         if let Some(last) = length.checked_sub(1) {
-            edges.push(Edge { from: of_key.writers[last], to: *reader, kind: kinds::WRITE_READ, key });
+            edges.push(Edge {
+                from: of_key.writers[last],
+                to: *reader,
+                kind: kinds::WRITE_READ,
+                key,
+            });
         }
         // If the reader wrote the next element itself, write-write edges already order the later writers after it.
         if let Some(next) = of_key.writers.get(*length) {
-            edges.push(Edge { from: *reader, to: *next, kind: kinds::READ_WRITE, key });
+            edges.push(Edge {
+                from: *reader,
+                to: *next,
+                kind: kinds::READ_WRITE,
+                key,
+            });
         }
     }
 }
@@ -132,17 +153,45 @@ fn add_unseen(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
     if unseen.is_empty() {
         return;
     }
-    edges.extend(unseen.iter().map(|to| Edge { from: node, to: *to, kind: kinds::UNSEEN, key }));
+    edges.extend(unseen.iter().map(|to| Edge {
+        from: node,
+        to: *to,
+        kind: kinds::UNSEEN,
+        key,
+    }));
     if let Some(last) = of_key.writers.last() {
-        assert!(!unseen.contains(last), "a list shows all that a transaction appended, or nothing");
-        edges.push(Edge { from: *last, to: node, kind: kinds::WRITE_WRITE, key });
+        assert!(
+            !unseen.contains(last),
+            "a list shows all that a transaction appended, or nothing"
+        );
+        edges.push(Edge {
+            from: *last,
+            to: node,
+            kind: kinds::WRITE_WRITE,
+            key,
+        });
     }
     let end = of_key.writers.len();
-    let at_end = of_key.reads.iter().filter(|(_, length)| *length == end).map(|(reader, _)| *reader);
-    let (among_them, others): (Vec<TransactionNumber>, Vec<_>) = at_end.partition(|reader| unseen.contains(reader));
-    edges.extend(others.iter().map(|from| Edge { from: *from, to: node, kind: kinds::READ_WRITE, key }));
+    let at_end = of_key
+        .reads
+        .iter()
+        .filter(|(_, length)| *length == end)
+        .map(|(reader, _)| *reader);
+    let (among_them, others): (Vec<TransactionNumber>, Vec<_>) =
+        at_end.partition(|reader| unseen.contains(reader));
+    edges.extend(others.iter().map(|from| Edge {
+        from: *from,
+        to: node,
+        kind: kinds::READ_WRITE,
+        key,
+    }));
     for from in among_them.iter().take(DIRECT_UNSEEN) {
-        edges.extend(unseen.iter().map(|to| Edge { from: *from, to: *to, kind: kinds::READ_WRITE, key }));
+        edges.extend(unseen.iter().map(|to| Edge {
+            from: *from,
+            to: *to,
+            kind: kinds::READ_WRITE,
+            key,
+        }));
     }
 }
 
@@ -159,7 +208,12 @@ fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
             last.push((moment, number));
         } else {
             // A real-time edge belongs to no key.
-            let edge = |from| Edge { from, to: number, kind: kinds::REAL_TIME, key: Key(0) };
+            let edge = |from| Edge {
+                from,
+                to: number,
+                kind: kinds::REAL_TIME,
+                key: Key(0),
+            };
             edges.extend(last.iter().map(|(_, from)| edge(*from)));
         }
     }
@@ -167,7 +221,10 @@ fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
 
 /// The starts and ends of committed transactions in time order, as (moment, transaction, is end). A transaction with an
 /// unknown outcome has no end.
-pub(super) fn moments(facts: &Facts<'_>, committed: &[bool]) -> Vec<(Moment, TransactionNumber, bool)> {
+pub(super) fn moments(
+    facts: &Facts<'_>,
+    committed: &[bool],
+) -> Vec<(Moment, TransactionNumber, bool)> {
     let mut moments = Vec::with_capacity(2 * facts.operations.len());
     for (number, operation) in (0u32..).zip(facts.operations) {
         if committed[number as usize] {

@@ -66,7 +66,9 @@ pub use anomaly::{Anomaly, CycleEdge, CycleKind, Dependency, TransactionViolatio
 pub fn transactions(history: &TransactionHistory) -> Conclusion<TransactionViolation> {
     match examine(history) {
         Ok(()) => Conclusion::Ok,
-        Err(EarlyResult::Wrong(anomaly)) => Conclusion::Violation(Box::new(TransactionViolation { anomaly: *anomaly })),
+        Err(EarlyResult::Wrong(anomaly)) => {
+            Conclusion::Violation(Box::new(TransactionViolation { anomaly: *anomaly }))
+        }
         Err(EarlyResult::Undecided(why)) => Conclusion::Undecided(why),
     }
 }

@@ -35,14 +35,24 @@ impl Ids<'_> {
     }
 
     fn appends(&self, number: TransactionNumber) -> bool {
-        self.facts.operations[number as usize].call.appends().next().is_some()
+        self.facts.operations[number as usize]
+            .call
+            .appends()
+            .next()
+            .is_some()
     }
 
     fn check_unique(&self) -> Result<(), Anomaly> {
         let mut owners: HashMap<TxnId, TransactionNumber> = HashMap::new();
-        for number in (0u32..).take(self.facts.operations.len()).filter(|number| self.appends(*number)) {
+        for number in (0u32..)
+            .take(self.facts.operations.len())
+            .filter(|number| self.appends(*number))
+        {
             if let Some(other) = self.of(number).and_then(|id| owners.insert(id, number)) {
-                let (one, other) = (self.facts.transaction(other), self.facts.transaction(number));
+                let (one, other) = (
+                    self.facts.transaction(other),
+                    self.facts.transaction(number),
+                );
                 return Err(Anomaly::SameTxnId { one, other });
             }
         }
@@ -52,15 +62,24 @@ impl Ids<'_> {
     fn check_dependencies(&self, graph: &Graph) -> Result<(), Anomaly> {
         // Among a key's unseen writers, it is enough to check the one with the lowest id.
         let mut least: HashMap<Node, TransactionNumber> = HashMap::new();
-        for edge in graph.edges().iter().filter(|edge| edge.kind == kinds::UNSEEN && self.of(edge.to).is_some()) {
+        for edge in graph
+            .edges()
+            .iter()
+            .filter(|edge| edge.kind == kinds::UNSEEN && self.of(edge.to).is_some())
+        {
             let least = least.entry(edge.from).or_insert(edge.to);
             if self.of(edge.to) < self.of(*least) {
                 *least = edge.to;
             }
         }
-        let of_versions = |edge: &&Edge| edge.kind != kinds::UNSEEN && edge.kind != kinds::REAL_TIME;
+        let of_versions =
+            |edge: &&Edge| edge.kind != kinds::UNSEEN && edge.kind != kinds::REAL_TIME;
         for edge in graph.edges().iter().filter(of_versions) {
-            let to = if graph.is_transaction(edge.to) { Some(edge.to) } else { least.get(&edge.to).copied() };
+            let to = if graph.is_transaction(edge.to) {
+                Some(edge.to)
+            } else {
+                least.get(&edge.to).copied()
+            };
             if let Some(to) = to {
                 self.check_pair(edge.from, to, edge.dependency())?;
             }
@@ -76,7 +95,9 @@ impl Ids<'_> {
                 if let Some(before) = greatest {
                     self.check_pair(before, number, Dependency::RealTime)?;
                 }
-            } else if self.of(number).is_some() && greatest.is_none_or(|greatest| self.of(greatest) < self.of(number)) {
+            } else if self.of(number).is_some()
+                && greatest.is_none_or(|greatest| self.of(greatest) < self.of(number))
+            {
                 greatest = Some(number);
             }
         }
@@ -89,11 +110,20 @@ impl Ids<'_> {
         after: TransactionNumber,
         dependency: Dependency,
     ) -> Result<(), Anomaly> {
-        let (Some(first), Some(second)) = (self.of(before), self.of(after)) else { return Ok(()) };
+        let (Some(first), Some(second)) = (self.of(before), self.of(after)) else {
+            return Ok(());
+        };
         if first < second || (first == second && !self.appends(after)) {
             return Ok(());
         }
-        let (before, after) = (self.facts.transaction(before), self.facts.transaction(after));
-        Err(Anomaly::TxnIdsAgainstOrder { before, after, dependency })
+        let (before, after) = (
+            self.facts.transaction(before),
+            self.facts.transaction(after),
+        );
+        Err(Anomaly::TxnIdsAgainstOrder {
+            before,
+            after,
+            dependency,
+        })
     }
 }

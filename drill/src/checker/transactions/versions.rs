@@ -32,7 +32,8 @@ impl Versions {
     /// # Errors
     /// The first anomaly found.
     pub(super) fn of(facts: &Facts<'_>) -> Result<Versions, Anomaly> {
-        let acknowledged = |operation: &Operation<TransactionCall>| matches!(operation.outcome, Outcome::Ok(_));
+        let acknowledged =
+            |operation: &Operation<TransactionCall>| matches!(operation.outcome, Outcome::Ok(_));
         let mut committed: Vec<bool> = facts.operations.iter().map(acknowledged).collect();
         let mut orders = Vec::with_capacity(facts.keys.len());
         for (key, of_key) in &facts.keys {
@@ -55,8 +56,17 @@ impl Versions {
             let shown = longest.map_or(&[][..], |read| read.list);
             check_atomic(facts, *key, of_key, shown)?;
             let unseen = unseen(facts, *key, of_key, shown, &committed)?;
-            let reads = of_key.reads.iter().map(|read| (read.reader, read.list.len())).collect();
-            keys.push(KeyVersions { key: *key, writers, reads, unseen });
+            let reads = of_key
+                .reads
+                .iter()
+                .map(|read| (read.reader, read.list.len()))
+                .collect();
+            keys.push(KeyVersions {
+                key: *key,
+                writers,
+                reads,
+                unseen,
+            });
         }
         Ok(Versions { keys, committed })
     }
@@ -74,14 +84,27 @@ fn writers(
     for element in read.list {
         let (element, reader) = (*element, || facts.transaction(read.reader));
         if !seen.insert(element) {
-            return Err(Anomaly::DoubledAppend { key, element, reader: reader() });
+            return Err(Anomaly::DoubledAppend {
+                key,
+                element,
+                reader: reader(),
+            });
         }
         let Some(writer) = of_key.appender.get(&element).copied() else {
-            return Err(Anomaly::NeverAppended { key, element, reader: reader() });
+            return Err(Anomaly::NeverAppended {
+                key,
+                element,
+                reader: reader(),
+            });
         };
         if facts.operations[writer as usize].outcome == Outcome::Failed {
             let writer = facts.transaction(writer);
-            return Err(Anomaly::FailedAppendSeen { key, element, writer, reader: reader() });
+            return Err(Anomaly::FailedAppendSeen {
+                key,
+                element,
+                writer,
+                reader: reader(),
+            });
         }
         writers.push(writer);
     }
@@ -89,12 +112,20 @@ fn writers(
 }
 
 /// Checks that every list is a prefix of the longest.
-fn check_prefixes(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, longest: &Read<'_>) -> Result<(), Anomaly> {
+fn check_prefixes(
+    facts: &Facts<'_>,
+    key: Key,
+    of_key: &KeyFacts<'_>,
+    longest: &Read<'_>,
+) -> Result<(), Anomaly> {
     for read in &of_key.reads {
         if !longest.list.starts_with(read.list) {
             // An anomaly within this one list is more informative, so report it first.
             writers(facts, key, of_key, read)?;
-            let (one, other) = (facts.transaction(read.reader), facts.transaction(longest.reader));
+            let (one, other) = (
+                facts.transaction(read.reader),
+                facts.transaction(longest.reader),
+            );
             return Err(Anomaly::DifferentOrders { key, one, other });
         }
     }
@@ -104,7 +135,12 @@ fn check_prefixes(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, longest: &
 /// Checks that each list shows either none of a transaction's appends to the key, or all of them in order.
 ///
 /// Interleaved appends of other transactions are found later, as cycles.
-fn check_atomic(facts: &Facts<'_>, key: Key, of_key: &KeyFacts<'_>, shown: &[Element]) -> Result<(), Anomaly> {
+fn check_atomic(
+    facts: &Facts<'_>,
+    key: Key,
+    of_key: &KeyFacts<'_>,
+    shown: &[Element],
+) -> Result<(), Anomaly> {
     let torn = |writer: TransactionNumber, reader: TransactionNumber| Anomaly::TornAppends {
         key,
         writer: facts.transaction(writer),
@@ -151,22 +187,35 @@ fn unseen(
     committed: &[bool],
 ) -> Result<BTreeSet<TransactionNumber>, Anomaly> {
     let shown: HashSet<Element> = shown.iter().copied().collect();
-    let last_begun = of_key.reads.iter().max_by_key(|read| facts.operations[read.reader as usize].invoked);
+    let last_begun = of_key
+        .reads
+        .iter()
+        .max_by_key(|read| facts.operations[read.reader as usize].invoked);
     let mut unseen = BTreeSet::new();
     for (writer, appended) in &of_key.appended {
         if committed[*writer as usize] && !shown.contains(&appended[0]) {
             unseen.insert(*writer);
         }
     }
-    let Some(last_begun) = last_begun else { return Ok(unseen) };
+    let Some(last_begun) = last_begun else {
+        return Ok(unseen);
+    };
     for writer in &unseen {
         let operation = &facts.operations[*writer as usize];
         let acknowledged = matches!(operation.outcome, Outcome::Ok(_));
         let begun = facts.operations[last_begun.reader as usize].invoked;
         if acknowledged && operation.ended.is_some_and(|ended| ended < begun) {
             let element = of_key.appended[writer][0];
-            let (writer, reader) = (facts.transaction(*writer), facts.transaction(last_begun.reader));
-            return Err(Anomaly::LostAppend { key, element, writer, reader });
+            let (writer, reader) = (
+                facts.transaction(*writer),
+                facts.transaction(last_begun.reader),
+            );
+            return Err(Anomaly::LostAppend {
+                key,
+                element,
+                writer,
+                reader,
+            });
         }
     }
     Ok(unseen)

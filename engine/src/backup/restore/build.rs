@@ -36,7 +36,8 @@ use crate::backup::reader::{ReplayItem, ReplaySink};
 use crate::engine::recovery::in_place::PutError;
 use crate::engine::recovery::replay::BlindReplay;
 use crate::engine::{
-    Engine, EngineOptions, OpenError, Paths, VOTE_SLOT_BYTES, Vote, read_meta, remove_other_generations, take_lock,
+    Engine, EngineOptions, OpenError, Paths, VOTE_SLOT_BYTES, Vote, read_meta,
+    remove_other_generations, take_lock,
 };
 use crate::journal::LogEnd;
 use crate::replica::seed::StateTracker;
@@ -88,12 +89,24 @@ impl<'d> Destination<'d> {
         disk.sync_dir(directory)?;
         // A vote counts only if it is readable and the directory has a `node.meta`.
         let read = || SlotFile::read(&**disk, &Paths::vote(directory), VOTE_SLOT_BYTES).ok();
-        let vote = has_meta.then(read).flatten().and_then(|bytes| Vote::decode(&bytes).ok().flatten());
+        let vote = has_meta
+            .then(read)
+            .flatten()
+            .and_then(|bytes| Vote::decode(&bytes).ok().flatten());
         let highest = Paths::highest_generation(&**disk, directory)?;
         let generation = highest.map_or(Generation(1), Generation::next);
         let home = Paths::generation(directory, generation);
         disk.create_dir_all(&home)?;
-        Ok(Self { disk, directory, options, generation, home, lock, vote, switched: false })
+        Ok(Self {
+            disk,
+            directory,
+            options,
+            generation,
+            home,
+            lock,
+            vote,
+            switched: false,
+        })
     }
 
     /// Writes the pages and records of `source` into the data file, syncs it, and returns its superblock.
@@ -112,13 +125,16 @@ impl<'d> Destination<'d> {
             pages = Some(NewPages::new(WriteBehind::new(file), page_count));
         }
         // The replay reads the file, so all pages must be written before the first record.
-        let end_pages = |pages: &mut Option<NewPages<_>>| pages.take().map_or(Ok(()), |mut pages| pages.end());
+        let end_pages =
+            |pages: &mut Option<NewPages<_>>| pages.take().map_or(Ok(()), |mut pages| pages.end());
         let data = DataFile::open(&**self.disk, &path, OpenMode::Write, self.options.map_bytes)?;
         let mut replay = BlindReplay::new(&data);
         source(&mut |item| match item {
-            ReplayItem::Pages(first, bytes) => {
-                pages.as_mut().expect("pages precede records").take(first, bytes).map_err(PutError::Storage)
-            }
+            ReplayItem::Pages(first, bytes) => pages
+                .as_mut()
+                .expect("pages precede records")
+                .take(first, bytes)
+                .map_err(PutError::Storage),
             ReplayItem::Record(record, frame) => {
                 end_pages(&mut pages).map_err(PutError::Storage)?;
                 replay.put(record, frame.payload().bytes(), &self.options.fail_points)
@@ -126,7 +142,9 @@ impl<'d> Destination<'d> {
         })?;
         end_pages(&mut pages)?;
         replay.flush()?;
-        let page = data.read_unverified(PageNumber(0))?.ok_or_else(|| differs("it has no page 0"))?;
+        let page = data
+            .read_unverified(PageNumber(0))?
+            .ok_or_else(|| differs("it has no page 0"))?;
         let superblock = Superblock::decode(&page).map_err(differs)?;
         data.set_page_count(superblock.page_count)?;
         data.sync()?;
@@ -142,19 +160,34 @@ impl<'d> Destination<'d> {
     ) -> Result<(), RestoreError> {
         let (txn_id, digest) = (expected.state.txn_id, expected.state.digest);
         if superblock.timeline != expected.timeline {
-            return Err(differs("page 0 belongs to a different timeline than the frames"));
+            return Err(differs(
+                "page 0 belongs to a different timeline than the frames",
+            ));
         }
         if superblock.txn_id != txn_id {
-            return Err(differs(format!("page 0 is at txn {}, but the frames end at txn {txn_id}", superblock.txn_id)));
+            return Err(differs(format!(
+                "page 0 is at txn {}, but the frames end at txn {txn_id}",
+                superblock.txn_id
+            )));
         }
         // Read through a new handle, not one that wrote the file.
         let file = self.disk.open(&Paths::data(&self.home), OpenMode::Read)?;
         meter.add_total(offset_of(PageNumber(superblock.page_count)));
-        let mut report =
-            |bytes| meter.moved(Stage::Verify, bytes).map_or(ControlFlow::Break(()), ControlFlow::Continue);
-        match digest_of_file(&*file, superblock.page_count, &verified_checksum, &mut report) {
+        let mut report = |bytes| {
+            meter
+                .moved(Stage::Verify, bytes)
+                .map_or(ControlFlow::Break(()), ControlFlow::Continue)
+        };
+        match digest_of_file(
+            &*file,
+            superblock.page_count,
+            &verified_checksum,
+            &mut report,
+        ) {
             Ok(found) if found == digest => Ok(()),
-            Ok(found) => Err(differs(format!("its digest is {found}, but txn {txn_id} had digest {digest}"))),
+            Ok(found) => Err(differs(format!(
+                "its digest is {found}, but txn {txn_id} had digest {digest}"
+            ))),
             Err(DigestError::Storage(error)) => Err(error.into()),
             Err(DigestError::Damaged(what)) => Err(differs(what)),
             Err(DigestError::Stopped) => Err(RestoreError::Stopped),
@@ -163,8 +196,14 @@ impl<'d> Destination<'d> {
 
     /// The id of a new entry after `end`. It has the highest term of the log and the vote, and at least term 1.
     pub(super) fn next_log_id(&self, end: LogEnd) -> LogId {
-        let highest = self.vote.map(|vote| vote.term).max(end.previous.map(|last| last.term));
-        LogId { term: highest.unwrap_or_default().max(Term(1)), index: end.next_index() }
+        let highest = self
+            .vote
+            .map(|vote| vote.term)
+            .max(end.previous.map(|last| last.term));
+        LogId {
+            term: highest.unwrap_or_default().max(Term(1)),
+            index: end.next_index(),
+        }
     }
 
     /// Makes the new generation current, in the three steps above.
@@ -172,14 +211,32 @@ impl<'d> Destination<'d> {
         let disk = &**self.disk;
         disk.sync_dir(&self.home)?;
         disk.sync_dir(self.directory)?;
-        let term = meta.checkpoint.log_id.expect("the timeline has its first record").term;
+        let term = meta
+            .checkpoint
+            .log_id
+            .expect("the timeline has its first record")
+            .term;
         if self.vote.is_none_or(|vote| vote.term < term) {
-            let vote = Vote { term, node: Some(meta.identity.raft_id), committed: false };
-            SlotFile::replace(disk, &Paths::vote(self.directory), VOTE_SLOT_BYTES, &vote.encode())?;
+            let vote = Vote {
+                term,
+                node: Some(meta.identity.raft_id),
+                committed: false,
+            };
+            SlotFile::replace(
+                disk,
+                &Paths::vote(self.directory),
+                VOTE_SLOT_BYTES,
+                &vote.encode(),
+            )?;
         }
         // Even if the next write fails, `node.meta` may refer to the new generation, so it must be kept.
         self.switched = true;
-        SlotFile::replace(disk, &Paths::meta(self.directory), SLOT_BYTES, &meta.encode())?;
+        SlotFile::replace(
+            disk,
+            &Paths::meta(self.directory),
+            SLOT_BYTES,
+            &meta.encode(),
+        )?;
         let clear = || -> Result<(), StorageError> {
             remove_other_generations(disk, self.directory, meta.generation)?;
             disk.remove_file(&self.directory.join(MARKER))?;
@@ -224,6 +281,12 @@ fn ensure_empty(disk: &dyn Disk, directory: &Path, replace: bool) -> Result<(), 
     if found.is_empty() || (has(MARKER) && !has("node.meta")) {
         return Ok(());
     }
-    let found = found.into_iter().rfind(|name| name != MARKER).unwrap_or_default();
-    Err(RestoreError::NotEmpty { directory: directory.to_path_buf(), found })
+    let found = found
+        .into_iter()
+        .rfind(|name| name != MARKER)
+        .unwrap_or_default();
+    Err(RestoreError::NotEmpty {
+        directory: directory.to_path_buf(),
+        found,
+    })
 }

@@ -71,7 +71,13 @@ pub(super) fn fork(
     clock: &dyn Clock,
     wall_micros: u64,
 ) -> Result<(NodeMeta, Timeline), RestoreError> {
-    let Destination { disk, directory, options, generation, .. } = *destination;
+    let Destination {
+        disk,
+        directory,
+        options,
+        generation,
+        ..
+    } = *destination;
     let identity = NodeIdentity {
         cluster_id: ClusterId(clock.draw()),
         raft_id: RaftId(clock.draw() as u64),
@@ -83,29 +89,80 @@ pub(super) fn fork(
     let timeline = Timeline((clock.draw() as u64 >> 11).max(2));
     let frame_after = |end: LogEnd, kind, payload| {
         // This node is the whole cluster, so all earlier entries are committed.
-        Frame::encode(kind, destination.next_log_id(end), end.previous.map(|last| last.index), end.chain, payload)
+        Frame::encode(
+            kind,
+            destination.next_log_id(end),
+            end.previous.map(|last| last.index),
+            end.chain,
+            payload,
+        )
     };
 
-    let mut state = AppliedState { membership: None, ..restored.state.clone() };
+    let mut state = AppliedState {
+        membership: None,
+        ..restored.state.clone()
+    };
     if let Some(membership) = node.membership.map(|encode| encode(&identity)) {
-        let frame = frame_after(state.log_end(), FrameKind::Membership, Payload::new(membership.clone()));
+        let frame = frame_after(
+            state.log_end(),
+            FrameKind::Membership,
+            Payload::new(membership.clone()),
+        );
         (state.log_id, state.chain) = (Some(frame.log_id()), frame.chain());
         state.membership = Some((frame.log_id(), membership));
     }
     let (start, segment_bytes) = (state.log_end(), options.journal.segment_bytes);
-    Journal::create(disk.clone(), &Paths::journal(&destination.home), start, options.journal)?.close();
-    let meta = NodeMeta { generation, identity, checkpoint: state.clone(), target: state, purged: None, segment_bytes };
-    let store = Arc::new(open_store(disk, directory, &meta, options, Arc::default(), destination.lock.clone())?.store);
+    Journal::create(
+        disk.clone(),
+        &Paths::journal(&destination.home),
+        start,
+        options.journal,
+    )?
+    .close();
+    let meta = NodeMeta {
+        generation,
+        identity,
+        checkpoint: state.clone(),
+        target: state,
+        purged: None,
+        segment_bytes,
+    };
+    let store = Arc::new(
+        open_store(
+            disk,
+            directory,
+            &meta,
+            options,
+            Arc::default(),
+            destination.lock.clone(),
+        )?
+        .store,
+    );
 
-    let skip_to = node.membership.map(|_| last_skipped(restored.state.txn_id, wall_micros));
+    let skip_to = node
+        .membership
+        .map(|_| last_skipped(restored.state.txn_id, wall_micros));
     let staged = stage_fork(&store, restored, timeline, skip_to, wall_micros)?;
     let frame = frame_after(start, FrameKind::Record, staged.payload);
     append_checked(&store.journal, vec![frame.clone()])?;
     store.apply(&frame)?;
     let view = store.readers.newest();
-    write_pages(&store, view.applied.txn_id, view.superblock.page_count, &options.fail_points, &|_| Ok(()))?;
+    write_pages(
+        &store,
+        view.applied.txn_id,
+        view.superblock.page_count,
+        &options.fail_points,
+        &|_| Ok(()),
+    )?;
     store.journal.close();
-    Ok((NodeMeta { checkpoint: view.applied.clone(), target: view.applied.clone(), ..meta }, timeline))
+    Ok((
+        NodeMeta {
+            checkpoint: view.applied.clone(),
+            target: view.applied.clone(),
+            ..meta
+        },
+        timeline,
+    ))
 }
 
 /// The txn id after which the new timeline continues.
@@ -171,13 +228,16 @@ impl Engine {
     pub fn forks(&self) -> Result<Vec<ForkPoint>, ReadError> {
         let snapshot = self.read();
         let mut forks = Vec::new();
-        let Some(mut cursor) = snapshot.cursor(TREE)? else { return Ok(forks) };
+        let Some(mut cursor) = snapshot.cursor(TREE)? else {
+            return Ok(forks);
+        };
         let mut at_entry = cursor.first()?;
         while at_entry {
-            let fork: Fork = serde_json::from_slice(&cursor.value().to_vec()?).map_err(|error| {
-                let what = format!("invalid entry in the tree {TREE}: {error}");
-                StorageError::corrupted(&self.core.directory, 0, what)
-            })?;
+            let fork: Fork =
+                serde_json::from_slice(&cursor.value().to_vec()?).map_err(|error| {
+                    let what = format!("invalid entry in the tree {TREE}: {error}");
+                    StorageError::corrupted(&self.core.directory, 0, what)
+                })?;
             forks.push(ForkPoint {
                 timeline: Timeline(fork.timeline),
                 forked_from: Timeline(fork.forked_from),

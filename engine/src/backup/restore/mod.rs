@@ -118,7 +118,11 @@ impl VerifyReport {
 pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;
 
 /// The full backup of the oldest chain that a restore reads. `None` if it will find nothing to restore.
-fn oldest_needed(catalog: &Catalog, point: RestorePoint, upto: Option<&BackupId>) -> Option<BackupId> {
+fn oldest_needed(
+    catalog: &Catalog,
+    point: RestorePoint,
+    upto: Option<&BackupId>,
+) -> Option<BackupId> {
     let until = match point {
         // The search for a time may read any chain.
         RestorePoint::Time(_) if upto.is_none() => return oldest_chain(catalog),
@@ -148,7 +152,8 @@ impl Backups {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
-        let (catalog, _lock) = self.list_locked(|found| oldest_needed(found, options.point, options.upto.as_ref()))?;
+        let (catalog, _lock) =
+            self.list_locked(|found| oldest_needed(found, options.point, options.upto.as_ref()))?;
         self.restore_listed(&catalog, disk, directory, node, options, on_progress)
     }
 
@@ -167,32 +172,58 @@ impl Backups {
             RestorePoint::End => (None, Vec::new()),
             RestorePoint::Txn(txn_id) => (Some(txn_id), Vec::new()),
             RestorePoint::Time(micros) => {
-                let (txn_id, set_back) = plan::txn_at(&*self.store, catalog, upto, micros, &mut meter)?;
+                let (txn_id, set_back) =
+                    plan::txn_at(&*self.store, catalog, upto, micros, &mut meter)?;
                 (Some(txn_id), set_back)
             }
         };
         let chain = plan::select(catalog, upto, until)?;
         let destination = Destination::prepare(disk, directory, options.replace, &options.engine)?;
-        meter.add_total(chain.iter().map(|backup| backup.manifest.stored_bytes).sum());
+        meter.add_total(
+            chain
+                .iter()
+                .map(|backup| backup.manifest.stored_bytes)
+                .sum(),
+        );
         let full = &chain[0].manifest;
         let mut restored = start_of(full);
         let superblock = destination.build(Some(full.page_count), |sink| {
             for backup in chain {
-                if replay(&*self.store, &backup.manifest, &mut restored, until, &mut meter, sink)?.is_break() {
+                if replay(
+                    &*self.store,
+                    &backup.manifest,
+                    &mut restored,
+                    until,
+                    &mut meter,
+                    sink,
+                )?
+                .is_break()
+                {
                     break;
                 }
             }
             Ok(())
         })?;
         if superblock.database_id != full.database_id() {
-            return Err(build::differs("page 0 belongs to a different database than the manifest"));
+            return Err(build::differs(
+                "page 0 belongs to a different database than the manifest",
+            ));
         }
         destination.verify(&superblock, &restored, &mut meter)?;
-        let (meta, timeline) = fork::fork(&destination, &restored, node, &*self.clock, self.clock.wall_micros())?;
+        let (meta, timeline) = fork::fork(
+            &destination,
+            &restored,
+            node,
+            &*self.clock,
+            self.clock.wall_micros(),
+        )?;
         destination.switch(&meta)?;
         Ok(RestoreReport {
             identity: meta.identity,
-            backups: chain.iter().map(|backup| backup.manifest.backup_id()).collect(),
+            backups: chain
+                .iter()
+                .map(|backup| backup.manifest.backup_id())
+                .collect(),
             restored: Position::of(&restored.state),
             forked_from: restored.timeline,
             timeline,
@@ -212,20 +243,38 @@ impl Backups {
         self.verify_listed(&catalog, on_progress)
     }
 
-    fn verify_listed(&self, catalog: &Catalog, on_progress: OnProgress<'_>) -> Result<VerifyReport, RestoreError> {
-        let mut report = VerifyReport { problems: catalog.problems.clone(), ..VerifyReport::default() };
+    fn verify_listed(
+        &self,
+        catalog: &Catalog,
+        on_progress: OnProgress<'_>,
+    ) -> Result<VerifyReport, RestoreError> {
+        let mut report = VerifyReport {
+            problems: catalog.problems.clone(),
+            ..VerifyReport::default()
+        };
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
         meter.add_total(catalog.chains.iter().map(Chain::stored_bytes).sum());
         for chain in &catalog.chains {
             let mut tracker = start_of(chain.full());
             for Backup { manifest, .. } in &chain.backups {
-                match replay(&*self.store, manifest, &mut tracker, None, &mut meter, &mut |_| Ok(())) {
+                match replay(
+                    &*self.store,
+                    manifest,
+                    &mut tracker,
+                    None,
+                    &mut meter,
+                    &mut |_| Ok(()),
+                ) {
                     Ok(_) => {
                         report.backups += 1;
                         report.stored_bytes += manifest.stored_bytes;
                     }
                     Err(RestoreError::Chain(ChainError::Damaged { object, what })) => {
-                        report.problems.push(BackupProblem { id: manifest.backup_id(), object, what });
+                        report.problems.push(BackupProblem {
+                            id: manifest.backup_id(),
+                            object,
+                            what,
+                        });
                         break;
                     }
                     Err(error) => return Err(error),
@@ -245,7 +294,15 @@ impl Backups {
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
         let mut tracker = start_of(&chain[0].manifest);
         chain.iter().try_for_each(|backup| {
-            replay(&*self.store, &backup.manifest, &mut tracker, None, &mut meter, &mut |_| Ok(())).map(drop)
+            replay(
+                &*self.store,
+                &backup.manifest,
+                &mut tracker,
+                None,
+                &mut meter,
+                &mut |_| Ok(()),
+            )
+            .map(drop)
         })
     }
 
@@ -264,23 +321,48 @@ impl Backups {
         let (catalog, _lock) = self.list_locked(oldest_chain)?;
         let mut report = self.verify_listed(&catalog, &mut *on_progress)?;
         for chain in &catalog.chains {
-            let mut ids = chain.backups.iter().map(|backup| backup.manifest.backup_id());
+            let mut ids = chain
+                .backups
+                .iter()
+                .map(|backup| backup.manifest.backup_id());
             if ids.any(|id| report.problems.iter().any(|problem| problem.id == id)) {
                 continue;
             }
             let id = chain.newest().manifest.backup_id();
-            let node = NewNode { name: "check", listen: "", advertise: "", membership: None };
-            let options = RestoreOptions { upto: Some(id.clone()), replace: false, ..options.clone() };
-            let problem = match self.restore_listed(&catalog, disk, scratch, node, &options, &mut *on_progress) {
+            let node = NewNode {
+                name: "check",
+                listen: "",
+                advertise: "",
+                membership: None,
+            };
+            let options = RestoreOptions {
+                upto: Some(id.clone()),
+                replace: false,
+                ..options.clone()
+            };
+            let problem = match self.restore_listed(
+                &catalog,
+                disk,
+                scratch,
+                node,
+                &options,
+                &mut *on_progress,
+            ) {
                 Ok(_) => {
                     let findings = check_directory(disk, scratch, &mut |_| {})?.findings;
-                    findings.first().map(|finding| format!("the restored database fails the check: {finding}"))
+                    findings
+                        .first()
+                        .map(|finding| format!("the restored database fails the check: {finding}"))
                 }
                 Err(RestoreError::Differs(what)) => Some(what),
                 Err(error) => return Err(error),
             };
             disk.remove_dir_all(scratch)?;
-            report.problems.extend(problem.map(|what| BackupProblem { object: id.manifest_name(), id, what }));
+            report.problems.extend(problem.map(|what| BackupProblem {
+                object: id.manifest_name(),
+                id,
+                what,
+            }));
         }
         Ok(report)
     }
@@ -307,30 +389,52 @@ impl Backups {
         let full = &chain[0].manifest;
         let (database, cluster) = (full.database_id(), full.cluster_id());
         if database != database_id || cluster != cluster_id {
-            return Err(RestoreError::Foreign { database, cluster, wanted: cluster_id });
+            return Err(RestoreError::Foreign {
+                database,
+                cluster,
+                wanted: cluster_id,
+            });
         }
-        let start = SeedManifest { database_id, page_count: full.page_count, checkpoint: full.start_state() };
+        let start = SeedManifest {
+            database_id,
+            page_count: full.page_count,
+            checkpoint: full.start_state(),
+        };
         if received.is_none() && on_piece(SeedChunk::Manifest(start.encode())).is_break() {
             return Ok(());
         }
-        let received = received.cloned().unwrap_or_else(|| SeedResume::from_manifest(&start));
+        let received = received
+            .cloned()
+            .unwrap_or_else(|| SeedResume::from_manifest(&start));
         if received.checkpoint != start.checkpoint || received.page_count != start.page_count {
-            return Err(RestoreError::Point("the data received so far is not from the newest chain".into()));
+            return Err(RestoreError::Point(
+                "the data received so far is not from the newest chain".into(),
+            ));
         }
         self.send_rest(chain, &received, on_piece)
     }
 
-    fn send_rest(&self, chain: &[Backup], received: &SeedResume, on_piece: OnPiece<'_>) -> Result<(), RestoreError> {
+    fn send_rest(
+        &self,
+        chain: &[Backup],
+        received: &SeedResume,
+        on_piece: OnPiece<'_>,
+    ) -> Result<(), RestoreError> {
         let full = &chain[0].manifest;
         let (target, next_page) = (full.end.log_id(), received.next_page.0);
-        let pages_done = |pages_sent| SeedChunk::PagesDone { target, target_txn: TxnId(full.end.txn_id), pages_sent };
+        let pages_done = |pages_sent| SeedChunk::PagesDone {
+            target,
+            target_txn: TxnId(full.end.txn_id),
+            pages_sent,
+        };
         // The total may differ from the manifest's: an earlier source may have omitted pages that were free by then.
         let mut pages_sent = received.pages_sent;
         for Backup { manifest, .. } in chain {
             if next_page == full.page_count && received.last >= manifest.end.log_id() {
                 continue;
             }
-            let mut sending_pages = manifest.kind == BackupKind::Full && next_page < full.page_count;
+            let mut sending_pages =
+                manifest.kind == BackupKind::Full && next_page < full.page_count;
             let flow = read_chunks(&*self.store, manifest, |content, _| {
                 let mut chunks = Vec::new();
                 match content {
@@ -338,14 +442,21 @@ impl Backups {
                         for (first, bytes) in runs {
                             let skip = next_page.saturating_sub(first.0) as usize * PAGE_BYTES;
                             if skip < bytes.len() {
-                                let (first, bytes) = (PageNumber(first.0.max(next_page)), bytes.slice(skip..));
+                                let (first, bytes) =
+                                    (PageNumber(first.0.max(next_page)), bytes.slice(skip..));
                                 pages_sent += (bytes.len() / PAGE_BYTES) as u64;
-                                chunks.push(SeedChunk::Pages { first, bytes, target });
+                                chunks.push(SeedChunk::Pages {
+                                    first,
+                                    bytes,
+                                    target,
+                                });
                             }
                         }
                     }
                     ChunkContent::Frames(mut frames) => {
-                        chunks.extend(std::mem::take(&mut sending_pages).then(|| pages_done(pages_sent)));
+                        chunks.extend(
+                            std::mem::take(&mut sending_pages).then(|| pages_done(pages_sent)),
+                        );
                         frames.retain(|frame| Some(frame.log_id()) > received.last);
                         chunks.push(SeedChunk::Frames(frames));
                     }

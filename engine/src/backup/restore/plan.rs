@@ -37,44 +37,75 @@ pub(super) fn select<'c>(
     until: Option<TxnId>,
 ) -> Result<&'c [Backup], RestoreError> {
     let chains = chains(catalog, upto)?;
-    let begun = || chains.iter().filter(|chain| until.is_none_or(|txn| chain[0].manifest.end.txn_id <= txn.0));
+    let begun = || {
+        chains
+            .iter()
+            .filter(|chain| until.is_none_or(|txn| chain[0].manifest.end.txn_id <= txn.0))
+    };
     let holding = begun().rfind(|chain| until.is_none_or(|txn| holds(chain, txn.0)));
-    let chain = *holding.or_else(|| begun().next_back()).unwrap_or(&chains[0]);
+    let chain = *holding
+        .or_else(|| begun().next_back())
+        .unwrap_or(&chains[0]);
     check_since(catalog, upto, &chain[0].manifest)?;
     let Some(txn) = until else { return Ok(chain) };
     if holding.is_none() {
-        let ranges = list_ranges(&chains, |first, last| format!("txn {} to {}", first.end.txn_id, last.end.txn_id));
-        return Err(RestoreError::Point(format!("no backup has txn {txn}; the backups have {ranges}")));
+        let ranges = list_ranges(&chains, |first, last| {
+            format!("txn {} to {}", first.end.txn_id, last.end.txn_id)
+        });
+        return Err(RestoreError::Point(format!(
+            "no backup has txn {txn}; the backups have {ranges}"
+        )));
     }
     let last = chain.partition_point(|backup| backup.manifest.end.txn_id < txn.0);
     Ok(&chain[..=last])
 }
 
 /// The chains that a restore may use, oldest first. Never empty.
-fn chains<'c>(catalog: &'c Catalog, upto: Option<&BackupId>) -> Result<Vec<&'c [Backup]>, RestoreError> {
+fn chains<'c>(
+    catalog: &'c Catalog,
+    upto: Option<&BackupId>,
+) -> Result<Vec<&'c [Backup]>, RestoreError> {
     let Some(id) = upto else {
         if catalog.chains.is_empty() {
-            return Err(catalog.problems.first().map_or(RestoreError::NoBackup, damaged));
+            return Err(catalog
+                .problems
+                .first()
+                .map_or(RestoreError::NoBackup, damaged));
         }
-        return Ok(catalog.chains.iter().map(|chain| &chain.backups[..]).collect());
+        return Ok(catalog
+            .chains
+            .iter()
+            .map(|chain| &chain.backups[..])
+            .collect());
     };
     for chain in &catalog.chains {
-        if let Some(last) = chain.backups.iter().position(|backup| backup.manifest.id == id.as_str()) {
+        if let Some(last) = chain
+            .backups
+            .iter()
+            .position(|backup| backup.manifest.id == id.as_str())
+        {
             return Ok(vec![&chain.backups[..=last]]);
         }
     }
     match catalog.problems.iter().find(|problem| problem.id == *id) {
         Some(problem) => Err(damaged(problem)),
-        None => {
-            Err(RestoreError::Point(format!("there is no complete backup {id}; list the backups to see their ids")))
-        }
+        None => Err(RestoreError::Point(format!(
+            "there is no complete backup {id}; list the backups to see their ids"
+        ))),
     }
 }
 
 /// Fails if `full` or a newer backup is damaged, unless the caller has named the last backup.
-fn check_since(catalog: &Catalog, upto: Option<&BackupId>, full: &Manifest) -> Result<(), RestoreError> {
+fn check_since(
+    catalog: &Catalog,
+    upto: Option<&BackupId>,
+    full: &Manifest,
+) -> Result<(), RestoreError> {
     let full = full.backup_id();
-    let problem = catalog.problems.iter().find(|problem| upto.is_none() && problem.id >= full);
+    let problem = catalog
+        .problems
+        .iter()
+        .find(|problem| upto.is_none() && problem.id >= full);
     problem.map_or(Ok(()), |problem| Err(damaged(problem)))
 }
 
@@ -91,7 +122,10 @@ fn covered_ranges<'c>(chains: &[&'c [Backup]]) -> Vec<(&'c Manifest, &'c Manifes
     let mut found: Vec<(&Manifest, &Manifest)> = Vec::new();
     for chain in chains {
         let (first, last) = (&chain[0].manifest, &chain[chain.len() - 1].manifest);
-        match found.last_mut().filter(|(_, end)| first.end.txn_id <= end.end.txn_id) {
+        match found
+            .last_mut()
+            .filter(|(_, end)| first.end.txn_id <= end.end.txn_id)
+        {
             Some((_, end)) if end.end.txn_id <= last.end.txn_id => *end = last,
             // This chain comes from a lagging node.
             Some(_) => {}
@@ -103,7 +137,11 @@ fn covered_ranges<'c>(chains: &[&'c [Backup]]) -> Vec<(&'c Manifest, &'c Manifes
 
 /// Formats the [`covered_ranges`] for an error message.
 fn list_ranges(chains: &[&[Backup]], format: impl Fn(&Manifest, &Manifest) -> String) -> String {
-    covered_ranges(chains).into_iter().map(|(first, last)| format(first, last)).collect::<Vec<_>>().join(", and ")
+    covered_ranges(chains)
+        .into_iter()
+        .map(|(first, last)| format(first, last))
+        .collect::<Vec<_>>()
+        .join(", and ")
 }
 
 /// The state of a search for one moment.
@@ -126,30 +164,53 @@ pub(super) fn txn_at(
     meter: &mut Meter<'_>,
 ) -> Result<(TxnId, Vec<TxnId>), RestoreError> {
     let chains = chains(catalog, upto)?;
-    let mut search = TimeSearch { micros, crossings: Vec::new(), set_back_after: Vec::new(), set_back: 0..0 };
+    let mut search = TimeSearch {
+        micros,
+        crossings: Vec::new(),
+        set_back_after: Vec::new(),
+        set_back: 0..0,
+    };
     search.add_gaps(&covered_ranges(&chains));
-    for manifest in chains.iter().flat_map(|chain| &chain[1..]).map(|backup| &backup.manifest) {
-        let (from, to) = (manifest.start.wall_time_micros, manifest.end.wall_time_micros);
+    for manifest in chains
+        .iter()
+        .flat_map(|chain| &chain[1..])
+        .map(|backup| &backup.manifest)
+    {
+        let (from, to) = (
+            manifest.start.wall_time_micros,
+            manifest.end.wall_time_micros,
+        );
         if (from..to).contains(&micros) || to < from {
             let known = search.crossings.len();
             meter.add_total(manifest.stored_bytes);
             let mut previous = (TxnId(manifest.start.txn_id), from);
-            let read = replay(store, manifest, &mut start_of(manifest), None, meter, &mut |item| {
-                if let ReplayItem::Record(record, _) = item {
-                    search.step(previous, record.header.wall_time_micros);
-                    previous = (record.header.last_txn, record.header.wall_time_micros);
-                }
-                Ok(())
-            });
+            let read = replay(
+                store,
+                manifest,
+                &mut start_of(manifest),
+                None,
+                meter,
+                &mut |item| {
+                    if let ReplayItem::Record(record, _) = item {
+                        search.step(previous, record.header.wall_time_micros);
+                        previous = (record.header.last_txn, record.header.wall_time_micros);
+                    }
+                    Ok(())
+                },
+            );
             match read {
                 Ok(_) => {}
                 // Damage after the moment does not matter.
-                Err(RestoreError::Chain(ChainError::Damaged { .. })) if search.crossings.len() > known => {}
+                Err(RestoreError::Chain(ChainError::Damaged { .. }))
+                    if search.crossings.len() > known => {}
                 Err(error) => return Err(error),
             }
         }
     }
-    let best = search.crossings.iter().min_by_key(|(width, txn)| (*width, std::cmp::Reverse(*txn)));
+    let best = search
+        .crossings
+        .iter()
+        .min_by_key(|(width, txn)| (*width, std::cmp::Reverse(*txn)));
     if let Some((_, Some(txn))) = best {
         return Ok((*txn, search.set_back_after));
     }
@@ -158,20 +219,41 @@ pub(super) fn txn_at(
         search.set_back_after.contains(&TxnId(backup.end.txn_id))
             && (backup.end.wall_time_micros..=backup.as_of_micros).contains(&micros)
     };
-    if let Some(backup) = chains.iter().copied().flatten().map(|backup| &backup.manifest).find(lasted) {
+    if let Some(backup) = chains
+        .iter()
+        .copied()
+        .flatten()
+        .map(|backup| &backup.manifest)
+        .find(lasted)
+    {
         return Ok((TxnId(backup.end.txn_id), search.set_back_after));
     }
     // The moment may be in a damaged backup.
-    let before = chains.iter().rfind(|chain| chain[0].manifest.end.wall_time_micros <= micros);
+    let before = chains
+        .iter()
+        .rfind(|chain| chain[0].manifest.end.wall_time_micros <= micros);
     check_since(catalog, upto, &before.unwrap_or(&chains[0])[0].manifest)?;
     let ranges = list_ranges(&chains, |first, last| {
-        format!("{} to {}", rfc3339(first.end.wall_time_micros), rfc3339(complete_until(last)))
+        format!(
+            "{} to {}",
+            rfc3339(first.end.wall_time_micros),
+            rfc3339(complete_until(last))
+        )
     });
-    let clock =
-        search.set_back_after.last().map(|txn| format!("; a clock was set back after txn {txn}: ask for a txn"));
+    let clock = search
+        .set_back_after
+        .last()
+        .map(|txn| format!("; a clock was set back after txn {txn}: ask for a txn"));
     let ranges = ranges + &clock.unwrap_or_default();
-    let why = if before.is_none() { ": the oldest chain begins with a later transaction" } else { "" };
-    Err(RestoreError::Point(format!("no backup has the moment {}{why}; the backups have {ranges}", rfc3339(micros))))
+    let why = if before.is_none() {
+        ": the oldest chain begins with a later transaction"
+    } else {
+        ""
+    };
+    Err(RestoreError::Point(format!(
+        "no backup has the moment {}{why}; the backups have {ranges}",
+        rfc3339(micros)
+    )))
 }
 
 impl TimeSearch {
@@ -181,27 +263,45 @@ impl TimeSearch {
             self.set_back_after.push(txn);
             self.set_back = to..from;
         } else if (from..to).contains(&self.micros) {
-            let Range { start: fell_to, end: fell_from } = self.set_back;
+            let Range {
+                start: fell_to,
+                end: fell_from,
+            } = self.set_back;
             // A jump that undoes most of a backward jump, and is about as wide, corrects a lagging clock.
             let corrects = from < fell_to.midpoint(fell_from)
                 && fell_from <= self.micros
                 && (to - from) / 2 <= fell_from - fell_to;
-            self.crossings.push((to - from, if corrects { self.set_back_after.last().copied() } else { Some(txn) }));
+            self.crossings.push((
+                to - from,
+                if corrects {
+                    self.set_back_after.last().copied()
+                } else {
+                    Some(txn)
+                },
+            ));
         }
     }
 
     /// Adds the crossings before, between and after the ranges that the backups cover.
     fn add_gaps(&mut self, ranges: &[(&Manifest, &Manifest)]) {
-        let begins = |number: usize| ranges.get(number).map(|(first, _)| first.end.wall_time_micros);
+        let begins = |number: usize| {
+            ranges
+                .get(number)
+                .map(|(first, _)| first.end.wall_time_micros)
+        };
         if let Some(begin) = begins(0).filter(|begin| self.micros < *begin) {
             self.crossings.push((begin - self.micros, None));
         }
         for (number, (_, last)) in ranges.iter().enumerate() {
             let (end, until) = (last.end.wall_time_micros, complete_until(last));
             if (end..=until).contains(&self.micros) {
-                self.crossings.push((until - end, Some(TxnId(last.end.txn_id))));
-            } else if until < self.micros && begins(number + 1).is_none_or(|next| self.micros < next) {
-                self.crossings.push((begins(number + 1).unwrap_or(self.micros) - until, None));
+                self.crossings
+                    .push((until - end, Some(TxnId(last.end.txn_id))));
+            } else if until < self.micros
+                && begins(number + 1).is_none_or(|next| self.micros < next)
+            {
+                self.crossings
+                    .push((begins(number + 1).unwrap_or(self.micros) - until, None));
             }
         }
     }

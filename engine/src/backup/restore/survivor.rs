@@ -87,7 +87,13 @@ pub struct RecoverReport {
 pub fn examine(disk: &Arc<dyn Disk>, directory: &Path) -> Result<SurvivorReport, RestoreError> {
     ensure_exists(&**disk, directory)?;
     let _lock = take_read_lock(&**disk, directory).map_err(lock_error)?;
-    Ok(replay_journal(disk, directory, &read_meta(&**disk, directory)?, &mut |_| Ok(()))?.0)
+    Ok(replay_journal(
+        disk,
+        directory,
+        &read_meta(&**disk, directory)?,
+        &mut |_| Ok(()),
+    )?
+    .0)
 }
 
 /// Called before taking the lock, which could create files.
@@ -106,8 +112,16 @@ fn replay_journal(
     sink: ReplaySink<'_>,
 ) -> Result<(SurvivorReport, StateTracker), RestoreError> {
     let home = Paths::generation(directory, meta.generation);
-    let timeline = timeline_of(&DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, MAP_BYTES)?)?;
-    let mut tracker = StateTracker { state: meta.checkpoint.clone(), timeline };
+    let timeline = timeline_of(&DataFile::open(
+        &**disk,
+        &Paths::data(&home),
+        OpenMode::Read,
+        MAP_BYTES,
+    )?)?;
+    let mut tracker = StateTracker {
+        state: meta.checkpoint.clone(),
+        timeline,
+    };
     let checkpointed = meta.checkpoint.log_id.map(|log_id| log_id.index);
     // A checkpoint's target is always committed.
     let mut committed = checkpointed.max(meta.target.log_id.map(|log_id| log_id.index));
@@ -119,16 +133,22 @@ fn replay_journal(
             continue;
         }
         committed = committed.max(frame.commit());
-        let Some(record) = tracker.accept(&frame).map_err(differs)? else { continue };
+        let Some(record) = tracker.accept(&frame).map_err(differs)? else {
+            continue;
+        };
         records.push((log_id.index, record.header.first_txn));
         sink(ReplayItem::Record(&record, &frame)).map_err(|error| match error {
             PutError::Storage(error) => error,
-            PutError::Record(error) => {
-                StorageError::corrupted(directory.join("journal"), 0, format!("frame {log_id}: {error}"))
-            }
+            PutError::Record(error) => StorageError::corrupted(
+                directory.join("journal"),
+                0,
+                format!("frame {log_id}: {error}"),
+            ),
         })?;
     }
-    let undecided = records.into_iter().find(|(index, _)| Some(*index) > committed);
+    let undecided = records
+        .into_iter()
+        .find(|(index, _)| Some(*index) > committed);
     let report = SurvivorReport {
         identity: meta.identity.clone(),
         last: tracker.state.log_id,
@@ -165,30 +185,64 @@ pub fn recover(
         return Err(differs("the directory has changed since it was examined"));
     }
     let mut meter = Meter::new(clock, None, on_progress);
-    copy(&**disk, &Paths::data(&Paths::generation(directory, old.generation)), &Paths::data(&destination.home))?;
-    let superblock = destination.build(None, |sink| match replay_journal(disk, directory, &old, sink)?.0.last {
-        last if last == before.last => Ok(()),
-        last => Err(differs(format!("the replay ends at {last:?}, but the journal ends at {:?}", before.last))),
+    copy(
+        &**disk,
+        &Paths::data(&Paths::generation(directory, old.generation)),
+        &Paths::data(&destination.home),
+    )?;
+    let superblock = destination.build(None, |sink| {
+        match replay_journal(disk, directory, &old, sink)?.0.last {
+            last if last == before.last => Ok(()),
+            last => Err(differs(format!(
+                "the replay ends at {last:?}, but the journal ends at {:?}",
+                before.last
+            ))),
+        }
     })?;
     destination.verify(&superblock, &restored, &mut meter)?;
-    let NodeIdentity { name, listen, advertise, .. } = &before.identity;
-    let node = NewNode { name, listen, advertise, membership };
+    let NodeIdentity {
+        name,
+        listen,
+        advertise,
+        ..
+    } = &before.identity;
+    let node = NewNode {
+        name,
+        listen,
+        advertise,
+        membership,
+    };
     // The fork is not dated before the last recovered record.
     let wall_micros = clock.wall_micros().max(before.wall_time_micros);
     let (meta, timeline) = fork(&destination, &restored, node, clock, wall_micros)?;
     destination.switch(&meta)?;
-    let NodeMeta { identity, checkpoint: applied, .. } = meta;
-    Ok(RecoverReport { before, identity, forked_from: restored.timeline, timeline, applied })
+    let NodeMeta {
+        identity,
+        checkpoint: applied,
+        ..
+    } = meta;
+    Ok(RecoverReport {
+        before,
+        identity,
+        forked_from: restored.timeline,
+        timeline,
+        applied,
+    })
 }
 
 /// Copies a data file, leaving holes where it is all zeros.
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), RestoreError> {
-    let (from, to) = (disk.open(from, OpenMode::Read)?, disk.open(to, OpenMode::CreateNew)?);
+    let (from, to) = (
+        disk.open(from, OpenMode::Read)?,
+        disk.open(to, OpenMode::CreateNew)?,
+    );
     let length = from.len()?;
     to.set_len(length)?;
     let mut piece = vec![0; COPY_BYTES];
     for at in (0..length).step_by(COPY_BYTES) {
-        let bytes = usize::try_from(length - at).unwrap_or(usize::MAX).min(COPY_BYTES);
+        let bytes = usize::try_from(length - at)
+            .unwrap_or(usize::MAX)
+            .min(COPY_BYTES);
         from.read_exact_at(&mut piece[..bytes], at)?;
         if piece[..bytes].iter().any(|byte| *byte != 0) {
             to.write_at(&[std::io::IoSlice::new(&piece[..bytes])], at)?;

@@ -37,7 +37,11 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    pub fn new(disk: Arc<dyn Disk>, at: &Path, should_stop: Box<dyn Fn() -> bool>) -> Result<Self, SalvageError> {
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        at: &Path,
+        should_stop: Box<dyn Fn() -> bool>,
+    ) -> Result<Self, SalvageError> {
         let database = Database::open_with(disk, at, EngineOptions::default())?;
         Ok(Self {
             database,
@@ -50,7 +54,12 @@ impl Copier {
     }
 
     /// Creates a tree.
-    pub fn tree(&mut self, name: &str, kind: TreeKind, report: &mut SalvageReport) -> Result<(), SalvageError> {
+    pub fn tree(
+        &mut self,
+        name: &str,
+        kind: TreeKind,
+        report: &mut SalvageReport,
+    ) -> Result<(), SalvageError> {
         self.database.write(|txn| match kind {
             TreeKind::Plain => txn.create_tree(name),
             TreeKind::Multi => txn.create_multi_tree(name),
@@ -75,15 +84,33 @@ impl Copier {
             FoundItem::Entry(_, key, value) => (key, value, TreeKind::Plain),
             FoundItem::Value(key, value) => (key, value, TreeKind::Multi),
         };
-        let in_plain = if kind == TreeKind::Plain { value.len() } else { 0 };
-        if check_entry(key, in_plain).is_err() || kind == TreeKind::Multi && check_value(value).is_err() {
+        let in_plain = if kind == TreeKind::Plain {
+            value.len()
+        } else {
+            0
+        };
+        if check_entry(key, in_plain).is_err()
+            || kind == TreeKind::Multi && check_value(value).is_err()
+        {
             let reason = "a key or a value has an invalid length".to_owned();
             let (tree, from) = (Some(tree.to_owned()), Some(key.to_vec()));
-            self.invalid.push(Lost { tree, key: None, from: from.clone(), to: from, page: None, reason });
+            self.invalid.push(Lost {
+                tree,
+                key: None,
+                from: from.clone(),
+                to: from,
+                page: None,
+                reason,
+            });
             return Ok(());
         }
         self.waiting_bytes += key.len() + value.len();
-        self.waiting.push(PendingEntry { tree: tree.to_owned(), key: key.to_vec(), value: value.to_vec(), kind });
+        self.waiting.push(PendingEntry {
+            tree: tree.to_owned(),
+            key: key.to_vec(),
+            value: value.to_vec(),
+            kind,
+        });
         if self.waiting_bytes >= TXN_BYTES || self.waiting.len() >= TXN_ENTRIES {
             self.flush()?;
         }
@@ -98,7 +125,13 @@ impl Copier {
         self.waiting_bytes = 0;
         let copied = self.database.write(|txn| {
             let mut copied: BTreeMap<&str, usize> = BTreeMap::new();
-            for PendingEntry { tree, key, value, kind } in &waiting {
+            for PendingEntry {
+                tree,
+                key,
+                value,
+                kind,
+            } in &waiting
+            {
                 let bytes = match kind {
                     TreeKind::Plain if txn.get(tree, key)?.is_some() => 0,
                     TreeKind::Plain => {
@@ -129,7 +162,10 @@ impl Copier {
             all.bytes = self.copied.get(&info.name).copied().unwrap_or(0);
         }
         report.lost.append(&mut self.invalid);
-        self.database.engine().checkpoint().map_err(crate::database::WriteError::Unknown)?;
+        self.database
+            .engine()
+            .checkpoint()
+            .map_err(crate::database::WriteError::Unknown)?;
         Ok(())
     }
 }

@@ -160,7 +160,14 @@ impl SalvageReport {
 
     fn lose(&mut self, tree: Option<&str>, page: Option<PageNumber>, reason: impl Into<String>) {
         let (tree, reason) = (tree.map(str::to_owned), reason.into());
-        self.lost.push(Lost { tree, key: None, from: None, to: None, page, reason });
+        self.lost.push(Lost {
+            tree,
+            key: None,
+            from: None,
+            to: None,
+            page,
+            reason,
+        });
     }
 }
 
@@ -192,7 +199,11 @@ pub fn salvage_until(
         return Err(SalvageError::Within(to.to_path_buf()));
     }
     let exists = disk.exists(to)?;
-    let unfinished = if exists { to.join(UNFINISHED) } else { to.with_added_extension("salvage") };
+    let unfinished = if exists {
+        to.join(UNFINISHED)
+    } else {
+        to.with_added_extension("salvage")
+    };
     if disk.exists(&unfinished)? {
         remove_abandoned(&**disk, &unfinished)?;
     }
@@ -245,8 +256,13 @@ fn remove_abandoned(disk: &dyn Disk, unfinished: &Path) -> Result<(), SalvageErr
 }
 
 fn ensure_empty(disk: &dyn Disk, to: &Path) -> Result<(), SalvageError> {
-    let is_harmless = |name: &String| name == "lock" || name == UNFINISHED || belongs_to_file_system(name);
-    if disk.list_dir(to)?.iter().all(is_harmless) { Ok(()) } else { Err(SalvageError::NotEmpty(to.to_path_buf())) }
+    let is_harmless =
+        |name: &String| name == "lock" || name == UNFINISHED || belongs_to_file_system(name);
+    if disk.list_dir(to)?.iter().all(is_harmless) {
+        Ok(())
+    } else {
+        Err(SalvageError::NotEmpty(to.to_path_buf()))
+    }
 }
 
 /// Moves the database in `built` into the directory above it, `to`. After a failure it is moved back.
@@ -287,7 +303,11 @@ fn read_state(
     let home = Paths::generation(directory, generation.ok_or(SalvageError::NoData)?);
     if meta.is_none() {
         report.is_mixture = true;
-        report.lose(None, None, "node.meta: the state of the data file is unknown");
+        report.lose(
+            None,
+            None,
+            "node.meta: the state of the data file is unknown",
+        );
     }
     let journal = survey(disk, &Paths::journal(&home), &mut |_, _, _| {});
     let journal = journal.unwrap_or_else(|error| {
@@ -295,20 +315,37 @@ fn read_state(
         Survey::default()
     });
     for damage in &journal.damage {
-        let reason = format!("frame {} of the journal, and what builds on it: {}", damage.index, damage.error());
+        let reason = format!(
+            "frame {} of the journal, and what builds on it: {}",
+            damage.index,
+            damage.error()
+        );
         report.lose(None, None, reason);
     }
-    let (start, target) = meta.as_ref().map(|meta| (meta.checkpoint.clone(), meta.target.log_id)).unwrap_or_default();
-    let until = target.map(|log_id| log_id.index).max(meta.as_ref().and_then(|meta| committed(meta, &journal)));
+    let (start, target) = meta
+        .as_ref()
+        .map(|meta| (meta.checkpoint.clone(), meta.target.log_id))
+        .unwrap_or_default();
+    let until = target
+        .map(|log_id| log_id.index)
+        .max(meta.as_ref().and_then(|meta| committed(meta, &journal)));
     if !disk.exists(&Paths::data(&home))? {
         return Err(SalvageError::NoData);
     }
     let (state, stop) = OfflineState::build(disk, &home, start, until, lock)?;
     if let Some(ReplayStop::Record(index, what)) = &stop {
-        report.lose(None, None, format!("frame {index} of the journal, and what builds on it: {what}"));
+        report.lose(
+            None,
+            None,
+            format!("frame {index} of the journal, and what builds on it: {what}"),
+        );
     }
     if matches!(stop, Some(ReplayStop::OtherHistory)) {
-        report.lose(None, None, "the journal, whose history differs from that of the data file");
+        report.lose(
+            None,
+            None,
+            "the journal, whose history differs from that of the data file",
+        );
     }
     report.is_mixture |= state.applied.log_id < target;
     (report.state_at, report.txn_id) = (state.applied.log_id, state.applied.txn_id);
@@ -317,7 +354,11 @@ fn read_state(
 
 /// The last frame known to be committed. In an embedded database, every durable frame is committed.
 fn committed(meta: &NodeMeta, journal: &Survey) -> Option<LogIndex> {
-    if meta.identity.cluster_id == ClusterId(0) { journal.last.map(|last| last.index) } else { journal.commit }
+    if meta.identity.cluster_id == ClusterId(0) {
+        journal.last.map(|last| last.index)
+    } else {
+        journal.commit
+    }
 }
 
 /// Fills the new database and checks it.
@@ -340,7 +381,11 @@ fn fill(
         }
         Err(what) => {
             walk.holes.push(Hole::all_names());
-            report.lose(None, Some(PageNumber(0)), format!("{what}; the names of all trees are lost"));
+            report.lose(
+                None,
+                Some(PageNumber(0)),
+                format!("{what}; the names of all trees are lost"),
+            );
         }
     }
     orphans::copy(&mut walk, &mut copy, report, progress)?;

@@ -44,7 +44,11 @@ pub(super) fn copy<S: PageSource + ?Sized>(
         for number in tops {
             match describe_top(walk.source, number) {
                 Some(top) => known.push(top),
-                None => report.lose(None, Some(number), "a tree page has no readable key, so its tree is unknown"),
+                None => report.lose(
+                    None,
+                    Some(number),
+                    "a tree page has no readable key, so its tree is unknown",
+                ),
             }
         }
         known.sort_by_key(|top| top.leaf_kind == Some(LeafKind::Bare));
@@ -53,26 +57,46 @@ pub(super) fn copy<S: PageSource + ?Sized>(
                 put_back(walk, top, copy, report)?;
             }
         }
-        orphans.nodes.retain(|(number, _)| !walk.has_reached(*number));
+        orphans
+            .nodes
+            .retain(|(number, _)| !walk.has_reached(*number));
     }
     // Page 0 and the pages that a tree reached are already reported.
     let may_be_below = walk.holes.iter().any(Hole::referred_to_pages);
     for (number, what) in orphans.unreadable {
         if may_be_below && number.0 > 0 && !walk.has_reached(number) {
-            report.lose(None, Some(number), format!("{what}; it may belong to a tree, or to a long value"));
+            report.lose(
+                None,
+                Some(number),
+                format!("{what}; it may belong to a tree, or to a long value"),
+            );
         }
     }
     // Copying the orphans has marked their long values as reached.
-    report.ownerless_value_pages = orphans.value_pages.iter().filter(|page| !walk.has_reached(**page)).count() as u64;
+    report.ownerless_value_pages = orphans
+        .value_pages
+        .iter()
+        .filter(|page| !walk.has_reached(**page))
+        .count() as u64;
     Ok(())
 }
 
 /// Removes and returns the nodes without a parent. If all nodes form cycles, takes the first one.
 fn take_tops(nodes: &mut Vec<(PageNumber, Vec<PageNumber>)>) -> Vec<PageNumber> {
-    let children: HashSet<PageNumber> = nodes.iter().flat_map(|(_, children)| children).copied().collect();
-    let tops: Vec<_> =
-        nodes.extract_if(.., |(number, _)| !children.contains(number)).map(|(number, _)| number).collect();
-    if tops.is_empty() { vec![nodes.remove(0).0] } else { tops }
+    let children: HashSet<PageNumber> = nodes
+        .iter()
+        .flat_map(|(_, children)| children)
+        .copied()
+        .collect();
+    let tops: Vec<_> = nodes
+        .extract_if(.., |(number, _)| !children.contains(number))
+        .map(|(number, _)| number)
+        .collect();
+    if tops.is_empty() {
+        vec![nodes.remove(0).0]
+    } else {
+        tops
+    }
 }
 
 /// Copies a top into its original tree, or into a new one.
@@ -86,23 +110,50 @@ fn put_back<S: PageSource + ?Sized>(
     let home = match home(&walk.holes, top) {
         Ok(home) => home.clone(),
         Err(candidates) => {
-            let kind = if top.leaf_kind == Some(LeafKind::Multi) { TreeKind::Multi } else { TreeKind::Plain };
+            let kind = if top.leaf_kind == Some(LeafKind::Multi) {
+                TreeKind::Multi
+            } else {
+                TreeKind::Plain
+            };
             let name = copy.unused_name(format!("lost-page-{}", top.number));
             let what = match top.leaf_kind {
                 Some(LeafKind::Bare) => "keys, or values of a key, which are keys there: they are",
                 Some(LeafKind::Multi) => "keys with many values: its tree is",
                 Some(LeafKind::Plain) | None => "its tree is",
             };
-            let of =
-                if candidates.is_empty() { "unknown".into() } else { format!("one of: {}", candidates.join("; ")) };
+            let of = if candidates.is_empty() {
+                "unknown".into()
+            } else {
+                format!("one of: {}", candidates.join("; "))
+            };
             let reason = format!("{what} {of}; what can be read is in tree {name:?}");
             let (from, page) = (Some(top.key.clone()), Some(top.number));
-            report.lost.push(Lost { tree: None, key: None, from, to: None, page, reason });
+            report.lost.push(Lost {
+                tree: None,
+                key: None,
+                from,
+                to: None,
+                page,
+                reason,
+            });
             copy.tree(&name, kind, report)?;
-            return walk.orphan(Owner { tree: Some(&name), kind, key: None }, here, copy, report);
+            return walk.orphan(
+                Owner {
+                    tree: Some(&name),
+                    kind,
+                    key: None,
+                },
+                here,
+                copy,
+                report,
+            );
         }
     };
-    let owner = Owner { tree: home.tree.as_deref(), kind: home.kind, key: home.key.as_deref() };
+    let owner = Owner {
+        tree: home.tree.as_deref(),
+        kind: home.kind,
+        key: home.key.as_deref(),
+    };
     walk.orphan(owner, here, copy, report)
 }
 
@@ -110,7 +161,10 @@ fn put_back<S: PageSource + ?Sized>(
 fn home<'h>(holes: &'h [Hole], top: &Top) -> Result<&'h Hole, Vec<String>> {
     let mut below: Vec<&Hole> = Vec::new();
     for hole in holes.iter().filter(|hole| hole.may_have_held(top)) {
-        if !below.iter().any(|other| (&other.tree, &other.key) == (&hole.tree, &hole.key)) {
+        if !below
+            .iter()
+            .any(|other| (&other.tree, &other.key) == (&hole.tree, &hole.key))
+        {
             below.push(hole);
         }
     }
@@ -134,7 +188,10 @@ fn find<S: PageSource + ?Sized>(
     let mut found = Orphans::default();
     for number in 0..walk.page_count {
         if number.is_multiple_of(PROGRESS_PAGES) {
-            progress(Progress::Pages { done: number, total: walk.page_count });
+            progress(Progress::Pages {
+                done: number,
+                total: walk.page_count,
+            });
         }
         let number = PageNumber(number);
         if walk.has_reached(number) {
@@ -149,30 +206,51 @@ fn find<S: PageSource + ?Sized>(
         };
         match page.kind() {
             Some(PageKind::Leaf) => {
-                found.nodes.push((number, Node::leaf(&page).map(|leaf| roots_of_values(&leaf)).unwrap_or_default()));
+                found.nodes.push((
+                    number,
+                    Node::leaf(&page)
+                        .map(|leaf| roots_of_values(&leaf))
+                        .unwrap_or_default(),
+                ));
             }
             Some(PageKind::Branch) => {
-                let children = Node::branch(&page).map(|node| children_of(&node)).unwrap_or_default();
+                let children = Node::branch(&page)
+                    .map(|node| children_of(&node))
+                    .unwrap_or_default();
                 found.nodes.push((number, children));
             }
             Some(PageKind::Overflow) => found.value_pages.push(number),
             _ => {}
         }
     }
-    progress(Progress::Pages { done: walk.page_count, total: walk.page_count });
+    progress(Progress::Pages {
+        done: walk.page_count,
+        total: walk.page_count,
+    });
     Ok(found)
 }
 
 fn children_of(branch: &Node<'_>) -> Vec<PageNumber> {
-    (0..branch.count()).filter_map(|slot| branch.child(slot).ok()).collect()
+    (0..branch.count())
+        .filter_map(|slot| branch.child(slot).ok())
+        .collect()
 }
 
 /// Returns `None` if the subtree has no readable key.
 fn describe_top<S: PageSource + ?Sized>(source: &S, number: PageNumber) -> Option<Top> {
     let key = first_key(source, number)?;
-    let mut leaves = Leaves { source, seen: HashSet::new(), cells: CellCounts::default() };
+    let mut leaves = Leaves {
+        source,
+        seen: HashSet::new(),
+        cells: CellCounts::default(),
+    };
     let level = leaves.below(number, MAX_HEIGHT)?;
-    Some(Top { number, level, key, leaf_kind: leaves.cells.leaf_kind() })
+    Some(Top {
+        number,
+        level,
+        key,
+        leaf_kind: leaves.cells.leaf_kind(),
+    })
 }
 
 /// The smallest key in a subtree.
@@ -207,7 +285,9 @@ impl<S: PageSource + ?Sized> Leaves<'_, S> {
         if levels_left == 0 || !self.seen.insert(number) {
             return None;
         }
-        let Ok(Ok(page)) = read(self.source, number) else { return None };
+        let Ok(Ok(page)) = read(self.source, number) else {
+            return None;
+        };
         if let Ok(leaf) = Node::leaf(&page) {
             self.cells.add(&leaf);
             return Some(0);

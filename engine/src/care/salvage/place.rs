@@ -24,7 +24,9 @@ impl Owner<'_> {
     pub fn check_leaf(&self, leaf: &Node<'_>) -> Result<(), PageDefect> {
         let cells = CellCounts::of(leaf);
         match (self.key, self.kind) {
-            (Some(_), _) if cells.lists + cells.others > 0 => Err(PageDefect("not a leaf of a tree of values")),
+            (Some(_), _) if cells.lists + cells.others > 0 => {
+                Err(PageDefect("not a leaf of a tree of values"))
+            }
             // A list may be damaged, but it is never empty.
             (None, TreeKind::Multi) if cells.leaf_kind() == Some(LeafKind::Bare) => {
                 Err(PageDefect("not a leaf of a multi-value tree"))
@@ -65,16 +67,26 @@ impl Hole {
     /// Whether the lost leaf may have referred to the orphan as the root of a named tree or of a tree of values.
     pub fn may_have_named(&self, top: &Top) -> bool {
         let may_be_values = matches!(top.leaf_kind, None | Some(LeafKind::Bare));
-        self.level == 0 && self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi && may_be_values)
+        self.level == 0
+            && self.key.is_none()
+            && (self.tree.is_none() || self.kind == TreeKind::Multi && may_be_values)
     }
     /// Whether the lost page may have referred to other tree pages.
     pub fn referred_to_pages(&self) -> bool {
-        self.level > 0 || self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi)
+        self.level > 0
+            || self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi)
     }
 
     /// A hole that covers the whole tree of trees.
     pub fn all_names() -> Self {
-        Self { tree: None, kind: TreeKind::Plain, key: None, level: 0, from: None, to: None }
+        Self {
+            tree: None,
+            kind: TreeKind::Plain,
+            key: None,
+            level: 0,
+            from: None,
+            to: None,
+        }
     }
 }
 
@@ -82,8 +94,12 @@ impl fmt::Display for Hole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.tree, &self.key) {
             (None, _) => write!(f, "a tree whose name is lost"),
-            (Some(tree), Some(key)) => write!(f, "tree {tree:?}, values of key \"{}\"", key.escape_ascii()),
-            (Some(tree), None) if self.level == 0 => write!(f, "tree {tree:?}, values of a key that is lost"),
+            (Some(tree), Some(key)) => {
+                write!(f, "tree {tree:?}, values of key \"{}\"", key.escape_ascii())
+            }
+            (Some(tree), None) if self.level == 0 => {
+                write!(f, "tree {tree:?}, values of a key that is lost")
+            }
             (Some(tree), None) => write!(f, "tree {tree:?}"),
         }
     }

@@ -34,7 +34,10 @@ struct KeyWindow<'k> {
     to: Option<&'k [u8]>,
 }
 
-const UNBOUNDED: KeyWindow<'static> = KeyWindow { from: None, to: None };
+const UNBOUNDED: KeyWindow<'static> = KeyWindow {
+    from: None,
+    to: None,
+};
 
 pub(super) struct SalvageWalk<'s, S: ?Sized> {
     pub source: &'s S,
@@ -46,7 +49,12 @@ pub(super) struct SalvageWalk<'s, S: ?Sized> {
 
 impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     pub fn new(source: &'s S, page_count: u32) -> Self {
-        Self { source, page_count, reached: PageNumberSet::new(page_count), holes: Vec::new() }
+        Self {
+            source,
+            page_count,
+            reached: PageNumberSet::new(page_count),
+            holes: Vec::new(),
+        }
     }
 
     pub fn has_reached(&self, number: PageNumber) -> bool {
@@ -67,15 +75,26 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     ) -> Result<Vec<(String, TreeState)>, SalvageError> {
         let (mut valid, mut invalid) = (Vec::new(), Vec::new());
         let sink = &mut |found: FoundItem<'_>| {
-            let FoundItem::Entry(page, name, state) = found else { unreachable!("the tree of trees is a plain tree") };
+            let FoundItem::Entry(page, name, state) = found else {
+                unreachable!("the tree of trees is a plain tree")
+            };
             match (String::from_utf8(name.to_vec()), TreeState::decode(state)) {
                 (Ok(name), Some(state)) => valid.push((name, state)),
                 _ => invalid.push((page, String::from_utf8_lossy(name).into_owned())),
             }
             Ok(())
         };
-        let owner = Owner { tree: None, kind: TreeKind::Plain, key: None };
-        SubtreeWalk { walk: self, report, sink }.whole_tree(owner, trees)?;
+        let owner = Owner {
+            tree: None,
+            kind: TreeKind::Plain,
+            key: None,
+        };
+        SubtreeWalk {
+            walk: self,
+            report,
+            sink,
+        }
+        .whole_tree(owner, trees)?;
         for (page, name) in invalid {
             self.holes.push(Hole::all_names());
             report.lose(Some(&name), Some(page), "the state of the tree is invalid");
@@ -91,8 +110,17 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
         copy: &mut Copier,
         report: &mut SalvageReport,
     ) -> Result<(), SalvageError> {
-        let owner = Owner { tree: Some(name), kind: tree.kind, key: None };
-        SubtreeWalk { walk: self, report, sink: &mut |found| copy.take(name, found) }.whole_tree(owner, tree)
+        let owner = Owner {
+            tree: Some(name),
+            kind: tree.kind,
+            key: None,
+        };
+        SubtreeWalk {
+            walk: self,
+            report,
+            sink: &mut |found| copy.take(name, found),
+        }
+        .whole_tree(owner, tree)
     }
 
     /// Copies the readable entries of an orphaned subtree into the tree of `owner`.
@@ -105,7 +133,12 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     ) -> Result<(), SalvageError> {
         let name = owner.tree.expect("a tree to copy into");
         let sink = &mut |found: FoundItem<'_>| copy.take(name, found);
-        SubtreeWalk { walk: self, report, sink }.subtree(owner, number, level, UNBOUNDED)
+        SubtreeWalk {
+            walk: self,
+            report,
+            sink,
+        }
+        .subtree(owner, number, level, UNBOUNDED)
     }
 }
 
@@ -120,22 +153,63 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
     fn whole_tree(&mut self, owner: Owner<'_>, tree: &TreeState) -> Result<(), SalvageError> {
         let Some(root) = tree.root else { return Ok(()) };
         if !(1..=MAX_HEIGHT).contains(&usize::from(tree.height)) {
-            self.report.lose(owner.tree, Some(root), format!("a tree of height {}", tree.height));
+            self.report.lose(
+                owner.tree,
+                Some(root),
+                format!("a tree of height {}", tree.height),
+            );
             return Ok(());
         }
         self.subtree(owner, root, tree.height - 1, UNBOUNDED)
     }
 
-    fn hole(&mut self, owner: Owner<'_>, (number, level): (PageNumber, u8), bounds: KeyWindow<'_>, reason: String) {
-        let reason = if owner.tree.is_none() { format!("names of trees: {reason}") } else { reason };
-        let Lost { tree, key, from, to, .. } = self.lose(owner, bounds, number, reason).clone();
-        self.walk.holes.push(Hole { tree, kind: owner.kind, key, level, from, to });
+    fn hole(
+        &mut self,
+        owner: Owner<'_>,
+        (number, level): (PageNumber, u8),
+        bounds: KeyWindow<'_>,
+        reason: String,
+    ) {
+        let reason = if owner.tree.is_none() {
+            format!("names of trees: {reason}")
+        } else {
+            reason
+        };
+        let Lost {
+            tree,
+            key,
+            from,
+            to,
+            ..
+        } = self.lose(owner, bounds, number, reason).clone();
+        self.walk.holes.push(Hole {
+            tree,
+            kind: owner.kind,
+            key,
+            level,
+            from,
+            to,
+        });
     }
 
     /// Reports the keys within `bounds` as lost.
-    fn lose(&mut self, owner: Owner<'_>, bounds: KeyWindow<'_>, page: PageNumber, reason: String) -> &Lost {
-        let [key, from, to] = [owner.key, bounds.from, bounds.to].map(|key| key.map(<[u8]>::to_vec));
-        self.report.lost.push_mut(Lost { tree: owner.tree.map(str::to_owned), key, from, to, page: Some(page), reason })
+    fn lose(
+        &mut self,
+        owner: Owner<'_>,
+        bounds: KeyWindow<'_>,
+        page: PageNumber,
+        reason: String,
+    ) -> &Lost {
+        let [key, from, to] =
+            [owner.key, bounds.from, bounds.to].map(|key| key.map(<[u8]>::to_vec));
+        self.report.lost.push_mut(Lost {
+            tree: owner.tree.map(str::to_owned),
+            key,
+            from,
+            to,
+            page: Some(page),
+            reason,
+        })
     }
 
     fn subtree(
@@ -147,7 +221,12 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
     ) -> Result<(), SalvageError> {
         let here = (number, level);
         if number.0 < self.walk.page_count && self.walk.has_reached(number) {
-            self.hole(owner, here, bounds, format!("page {number} belongs to more than one place"));
+            self.hole(
+                owner,
+                here,
+                bounds,
+                format!("page {number} belongs to more than one place"),
+            );
             return Ok(());
         }
         let page = match read(self.walk.source, number)? {
@@ -160,7 +239,11 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         };
         let fits = |node: Node<'_>| {
             keys_fit(&node, bounds)?;
-            if level == 0 { owner.check_leaf(&node) } else { Ok(()) }
+            if level == 0 {
+                owner.check_leaf(&node)
+            } else {
+                Ok(())
+            }
         };
         let node = match Node::at_level(&page, level).and_then(|node| fits(node).map(|()| node)) {
             Ok(node) => node,
@@ -178,7 +261,11 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
                 self.child(owner, &node, slot, level, bounds)?
             };
             if let Err(damage) = result {
-                let key = if level == 0 { node.key(slot).ok() } else { None };
+                let key = if level == 0 {
+                    node.key(slot).ok()
+                } else {
+                    None
+                };
                 let bounds = KeyWindow { from: key, to: key };
                 let reason = format!("page {number}, slot {slot}: {}", damage.0);
                 if level == 0 && owner.kind == TreeKind::Multi && owner.key.is_none() {
@@ -201,8 +288,16 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         bounds: KeyWindow<'_>,
     ) -> Result<Result<(), PageDefect>, SalvageError> {
         let place = || {
-            let from = if slot == 0 { bounds.from } else { Some(node.key(slot)?) };
-            let to = if slot + 1 == node.count() { bounds.to } else { Some(node.key(slot + 1)?) };
+            let from = if slot == 0 {
+                bounds.from
+            } else {
+                Some(node.key(slot)?)
+            };
+            let to = if slot + 1 == node.count() {
+                bounds.to
+            } else {
+                Some(node.key(slot + 1)?)
+            };
             Ok((node.child(slot)?, KeyWindow { from, to }))
         };
         match place() {
@@ -235,25 +330,53 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         }
     }
 
-    fn plain_entry(&mut self, owner: Owner<'_>, number: PageNumber, cell: &LeafCell<'_>) -> Result<(), SalvageError> {
+    fn plain_entry(
+        &mut self,
+        owner: Owner<'_>,
+        number: PageNumber,
+        cell: &LeafCell<'_>,
+    ) -> Result<(), SalvageError> {
         let (first, length) = match cell.payload {
-            CellPayload::Inline(value) => return (self.sink)(FoundItem::Entry(number, cell.key, value)),
+            CellPayload::Inline(value) => {
+                return (self.sink)(FoundItem::Entry(number, cell.key, value));
+            }
             CellPayload::Overflow(first, length) => (first, length as usize),
         };
         match self.long_value(first, length)? {
             Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value)),
             Err((page, reason)) => {
-                self.lose(owner, KeyWindow { from: Some(cell.key), to: Some(cell.key) }, page, reason);
+                self.lose(
+                    owner,
+                    KeyWindow {
+                        from: Some(cell.key),
+                        to: Some(cell.key),
+                    },
+                    page,
+                    reason,
+                );
                 Ok(())
             }
         }
     }
 
     /// Copies the readable values of a key.
-    fn values(&mut self, owner: Owner<'_>, key: &[u8], values: Values<'_>) -> Result<(), SalvageError> {
+    fn values(
+        &mut self,
+        owner: Owner<'_>,
+        key: &[u8],
+        values: Values<'_>,
+    ) -> Result<(), SalvageError> {
         match values {
-            Values::List(list) => list.iter().try_for_each(|value| (self.sink)(FoundItem::Value(key, value))),
-            Values::Tree(tree) => self.whole_tree(Owner { key: Some(key), ..owner }, &tree),
+            Values::List(list) => list
+                .iter()
+                .try_for_each(|value| (self.sink)(FoundItem::Value(key, value))),
+            Values::Tree(tree) => self.whole_tree(
+                Owner {
+                    key: Some(key),
+                    ..owner
+                },
+                &tree,
+            ),
         }
     }
 
@@ -300,7 +423,9 @@ pub(super) fn read<S: PageSource + ?Sized>(
     number: PageNumber,
 ) -> Result<Result<PageRef<'_>, String>, SalvageError> {
     match source.page(number) {
-        Ok(page) if page.kind() == Some(PageKind::Free) => Ok(Err(format!("page {number} is free"))),
+        Ok(page) if page.kind() == Some(PageKind::Free) => {
+            Ok(Err(format!("page {number} is free")))
+        }
         Ok(page) => Ok(Ok(page)),
         Err(error) => Ok(Err(page_damage(error)?)),
     }

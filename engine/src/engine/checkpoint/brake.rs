@@ -30,7 +30,12 @@ impl Brake {
     /// Returns `None` if no memory is left to hand out.
     pub(super) fn new(used: usize, limit: usize, now: Instant) -> Option<Self> {
         // Below half the limit, memory is not short.
-        (used < limit).then_some(Self { start: used.max(limit / 2), limit, earned_percent: 0, last_batch: now })
+        (used < limit).then_some(Self {
+            start: used.max(limit / 2),
+            limit,
+            earned_percent: 0,
+            last_batch: now,
+        })
     }
 
     pub(super) fn note_progress(&mut self, progress: PagesWritten) {
@@ -43,7 +48,8 @@ impl Brake {
 
     /// Whether the next batch must wait.
     pub(crate) fn holds(&self, used: usize, now: Instant) -> bool {
-        let allowed = self.start + (self.limit - self.start) / 100 * (ADVANCE_PERCENT + self.earned_percent);
+        let allowed =
+            self.start + (self.limit - self.start) / 100 * (ADVANCE_PERCENT + self.earned_percent);
         used > allowed && now < self.last_batch + LONGEST_DELAY
     }
 }
@@ -58,7 +64,10 @@ mod tests {
         let mut brake = Brake::new(300, 2_000, now).unwrap();
         for (written, allowed) in [(0, 1_150), (5, 1_550), (10, 1_950)] {
             brake.note_progress(PagesWritten { written, all: 10 });
-            assert!(!brake.holds(allowed, now) && brake.holds(allowed + 1, now), "after {written} pages");
+            assert!(
+                !brake.holds(allowed, now) && brake.holds(allowed + 1, now),
+                "after {written} pages"
+            );
         }
         assert!(Brake::new(2_500, 2_000, now).is_none());
     }
@@ -66,7 +75,10 @@ mod tests {
     #[test]
     fn a_hanging_checkpoint_only_delays_batches() {
         let began = Instant::now();
-        let (mut brake, later) = (Brake::new(1_000, 2_000, began).unwrap(), began + LONGEST_DELAY);
+        let (mut brake, later) = (
+            Brake::new(1_000, 2_000, began).unwrap(),
+            began + LONGEST_DELAY,
+        );
         assert!(brake.holds(1_900, began) && !brake.holds(1_900, later));
         brake.note_batch(later);
         assert!(brake.holds(1_900, later));

@@ -76,7 +76,11 @@ enum Unfinished {
 impl Unfinished {
     /// Classifies the error of a step that writes. A failed sync never counts as a shortage.
     fn of_write(error: StorageError) -> Self {
-        if Shortage::of(&error).is_some() { Self::Short(error) } else { Self::Failed(error) }
+        if Shortage::of(&error).is_some() {
+            Self::Short(error)
+        } else {
+            Self::Failed(error)
+        }
     }
 }
 
@@ -127,14 +131,21 @@ impl Core {
             let store = self.store();
             let result = loop {
                 match self.run_protocol(&store, speed) {
-                    Ok(report) => break self.purge_journal(&store).map(|()| report).map_err(Unfinished::Failed),
+                    Ok(report) => {
+                        break self
+                            .purge_journal(&store)
+                            .map(|()| report)
+                            .map_err(Unfinished::Failed);
+                    }
                     // Retry with space from the reserve, which covers all accepted writes.
                     Err(Unfinished::Short(error)) if self.reserve.release_for(&error, 0) => {}
                     failed => break failed,
                 }
             };
-            let found_no_space = matches!(&result, Err(Unfinished::Short(error)) if error.wants_space());
-            self.checkpoint_found_no_space.store(found_no_space, Ordering::Relaxed);
+            let found_no_space =
+                matches!(&result, Err(Unfinished::Short(error)) if error.wants_space());
+            self.checkpoint_found_no_space
+                .store(found_no_space, Ordering::Relaxed);
             // Wake the writers that wait for memory, even after a failure.
             store.notify_memory();
             if let Err(Unfinished::Failed(error)) = &result {
@@ -159,13 +170,22 @@ impl Core {
             store.readers.open_for_checkpoint()
         };
         let Some(registration) = registration else {
-            return Ok(CheckpointReport { at: checkpointed, ..CheckpointReport::default() });
+            return Ok(CheckpointReport {
+                at: checkpointed,
+                ..CheckpointReport::default()
+            });
         };
         let view = registration.state().clone();
         let target = &view.applied;
-        assert!(target.log_id >= checkpointed || store.readers.count() > 0, "the applied state went back");
+        assert!(
+            target.log_id >= checkpointed || store.readers.count() > 0,
+            "the applied state went back"
+        );
         if target.log_id <= checkpointed {
-            return Ok(CheckpointReport { at: checkpointed, ..CheckpointReport::default() });
+            return Ok(CheckpointReport {
+                at: checkpointed,
+                ..CheckpointReport::default()
+            });
         }
         if !fail_points.is_set("checkpoint.ahead_of_journal") {
             wait_until_durable(store, target).map_err(Unfinished::Failed)?;
@@ -179,7 +199,13 @@ impl Core {
         // Steps 3 and 4: write the pages and sync.
         let throttle = WriteThrottle::new(self, store, speed);
         let pause = |progress| throttle.after_write(progress);
-        let pages = write_pages(store, target.txn_id, view.superblock.page_count, fail_points, &pause);
+        let pages = write_pages(
+            store,
+            target.txn_id,
+            view.superblock.page_count,
+            fail_points,
+            &pause,
+        );
         drop(throttle);
         let pages = pages.map_err(Unfinished::of_write)?;
         if fail_points.is_set("checkpoint.pages_before_target") {
@@ -188,7 +214,10 @@ impl Core {
 
         // Step 5: record the finished checkpoint.
         let finished = self.meta.lock().update(|meta| {
-            assert!(meta.target.log_id == target.log_id, "one checkpoint at a time");
+            assert!(
+                meta.target.log_id == target.log_id,
+                "one checkpoint at a time"
+            );
             meta.checkpoint = target.clone();
         });
         finished.map_err(Unfinished::of_write)?;
@@ -200,14 +229,21 @@ impl Core {
         }
         store.note_checkpoint(target.txn_id);
         Counters::add(&self.counters.checkpoints, 1);
-        let report = CheckpointReport { at: target.log_id, pages: pages.len(), took: started.elapsed() };
+        let report = CheckpointReport {
+            at: target.log_id,
+            pages: pages.len(),
+            took: started.elapsed(),
+        };
         tracing::debug!(?report, "checkpoint finished");
         Ok(report)
     }
 
     fn set_target(&self, target: &AppliedState) -> Result<(), StorageError> {
         self.meta.lock().update(|meta| {
-            assert!(meta.checkpoint.log_id <= target.log_id, "checkpointed <= target");
+            assert!(
+                meta.checkpoint.log_id <= target.log_id,
+                "checkpointed <= target"
+            );
             assert!(meta.target.log_id <= target.log_id, "the target went back");
             meta.target = target.clone();
         })
@@ -220,7 +256,10 @@ fn wait_until_durable(store: &Store, target: &AppliedState) -> Result<(), Storag
         // The frame was queued before it was applied, so this sync covers it.
         store.journal.sync()?;
     }
-    assert!(store.journal.durable() >= target.log_id, "the checkpoint is ahead of the local journal");
+    assert!(
+        store.journal.durable() >= target.log_id,
+        "the checkpoint is ahead of the local journal"
+    );
     Ok(())
 }
 
@@ -249,17 +288,23 @@ pub(crate) fn write_pages(
     let (written, all) = (Cell::new(0), within.len());
     let wrote = |pages: usize| {
         written.set(written.get() + pages);
-        pause(PagesWritten { written: written.get(), all })
+        pause(PagesWritten {
+            written: written.get(),
+            all,
+        })
     };
     let zero = |pages: std::ops::Range<u32>| {
         if fail_points.is_set("checkpoint.free_pages_not_zeroed") {
             return Ok(());
         }
-        pages.clone().step_by(PAGES_PER_ZEROING as usize).try_for_each(|first| {
-            let count = PAGES_PER_ZEROING.min(pages.end - first);
-            store.data.zero_run(PageNumber(first), count)?;
-            wrote(count as usize)
-        })
+        pages
+            .clone()
+            .step_by(PAGES_PER_ZEROING as usize)
+            .try_for_each(|first| {
+                let count = PAGES_PER_ZEROING.min(pages.end - first);
+                store.data.zero_run(PageNumber(first), count)?;
+                wrote(count as usize)
+            })
     };
     // Adjacent pages are written or zeroed in one run.
     let mut run: Vec<Arc<Page>> = Vec::new();
@@ -297,6 +342,15 @@ pub(crate) fn write_pages(
         store.data.sync()?;
     }
     // A truncated page counts as free.
-    let checksum = |number: PageNumber, image: &Image| if number.0 < page_count { image.checksum() } else { 0 };
-    Ok(images.into_iter().map(|(number, image)| (number, checksum(number, &image))).collect())
+    let checksum = |number: PageNumber, image: &Image| {
+        if number.0 < page_count {
+            image.checksum()
+        } else {
+            0
+        }
+    };
+    Ok(images
+        .into_iter()
+        .map(|(number, image)| (number, checksum(number, &image)))
+        .collect())
 }

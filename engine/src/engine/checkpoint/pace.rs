@@ -72,23 +72,47 @@ pub(crate) struct Pacer {
 
 impl Pacer {
     pub(crate) fn new(limits: PaceLimits, start: PaceSample) -> Self {
-        Self { limits, start, grown: start }
+        Self {
+            limits,
+            start,
+            grown: start,
+        }
     }
 
     /// The share of its pages that the checkpoint should have written by now, in thousandths.
     fn due(&self, sample: &PaceSample) -> u64 {
-        let share = |grown: u64, allowed: u64| (grown.saturating_mul(1000) / allowed.max(1)).min(1000);
-        let journal = sample.journal_bytes.saturating_sub(self.start.journal_bytes);
-        let versions = sample.version_bytes.saturating_sub(self.start.version_bytes) as u64;
+        let share =
+            |grown: u64, allowed: u64| (grown.saturating_mul(1000) / allowed.max(1)).min(1000);
+        let journal = sample
+            .journal_bytes
+            .saturating_sub(self.start.journal_bytes);
+        let versions = sample
+            .version_bytes
+            .saturating_sub(self.start.version_bytes) as u64;
         let bound = self.limits.version_bytes as u64 * VERSIONS_PERMILLE / 1000;
         share(journal, self.limits.interval_bytes * SHARE_PERMILLE / 1000)
-            .max(share(versions, bound.saturating_sub(self.start.version_bytes as u64)))
-            .max(share(sample.time.as_millis() as u64, LONGEST.as_millis() as u64))
-            .max(if sample.version_bytes as u64 >= bound { 1000 } else { 0 })
+            .max(share(
+                versions,
+                bound.saturating_sub(self.start.version_bytes as u64),
+            ))
+            .max(share(
+                sample.time.as_millis() as u64,
+                LONGEST.as_millis() as u64,
+            ))
+            .max(if sample.version_bytes as u64 >= bound {
+                1000
+            } else {
+                0
+            })
     }
 
     /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after each pause.
-    pub(crate) fn pause(&mut self, written: usize, all: usize, sample: &PaceSample) -> Option<Duration> {
+    pub(crate) fn pause(
+        &mut self,
+        written: usize,
+        all: usize,
+        sample: &PaceSample,
+    ) -> Option<Duration> {
         if sample.journal_bytes != self.grown.journal_bytes {
             self.grown = *sample;
         }
@@ -134,16 +158,24 @@ pub(crate) struct WriteThrottle<'a> {
 
 impl<'a> WriteThrottle<'a> {
     pub(crate) fn new(core: &'a Core, store: &'a Store, speed: Speed) -> Self {
-        let mut throttle =
-            Self { core, store, began: Instant::now(), pacer: None, checked: 0.into(), synced: 0.into() };
+        let mut throttle = Self {
+            core,
+            store,
+            began: Instant::now(),
+            pacer: None,
+            checked: 0.into(),
+            synced: 0.into(),
+        };
         let limits = PaceLimits {
             interval_bytes: core.sizes().checkpoint_bytes,
             version_bytes: core.options.version_bytes_limit,
         };
-        throttle.pacer = (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
+        throttle.pacer =
+            (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
         core.checkpointing.store(true, Ordering::Relaxed);
         if core.options.background {
-            *core.brake.lock() = Brake::new(store.versions.bytes(), limits.version_bytes, throttle.began);
+            *core.brake.lock() =
+                Brake::new(store.versions.bytes(), limits.version_bytes, throttle.began);
         }
         throttle
     }
@@ -160,9 +192,17 @@ impl<'a> WriteThrottle<'a> {
     }
 
     pub(crate) fn after_write(&self, progress: PagesWritten) -> Result<(), StorageError> {
-        let pages_per_sync = if self.pacer.is_some() { PAGES_PER_SPREAD_SYNC } else { PAGES_PER_SYNC };
+        let pages_per_sync = if self.pacer.is_some() {
+            PAGES_PER_SPREAD_SYNC
+        } else {
+            PAGES_PER_SYNC
+        };
         if progress.written - self.synced.get() >= pages_per_sync
-            && !self.core.options.fail_points.is_set("checkpoint.no_data_sync")
+            && !self
+                .core
+                .options
+                .fail_points
+                .is_set("checkpoint.no_data_sync")
         {
             self.store.data.sync()?;
             self.synced.set(progress.written);
@@ -183,7 +223,8 @@ impl<'a> WriteThrottle<'a> {
         match &self.pacer {
             Some(pacer) => {
                 let mut pacer = pacer.borrow_mut();
-                while let Some(pause) = pacer.pause(progress.written, progress.all, &self.sample()) {
+                while let Some(pause) = pacer.pause(progress.written, progress.all, &self.sample())
+                {
                     self.core.bell.pause_checkpoint(pause);
                 }
             }

@@ -124,7 +124,14 @@ pub enum DirectoryDamage {
 /// | target > checkpoint | replay over the interrupted checkpoint, to max(target, min(committed, journal end)) |
 #[must_use]
 pub fn decide(observed: &Observed) -> Decision {
-    let Observed { checkpoint, target, journal_start, journal_end, committed, .. } = *observed;
+    let Observed {
+        checkpoint,
+        target,
+        journal_start,
+        journal_end,
+        committed,
+        ..
+    } = *observed;
     if target < checkpoint {
         return Decision::Damaged(DirectoryDamage::TargetBeforeCheckpoint);
     }
@@ -138,5 +145,9 @@ pub fn decide(observed: &Observed) -> Decision {
         return Decision::Damaged(DirectoryDamage::OtherHistory);
     }
     let commit = committed.min(journal_end).max(target);
-    if target == checkpoint { Decision::Clean { commit } } else { Decision::FinishCheckpoint { target, commit } }
+    if target == checkpoint {
+        Decision::Clean { commit }
+    } else {
+        Decision::FinishCheckpoint { target, commit }
+    }
 }

@@ -36,17 +36,26 @@ fn every_decision_meets_the_guarantees() {
 
 fn check(observed: &Observed) {
     let decision = decide(observed);
-    let replayable = observed.journal_start <= observed.checkpoint && observed.target <= observed.journal_end;
-    let one_history = observed.chain_fits_checkpoint != Some(false) && observed.chain_fits_target != Some(false);
+    let replayable =
+        observed.journal_start <= observed.checkpoint && observed.target <= observed.journal_end;
+    let one_history =
+        observed.chain_fits_checkpoint != Some(false) && observed.chain_fits_target != Some(false);
     let served = !matches!(decision, Decision::Damaged(_));
-    assert_eq!(served, replayable && one_history && observed.checkpoint <= observed.target, "{observed:?}");
+    assert_eq!(
+        served,
+        replayable && one_history && observed.checkpoint <= observed.target,
+        "{observed:?}"
+    );
     match decision {
         Decision::Clean { commit } => {
             assert_eq!(observed.target, observed.checkpoint);
             check_commit(observed, commit);
         }
         Decision::FinishCheckpoint { target, commit } => {
-            assert!(target > observed.checkpoint && target == observed.target, "{observed:?}");
+            assert!(
+                target > observed.checkpoint && target == observed.target,
+                "{observed:?}"
+            );
             check_commit(observed, commit);
         }
         Decision::Damaged(damage) => {
@@ -63,7 +72,16 @@ fn check(observed: &Observed) {
 
 /// Recovery reaches the target and stays within the journal. After the target it applies exactly the committed frames.
 fn check_commit(observed: &Observed, commit: LogLength) {
-    assert!(commit >= observed.target && commit <= observed.journal_end, "{observed:?}");
-    assert!(commit == observed.target || commit <= observed.committed, "{observed:?}");
-    assert!(commit >= observed.committed.min(observed.journal_end), "{observed:?}");
+    assert!(
+        commit >= observed.target && commit <= observed.journal_end,
+        "{observed:?}"
+    );
+    assert!(
+        commit == observed.target || commit <= observed.committed,
+        "{observed:?}"
+    );
+    assert!(
+        commit >= observed.committed.min(observed.journal_end),
+        "{observed:?}"
+    );
 }

@@ -76,7 +76,11 @@ fn page_count_before(
     record: &Record,
 ) -> Result<Option<u32>, StorageError> {
     let number = PageNumber(0);
-    let decode = |page: &Page| checksum::verify(number, page).then(|| Superblock::decode(page).ok()).flatten();
+    let decode = |page: &Page| {
+        checksum::verify(number, page)
+            .then(|| Superblock::decode(page).ok())
+            .flatten()
+    };
     let superblock = match images.get(&number) {
         Some(Image::Page(page)) => decode(page),
         Some(Image::Free) => None,
@@ -97,7 +101,9 @@ fn free_runs(
         let (first, end) = (first.0, first.0 + count);
         let beyond = first.max(end_of_file);
         if beyond < end {
-            images.extract_if(PageNumber(beyond)..PageNumber(end), |_, _| true).for_each(drop);
+            images
+                .extract_if(PageNumber(beyond)..PageNumber(end), |_, _| true)
+                .for_each(drop);
         }
         for number in first..end.min(end_of_file) {
             images.insert(PageNumber(number), Image::Free);

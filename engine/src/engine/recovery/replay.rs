@@ -52,7 +52,9 @@ pub(crate) fn advance(
     state.chain = frame.chain();
     match frame.kind() {
         FrameKind::Blank => {}
-        FrameKind::Membership => state.membership = Some((frame.log_id(), frame.payload().bytes().clone())),
+        FrameKind::Membership => {
+            state.membership = Some((frame.log_id(), frame.payload().bytes().clone()))
+        }
         FrameKind::Record => {
             let record = Record::decode(frame.payload().bytes())?;
             let header = &record.header;
@@ -72,7 +74,9 @@ pub(crate) fn advance(
 /// It is the same in every version, because a record of another timeline is void.
 pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let bad = |what: &str| StorageError::corrupted(data.path(), 0, what);
-    let page = data.read_unverified(PageNumber(0))?.ok_or_else(|| bad("it has no page 0"))?;
+    let page = data
+        .read_unverified(PageNumber(0))?
+        .ok_or_else(|| bad("it has no page 0"))?;
     Ok(Superblock::decode(&page).map_err(bad)?.timeline)
 }
 
@@ -91,11 +95,20 @@ pub(crate) struct BlindReplay<'d> {
 
 impl<'d> BlindReplay<'d> {
     pub(crate) fn new(data: &'d DataFile) -> Self {
-        Self { data, images: BTreeMap::new(), flushed: BTreeSet::new() }
+        Self {
+            data,
+            images: BTreeMap::new(),
+            flushed: BTreeSet::new(),
+        }
     }
 
     /// Applies the page changes of `record`, which was decoded from `bytes`.
-    pub(crate) fn put(&mut self, record: &Record, bytes: &[u8], fail_points: &FailPoints) -> Result<(), PutError> {
+    pub(crate) fn put(
+        &mut self,
+        record: &Record,
+        bytes: &[u8],
+        fail_points: &FailPoints,
+    ) -> Result<(), PutError> {
         put_in_place(self.data, &mut self.images, record, bytes)?;
         if fail_points.is_set("recovery.full_images_skip_zeros") {
             keep_stale_bytes(self.data, &mut self.images, record)?;
@@ -133,19 +146,27 @@ pub(crate) fn replay_blindly(
     let mut state = checkpoint.clone();
     let timeline = timeline_of(data)?;
     for_each_frame::<StorageError>(journal, position(checkpoint), position(target), |frame| {
-        let bad =
-            |error: RecordError| StorageError::corrupted(data.path(), 0, format!("frame {}: {error}", frame.log_id()));
+        let bad = |error: RecordError| {
+            StorageError::corrupted(data.path(), 0, format!("frame {}: {error}", frame.log_id()))
+        };
         match advance(&mut state, timeline, frame).map_err(bad)? {
-            Some(record) => replay.put(&record, frame.payload().bytes(), fail_points).map_err(|error| match error {
-                PutError::Storage(error) => error,
-                PutError::Record(error) => bad(error),
-            }),
+            Some(record) => replay
+                .put(&record, frame.payload().bytes(), fail_points)
+                .map_err(|error| match error {
+                    PutError::Storage(error) => error,
+                    PutError::Record(error) => bad(error),
+                }),
             None => Ok(()),
         }
     })?;
-    let BlindReplay { images, flushed, .. } = replay;
+    let BlindReplay {
+        images, flushed, ..
+    } = replay;
     if (state.txn_id, state.digest) != (target.txn_id, target.digest) {
-        let what = format!("replay ends at txn {}, and the target is txn {}", state.txn_id, target.txn_id);
+        let what = format!(
+            "replay ends at txn {}, and the target is txn {}",
+            state.txn_id, target.txn_id
+        );
         return Err(StorageError::corrupted(data.path(), 0, what));
     }
     for (number, image) in &images {
@@ -153,7 +174,10 @@ pub(crate) fn replay_blindly(
             verify_replayed(data, *number, page)?;
         }
     }
-    for number in flushed.into_iter().filter(|number| !images.contains_key(number)) {
+    for number in flushed
+        .into_iter()
+        .filter(|number| !images.contains_key(number))
+    {
         if let Some(page) = data.read_unverified(number)? {
             verify_replayed(data, number, &page)?;
         }
@@ -163,16 +187,33 @@ pub(crate) fn replay_blindly(
         _ => Superblock::decode(&*data.read(PageNumber(0))?),
     };
     let superblock = superblock.map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
-    let applied = AppliedState { membership: state.membership, ..target.clone() };
-    Ok((View { applied, superblock }, images))
+    let applied = AppliedState {
+        membership: state.membership,
+        ..target.clone()
+    };
+    Ok((
+        View {
+            applied,
+            superblock,
+        },
+        images,
+    ))
 }
 
-pub(crate) fn verify_replayed(data: &DataFile, number: PageNumber, page: &Page) -> Result<(), StorageError> {
+pub(crate) fn verify_replayed(
+    data: &DataFile,
+    number: PageNumber,
+    page: &Page,
+) -> Result<(), StorageError> {
     if checksum::verify(number, page) {
         return Ok(());
     }
     let what = format!("page {number} does not match its checksum after replay");
-    Err(StorageError::corrupted(data.path(), offset_of(number), what))
+    Err(StorageError::corrupted(
+        data.path(),
+        offset_of(number),
+        what,
+    ))
 }
 
 /// The bug of a fail point: keeps the file's old bytes wherever a full page image has zeros.
@@ -182,10 +223,16 @@ fn keep_stale_bytes(
     record: &Record,
 ) -> Result<(), StorageError> {
     for (number, _) in &record.full {
-        let (Some(Image::Page(page)), Some(stale)) = (images.get_mut(number), data.read_unverified(*number)?) else {
+        let (Some(Image::Page(page)), Some(stale)) =
+            (images.get_mut(number), data.read_unverified(*number)?)
+        else {
             continue;
         };
-        for (byte, stale) in Arc::make_mut(page).bytes_mut().iter_mut().zip(stale.bytes()) {
+        for (byte, stale) in Arc::make_mut(page)
+            .bytes_mut()
+            .iter_mut()
+            .zip(stale.bytes())
+        {
             if *byte == 0 {
                 *byte = *stale;
             }

@@ -33,7 +33,13 @@ fn stray(engine: &Engine) {
     bytes[TIMELINE].copy_from_slice(&77_u64.to_le_bytes());
     let payload = Payload::new(Bytes::from(bytes));
     let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
-    let frame = Frame::encode(FrameKind::Record, LogId::new(1, index), None, engine.last_chain(), payload);
+    let frame = Frame::encode(
+        FrameKind::Record,
+        LogId::new(1, index),
+        None,
+        engine.last_chain(),
+        payload,
+    );
     append(engine, vec![frame.clone()]);
     assert_eq!(engine.apply(&frame).unwrap(), Applied::Void);
 }
@@ -59,9 +65,15 @@ fn a_record_of_another_timeline_is_void_in_apply_recovery_seeding_and_check() {
     sim.set_space_limit(Some(0));
     engine.checkpoint().expect_err("no space");
     let (recovered, report) = Engine::open(copy(), place, options()).expect("opens");
-    assert!(matches!(report.decision, Decision::FinishCheckpoint { .. }), "{report:?}");
+    assert!(
+        matches!(report.decision, Decision::FinishCheckpoint { .. }),
+        "{report:?}"
+    );
     assert_eq!(recovered.applied(), live);
-    assert_eq!(contents(&recovered, "t").into_keys().collect::<Vec<_>>(), [b"after".to_vec(), b"before".to_vec()]);
+    assert_eq!(
+        contents(&recovered, "t").into_keys().collect::<Vec<_>>(),
+        [b"after".to_vec(), b"before".to_vec()]
+    );
     check(&recovered);
 
     sim.set_space_limit(None);

@@ -61,7 +61,10 @@ impl DiskInFront for Hooked {
         &self.inner
     }
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        Ok(Arc::new(HookedFile { inner: self.inner.open(path, mode)?, hook: self.hook.clone() }))
+        Ok(Arc::new(HookedFile {
+            inner: self.inner.open(path, mode)?,
+            hook: self.hook.clone(),
+        }))
     }
 }
 
@@ -69,7 +72,10 @@ impl DiskInFront for Hooked {
 #[test]
 fn a_checkpoint_around_any_read_causes_no_false_alarm() {
     let hook = Hook::default();
-    let disk: Arc<dyn Disk> = Arc::new(Hooked { inner: SimDisk::new(1), hook: hook.clone() });
+    let disk: Arc<dyn Disk> = Arc::new(Hooked {
+        inner: SimDisk::new(1),
+        hook: hook.clone(),
+    });
     let engine = create(&disk, directory(), 1);
     put(&engine, 0, 2_000);
     engine.checkpoint().unwrap();
@@ -87,7 +93,13 @@ fn a_checkpoint_around_any_read_causes_no_false_alarm() {
             commit(&worker, |batch| {
                 let bound = |key: u16| std::ops::Bound::Included(key.to_be_bytes());
                 let (from, to) = (bound(from), bound(to));
-                batch.delete_range("t", from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..])).unwrap();
+                batch
+                    .delete_range(
+                        "t",
+                        from.as_ref().map(|key| &key[..]),
+                        to.as_ref().map(|key| &key[..]),
+                    )
+                    .unwrap();
             });
         } else {
             put(&worker, round, 1_000 + 17 * u16::from(round));
@@ -109,7 +121,10 @@ fn a_checkpoint_around_any_read_causes_no_false_alarm() {
 #[test]
 fn the_scrub_does_not_lower_the_target_of_an_explicit_checkpoint() {
     let hook = Hook::default();
-    let disk: Arc<dyn Disk> = Arc::new(Hooked { inner: SimDisk::new(1), hook: hook.clone() });
+    let disk: Arc<dyn Disk> = Arc::new(Hooked {
+        inner: SimDisk::new(1),
+        hook: hook.clone(),
+    });
     let engine = create(&disk, directory(), 1);
     put(&engine, 0, 100);
     engine.checkpoint().unwrap();
@@ -147,11 +162,21 @@ fn concurrent_writers_and_checkpoints_cause_no_false_alarm() {
         checkpoint_journal_bytes: 1 << 20,
         scrub_pass: std::time::Duration::from_millis(100),
         scrub_bytes_per_second: 1 << 40,
-        journal: JournalOptions { segment_bytes: 4 << 20, ..options().journal },
+        journal: JournalOptions {
+            segment_bytes: 4 << 20,
+            ..options().journal
+        },
         ..options()
     };
     let identity = crate::engine::rig_test::identity(1);
-    let engine = Engine::create(disk, home.path(), &identity, calamus_disk::ids::DatabaseId(9), paced).unwrap();
+    let engine = Engine::create(
+        disk,
+        home.path(),
+        &identity,
+        calamus_disk::ids::DatabaseId(9),
+        paced,
+    )
+    .unwrap();
     put(&engine, 0, 3_000);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -205,14 +205,17 @@ impl Scrub {
 
     /// Sleeps for `pause`, or until the scrub is stopped, hurried or run manually.
     fn pause(&self, pause: Duration) {
-        let undisturbed = |state: &mut ScrubState| !state.stopped && state.awaiting == 0 && !state.hurried;
-        self.changed.wait_while_for(&mut self.state.lock(), undisturbed, pause);
+        let undisturbed =
+            |state: &mut ScrubState| !state.stopped && state.awaiting == 0 && !state.hurried;
+        self.changed
+            .wait_while_for(&mut self.state.lock(), undisturbed, pause);
     }
 
     /// Returns `false` if the thread must stop.
     fn wait_for_manual_passes(&self) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while(&mut state, |state| !state.stopped && state.awaiting > 0);
+        self.changed
+            .wait_while(&mut state, |state| !state.stopped && state.awaiting > 0);
         !state.stopped
     }
 
@@ -227,14 +230,26 @@ impl Scrub {
             done.set(done.get() + bytes);
             self.progress(Some((done.get(), total)));
             loop {
-                let ScrubState { stopped, awaiting, hurried, .. } = *self.state.lock();
+                let ScrubState {
+                    stopped,
+                    awaiting,
+                    hurried,
+                    ..
+                } = *self.state.lock();
                 // The files of a replaced generation stay on disk while this pass holds its store.
                 if stopped || awaiting > 0 || core.store().generation != store.generation {
                     return false;
                 }
-                let busy = store.journal.pending_bytes() > 0 || core.checkpointing.load(Ordering::Relaxed);
-                let sample = ScrubSample { time: started.elapsed(), busy, awaited: hurried };
-                let Some(wait) = pace.wait(done.get(), &sample) else { return true };
+                let busy =
+                    store.journal.pending_bytes() > 0 || core.checkpointing.load(Ordering::Relaxed);
+                let sample = ScrubSample {
+                    time: started.elapsed(),
+                    busy,
+                    awaited: hurried,
+                };
+                let Some(wait) = pace.wait(done.get(), &sample) else {
+                    return true;
+                };
                 self.pause(wait.min(POLL_INTERVAL));
             }
         };
@@ -284,7 +299,10 @@ impl Engine {
         let (options, total) = (&self.core.options, pass::total_bytes(&self.core.store()));
         let pace = ScrubPace::new(total, options.scrub_pass, options.scrub_bytes_per_second);
         let enabled = options.background && options.scrub_bytes_per_second > 0;
-        ScrubStatus { expected_pass: enabled.then(|| pace.length()), ..self.core.scrub.state.lock().status }
+        ScrubStatus {
+            expected_pass: enabled.then(|| pace.length()),
+            ..self.core.scrub.state.lock().status
+        }
     }
 }
 

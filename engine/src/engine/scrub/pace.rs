@@ -17,7 +17,11 @@ const FIRST_PASS: Duration = Duration::from_secs(3600);
 ///
 /// Every start begins a new pass. The first is short, so that a node which restarts every night still completes it.
 pub(crate) fn target_after(passes: u64, configured: Duration) -> Duration {
-    if passes == 0 { configured.min(FIRST_PASS) } else { configured }
+    if passes == 0 {
+        configured.min(FIRST_PASS)
+    } else {
+        configured
+    }
 }
 
 /// The measurements that [`ScrubPace`] decides on.
@@ -44,7 +48,10 @@ impl ScrubPace {
     pub(crate) fn new(total_bytes: u64, target: Duration, max_rate: u64) -> Self {
         let shortest = u128::from(total_bytes) * 1_000_000_000 / u128::from(max_rate.max(1));
         let shortest = Duration::from_nanos(u64::try_from(shortest).unwrap_or(u64::MAX));
-        Self { total_bytes: total_bytes.max(1), length: target.max(shortest) }
+        Self {
+            total_bytes: total_bytes.max(1),
+            length: target.max(shortest),
+        }
     }
 
     pub(crate) fn length(&self) -> Duration {
@@ -64,7 +71,10 @@ impl ScrubPace {
             return None;
         }
         let due_at = self.due_at(done_bytes);
-        if let Some(early) = due_at.checked_sub(sample.time).filter(|early| !early.is_zero()) {
+        if let Some(early) = due_at
+            .checked_sub(sample.time)
+            .filter(|early| !early.is_zero())
+        {
             return Some(early);
         }
         let lag = sample.time - due_at;

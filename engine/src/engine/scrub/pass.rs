@@ -58,11 +58,25 @@ pub(super) fn run(core: &Core, store: &Store, pause: Pause<'_>) -> Result<ScrubR
     Ok(report)
 }
 
-fn pause_or_cancel(core: &Core, store: &Store, pause: Pause<'_>, bytes: u64) -> Result<(), PassError> {
-    if pause(bytes) && core.store().generation == store.generation { Ok(()) } else { Err(PassError::Cancelled) }
+fn pause_or_cancel(
+    core: &Core,
+    store: &Store,
+    pause: Pause<'_>,
+    bytes: u64,
+) -> Result<(), PassError> {
+    if pause(bytes) && core.store().generation == store.generation {
+        Ok(())
+    } else {
+        Err(PassError::Cancelled)
+    }
 }
 
-fn pages(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), PassError> {
+fn pages(
+    core: &Core,
+    store: &Store,
+    report: &mut ScrubReport,
+    pause: Pause<'_>,
+) -> Result<(), PassError> {
     let mut first = 0;
     while let Some(count) = piece(core, store, PageNumber(first)) {
         first += count;
@@ -85,11 +99,15 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
         return None;
     }
     let numbers = (first.0..first.0 + count).map(PageNumber);
-    let in_file: Vec<bool> =
-        numbers.clone().map(|number| store.versions.newest_at(number, reader.txn_id()).is_none()).collect();
+    let in_file: Vec<bool> = numbers
+        .clone()
+        .map(|number| store.versions.newest_at(number, reader.txn_id()).is_none())
+        .collect();
     let mut buffer = vec![0; count as usize * PAGE_BYTES];
     let readable = store.data.read_from_disk(first, &mut buffer).is_ok();
-    let images = buffer.chunks_exact(PAGE_BYTES).map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
+    let images = buffer
+        .chunks_exact(PAGE_BYTES)
+        .map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
     for ((number, page), in_file) in numbers.zip(images).zip(in_file) {
         if !in_file {
             store.data.note_unscrubbed(number);
@@ -110,7 +128,9 @@ fn verify_single_page(store: &Store, number: PageNumber) {
     let (mut page, began) = (Page::zeroed(), Instant::now());
     match store.data.read_from_disk(number, page.bytes_mut()) {
         Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
-        Err(error) => store.data.note_unreadable(number, &error, began, FoundBy::Scrub),
+        Err(error) => store
+            .data
+            .note_unreadable(number, &error, began, FoundBy::Scrub),
     }
 }
 
@@ -127,7 +147,9 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     if meta.generation != store.generation || meta.checkpoint_running() {
         return Ok(false);
     }
-    let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else { return Ok(false) };
+    let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else {
+        return Ok(false);
+    };
     let (_, unknown) = store.data.checksums().digest(page_count, PROOF_PAGES);
     for number in unknown {
         verify_single_page(store, number);
@@ -137,7 +159,10 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
         return Ok(false);
     }
     if digest == meta.checkpoint.digest {
-        store.data.register().clear(DamagedPart::State, "the pages have the expected digest");
+        store
+            .data
+            .register()
+            .clear(DamagedPart::State, "the pages have the expected digest");
         return Ok(true);
     }
     let what = format!(
@@ -146,13 +171,19 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
         meta.checkpoint.txn_id, meta.checkpoint.digest
     );
     let error = StorageError::corrupted(store.data.path(), 0, what);
-    store.data.register().note(Damage::new(DamagedPart::State, &error, FoundBy::Scrub));
+    store
+        .data
+        .register()
+        .note(Damage::new(DamagedPart::State, &error, FoundBy::Scrub));
     Ok(false)
 }
 
 /// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is damaged or belongs
 /// to another state.
-pub(super) fn page_count(store: &Store, checkpointed: calamus_disk::ids::TxnId) -> Result<Option<u32>, StorageError> {
+pub(super) fn page_count(
+    store: &Store,
+    checkpointed: calamus_disk::ids::TxnId,
+) -> Result<Option<u32>, StorageError> {
     if store.data.register().has_page(PageNumber(0)) {
         return Ok(None);
     }
@@ -161,22 +192,35 @@ pub(super) fn page_count(store: &Store, checkpointed: calamus_disk::ids::TxnId) 
         Ok(None) | Err(StorageError::DamagedPage { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
-    let superblock = Superblock::decode(&page).ok().filter(|superblock| superblock.txn_id == checkpointed);
+    let superblock = Superblock::decode(&page)
+        .ok()
+        .filter(|superblock| superblock.txn_id == checkpointed);
     Ok(superblock.map(|superblock| superblock.page_count))
 }
 
-fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_>) -> Result<(), PassError> {
+fn journal(
+    core: &Core,
+    store: &Store,
+    report: &mut ScrubReport,
+    pause: Pause<'_>,
+) -> Result<(), PassError> {
     let mut from = LogIndex(0);
     while let Some(piece) = store.journal.scrub_from(from, PIECE_BYTES)? {
-        let position_before = |index: LogIndex| store.journal.position(LogIndex(index.0.checked_sub(1)?));
+        let position_before =
+            |index: LogIndex| store.journal.position(LogIndex(index.0.checked_sub(1)?));
         for Damage { part, .. } in store.data.register().list() {
             let was_read = match part {
                 DamagedPart::Frame(log_id) => (from..piece.next).contains(&log_id.index),
-                DamagedPart::Block(at) => (position_before(from)..position_before(piece.next)).contains(&Some(at)),
+                DamagedPart::Block(at) => {
+                    (position_before(from)..position_before(piece.next)).contains(&Some(at))
+                }
                 _ => false,
             };
             if was_read && piece.bad.iter().all(|bad| bad.part != part) {
-                store.data.register().clear(part, "the scrub no longer finds it");
+                store
+                    .data
+                    .register()
+                    .clear(part, "the scrub no longer finds it");
             }
         }
         repair_or_register(store, piece.bad)?;
@@ -190,7 +234,12 @@ fn journal(core: &Core, store: &Store, report: &mut ScrubReport, pause: Pause<'_
 
 /// Rewrites the bad parts of the journal that this node can rebuild, and registers the others.
 pub(super) fn repair_or_register(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
-    for BadPart { part, error, rebuilt } in bad {
+    for BadPart {
+        part,
+        error,
+        rebuilt,
+    } in bad
+    {
         let damage = Damage::new(part, &error, FoundBy::Scrub);
         let mended = match rebuilt {
             Some(rebuilt) => store.journal.write_rebuilt(rebuilt)?,
@@ -219,11 +268,16 @@ fn slots(core: &Core, store: &Store) -> Result<(), StorageError> {
             Err(error) => return Err(error),
         }
     }
-    found.iter().for_each(|slot| note_repaired_slot(store, slot, FoundBy::Scrub));
+    found
+        .iter()
+        .for_each(|slot| note_repaired_slot(store, slot, FoundBy::Scrub));
     Ok(())
 }
 
 pub(crate) fn note_repaired_slot(store: &Store, slot: &SlotDamage, found_by: FoundBy) {
     let error = StorageError::corrupted(&slot.file, slot.offset, &slot.what);
-    store.data.register().note_repaired(&Damage::new(DamagedPart::Slot, &error, found_by));
+    store
+        .data
+        .register()
+        .note_repaired(&Damage::new(DamagedPart::Slot, &error, found_by));
 }

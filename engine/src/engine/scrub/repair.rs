@@ -47,7 +47,9 @@ pub enum RepairError {
         bytes: usize,
     },
     /// The copy is another version of the page, or is forged.
-    #[error("this is another version of page {page}: its checksum is {found:016x}; try a copy from another node")]
+    #[error(
+        "this is another version of page {page}: its checksum is {found:016x}; try a copy from another node"
+    )]
     OtherVersion {
         /// The page.
         page: PageNumber,
@@ -55,7 +57,9 @@ pub enum RepairError {
         found: u64,
     },
     /// The expected checksum of the page is not known yet.
-    #[error("the checksum of page {0} is unknown until the scrub has read all other pages; retry after the next pass")]
+    #[error(
+        "the checksum of page {0} is unknown until the scrub has read all other pages; retry after the next pass"
+    )]
     NotKnownYet(PageNumber),
     /// The copy is kept until the other damaged pages have copies too. They can only be verified together.
     #[error("page {0} is kept until the other damaged pages have copies too")]
@@ -78,7 +82,8 @@ impl Engine {
         let first = store.journal.first_kept();
         register.retain(|damage| match damage.part {
             DamagedPart::Frame(log_id) => {
-                store.journal.log_id(log_id.index) == Some(log_id) && log_id.index >= first.next_index()
+                store.journal.log_id(log_id.index) == Some(log_id)
+                    && log_id.index >= first.next_index()
             }
             DamagedPart::Block(position) => position >= store.journal.first_position(),
             _ => true,
@@ -104,15 +109,26 @@ impl Engine {
         if !store.data.register().has_page(number) {
             return Err(RepairError::NotDamaged(part));
         }
-        let page = bytes.first_chunk::<PAGE_BYTES>().filter(|_| bytes.len() == PAGE_BYTES).map(Page::from_ref);
+        let page = bytes
+            .first_chunk::<PAGE_BYTES>()
+            .filter(|_| bytes.len() == PAGE_BYTES)
+            .map(Page::from_ref);
         let page = page.filter(|page| checksum::verify(number, page));
-        let Some(page) = page else { return Err(RepairError::NotThePage { page: number, bytes: bytes.len() }) };
+        let Some(page) = page else {
+            return Err(RepairError::NotThePage {
+                page: number,
+                bytes: bytes.len(),
+            });
+        };
         if let Some(error) = core.failed.lock().clone() {
             return Err(error.into());
         }
         match store.data.checksums().get(number) {
             Some(expected) if expected == page.checksum() => Ok(write(core, &store, number, page)?),
-            Some(_) => Err(RepairError::OtherVersion { page: number, found: page.checksum() }),
+            Some(_) => Err(RepairError::OtherVersion {
+                page: number,
+                found: page.checksum(),
+            }),
             None => offer(core, &store, number, page),
         }
     }
@@ -131,7 +147,11 @@ impl Engine {
             return Err(RepairError::OtherFrame);
         }
         let index = frame.log_id().index;
-        let bad = store.journal.scrub_from(index, 1)?.map(|piece| piece.bad).unwrap_or_default();
+        let bad = store
+            .journal
+            .scrub_from(index, 1)?
+            .map(|piece| piece.bad)
+            .unwrap_or_default();
         if let Some(bad) = bad.into_iter().find(|bad| bad.part == part) {
             return Err(bad.error.into());
         }
@@ -158,7 +178,13 @@ impl Engine {
             Image::Page(page) => Box::new((*page).clone()),
             Image::Free => Page::zeroed(),
         };
-        let mut copies: Vec<Box<Page>> = store.versions.all_of(number).into_iter().rev().map(as_page).collect();
+        let mut copies: Vec<Box<Page>> = store
+            .versions
+            .all_of(number)
+            .into_iter()
+            .rev()
+            .map(as_page)
+            .collect();
         if store.versions.newest_at(number, reader.txn_id()).is_none() || copies.is_empty() {
             match store.data.read(number) {
                 Ok(page) => copies.push(Box::new((*page).clone())),
@@ -194,15 +220,28 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
     // The page count is in page 0. If that is the damaged page, take the count from the copy.
     let page_count = match pass::page_count(store, meta.checkpoint.txn_id)? {
         Some(page_count) => page_count,
-        None if number == PageNumber(0) => match crate::tree::page::superblock::Superblock::decode(page) {
-            Ok(superblock) if superblock.txn_id == meta.checkpoint.txn_id => superblock.page_count,
-            _ => return Err(RepairError::OtherVersion { page: number, found: page.checksum() }),
-        },
+        None if number == PageNumber(0) => {
+            match crate::tree::page::superblock::Superblock::decode(page) {
+                Ok(superblock) if superblock.txn_id == meta.checkpoint.txn_id => {
+                    superblock.page_count
+                }
+                _ => {
+                    return Err(RepairError::OtherVersion {
+                        page: number,
+                        found: page.checksum(),
+                    });
+                }
+            }
+        }
         None => return not_known,
     };
     let damaged = store.data.register().counts().open as usize;
     let (mut digest, unknown) = store.data.checksums().digest(page_count, damaged + 1);
-    if !unknown.contains(&number) || unknown.iter().any(|number| !store.data.register().has_page(*number)) {
+    if !unknown.contains(&number)
+        || unknown
+            .iter()
+            .any(|number| !store.data.register().has_page(*number))
+    {
         return not_known;
     }
     let mut offers = store.data.offers();
@@ -216,16 +255,23 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
     }
     if digest != meta.checkpoint.digest {
         offers.remove(&number);
-        return Err(RepairError::OtherVersion { page: number, found: page.checksum() });
+        return Err(RepairError::OtherVersion {
+            page: number,
+            found: page.checksum(),
+        });
     }
     let proven = std::mem::take(&mut *offers);
-    Ok(proven.iter().try_for_each(|(number, page)| write(core, store, *number, page))?)
+    Ok(proven
+        .iter()
+        .try_for_each(|(number, page)| write(core, store, *number, page))?)
 }
 
 /// Repairs damaged free pages. They must be zero, so no copy is needed.
 pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), StorageError> {
     for damage in store.data.register().list() {
-        let DamagedPart::Page(number) = damage.part else { continue };
+        let DamagedPart::Page(number) = damage.part else {
+            continue;
+        };
         let _maintenance = core.maintenance.lock();
         if store.data.checksums().get(number) == Some(0)
             && store.data.register().has_page(number)

@@ -18,16 +18,27 @@ use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
 fn page_in(sim: &SimDisk, number: u32) -> Vec<u8> {
     let mut bytes = vec![0; PAGE_BYTES];
-    sim.open(&data(), OpenMode::Read).unwrap().read_exact_at(&mut bytes, byte_of(number)).unwrap();
+    sim.open(&data(), OpenMode::Read)
+        .unwrap()
+        .read_exact_at(&mut bytes, byte_of(number))
+        .unwrap();
     bytes
 }
 
 fn reopened(sim: &SimDisk) -> Engine {
-    Engine::open(Arc::new(sim.clone()) as Arc<dyn Disk>, directory(), options()).expect("opens").0
+    Engine::open(
+        Arc::new(sim.clone()) as Arc<dyn Disk>,
+        directory(),
+        options(),
+    )
+    .expect("opens")
+    .0
 }
 
 fn choices() -> impl Iterator<Item = CrashChoice> {
-    [CrashChoice::LoseAll, CrashChoice::KeepAll].into_iter().chain((0..30).map(CrashChoice::Seeded))
+    [CrashChoice::LoseAll, CrashChoice::KeepAll]
+        .into_iter()
+        .chain((0..30).map(CrashChoice::Seeded))
 }
 
 #[test]
@@ -37,13 +48,25 @@ fn only_the_expected_page_is_accepted() {
     let leaf = leaf_of(&engine);
     let number = PageNumber(leaf);
     let right = page_in(&sim, leaf);
-    assert!(matches!(engine.repair_page(number, &right), Err(RepairError::NotDamaged(_))));
+    assert!(matches!(
+        engine.repair_page(number, &right),
+        Err(RepairError::NotDamaged(_))
+    ));
     sim.flip_bit(&data(), byte_of(leaf) + 5000, 1);
     engine.scrub_now().unwrap();
     let operations = sim.operation_count();
-    for wrong in [&right[1..], &[], &page_in(&sim, leaf), &page_in(&sim, leaf + 1), &[0xAA; PAGE_BYTES]] {
+    for wrong in [
+        &right[1..],
+        &[],
+        &page_in(&sim, leaf),
+        &page_in(&sim, leaf + 1),
+        &[0xAA; PAGE_BYTES],
+    ] {
         let rejected = engine.repair_page(number, wrong);
-        assert!(matches!(rejected, Err(RepairError::NotThePage { .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(RepairError::NotThePage { .. })),
+            "{rejected:?}"
+        );
     }
     // Another version with a valid checksum, and a free page.
     let mut forged = Page::from_ref(right.first_chunk().expect("a page")).clone();
@@ -51,10 +74,15 @@ fn only_the_expected_page_is_accepted() {
     checksum::seal(number, &mut forged);
     for wrong in [&forged.bytes()[..], &[0; PAGE_BYTES]] {
         let rejected = engine.repair_page(number, wrong);
-        assert!(matches!(rejected, Err(RepairError::OtherVersion { .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(RepairError::OtherVersion { .. })),
+            "{rejected:?}"
+        );
     }
     assert_eq!(sim.operation_count(), operations, "nothing was written");
-    engine.repair_page(number, &right).expect("the copy is correct");
+    engine
+        .repair_page(number, &right)
+        .expect("the copy is correct");
     assert!(page_in(&sim, leaf) == right);
     assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
     check(&engine);
@@ -71,9 +99,15 @@ fn copies_of_unread_pages_are_verified_by_the_digest() {
     sim.flip_bit(&data(), byte_of(one) + 3, 1);
     sim.flip_bit(&data(), byte_of(other) + 3000, 1);
     let engine = reopened(&sim);
-    assert!(matches!(engine.read().page(PageNumber(one)), Err(ReadError::Storage(StorageError::DamagedPage { .. }))));
+    assert!(matches!(
+        engine.read().page(PageNumber(one)),
+        Err(ReadError::Storage(StorageError::DamagedPage { .. }))
+    ));
     let early = engine.repair_page(PageNumber(one), &right[0]);
-    assert!(matches!(early, Err(RepairError::NotKnownYet(_))), "{early:?}");
+    assert!(
+        matches!(early, Err(RepairError::NotKnownYet(_))),
+        "{early:?}"
+    );
     let report = engine.scrub_now().unwrap();
     assert!(!report.proven);
     assert_eq!(parts(&engine).len(), 2);
@@ -83,11 +117,20 @@ fn copies_of_unread_pages_are_verified_by_the_digest() {
     let kept = engine.repair_page(PageNumber(other), forged.bytes());
     assert!(matches!(kept, Err(RepairError::Kept(_))), "{kept:?}");
     let together = engine.repair_page(PageNumber(one), &right[0]);
-    assert!(matches!(together, Err(RepairError::OtherVersion { .. })), "{together:?}");
-    assert_eq!(parts(&engine).len(), 2, "one forged copy prevents both repairs");
+    assert!(
+        matches!(together, Err(RepairError::OtherVersion { .. })),
+        "{together:?}"
+    );
+    assert_eq!(
+        parts(&engine).len(),
+        2,
+        "one forged copy prevents both repairs"
+    );
     let kept = engine.repair_page(PageNumber(other), &right[1]);
     assert!(matches!(kept, Err(RepairError::Kept(_))), "{kept:?}");
-    engine.repair_page(PageNumber(one), &right[0]).expect("both are right");
+    engine
+        .repair_page(PageNumber(one), &right[0])
+        .expect("both are right");
     assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
     assert!(page_in(&sim, one) == right[0] && page_in(&sim, other) == right[1]);
     check(&engine);
@@ -113,17 +156,27 @@ fn a_power_cut_during_a_repair_leaves_the_page_correct_or_rejected() {
         engine.scrub_now().unwrap();
         disk.crash_after(boundary);
         let repaired = engine.repair_page(number, &right);
-        assert_eq!(repaired.is_ok(), boundary >= 3, "boundary {boundary}: {repaired:?}");
+        assert_eq!(
+            repaired.is_ok(),
+            boundary >= 3,
+            "boundary {boundary}: {repaired:?}"
+        );
         for choice in choices() {
             let after = disk.crash(choice);
             let engine = reopened(&after);
             match engine.read().page(number) {
                 Ok(page) => {
-                    assert!(page.bytes()[..] == right[..], "boundary {boundary}, {choice:?}");
+                    assert!(
+                        page.bytes()[..] == right[..],
+                        "boundary {boundary}, {choice:?}"
+                    );
                     whole += 1;
                 }
                 Err(ReadError::Storage(StorageError::DamagedPage { .. })) => {
-                    assert!(repaired.is_err(), "boundary {boundary}, {choice:?}: the repair was acknowledged");
+                    assert!(
+                        repaired.is_err(),
+                        "boundary {boundary}, {choice:?}: the repair was acknowledged"
+                    );
                     rejected += 1;
                     engine.scrub_now().unwrap();
                     engine.repair_page(number, &right).expect("once more");
@@ -134,7 +187,10 @@ fn a_power_cut_during_a_repair_leaves_the_page_correct_or_rejected() {
             assert!(engine.scrub_now().unwrap().proven);
         }
     }
-    assert!(whole > 30 && rejected > 30, "{whole} whole, {rejected} rejected");
+    assert!(
+        whole > 30 && rejected > 30,
+        "{whole} whole, {rejected} rejected"
+    );
 }
 
 /// A failed write or sync stops all writing, as it does in a checkpoint.
@@ -147,9 +203,15 @@ fn a_repair_that_cannot_be_written_stops_the_data_file() {
     sim.flip_bit(&data(), byte_of(leaf) + 5000, 1);
     engine.scrub_now().unwrap();
     sim.fail_next_sync_of(&data());
-    assert!(matches!(engine.repair_page(PageNumber(leaf), &right), Err(RepairError::Storage(_))));
+    assert!(matches!(
+        engine.repair_page(PageNumber(leaf), &right),
+        Err(RepairError::Storage(_))
+    ));
     assert!(engine.status().failed.is_some() && !engine.damaged().is_empty());
-    assert!(matches!(engine.repair_page(PageNumber(leaf), &right), Err(RepairError::Storage(_))));
+    assert!(matches!(
+        engine.repair_page(PageNumber(leaf), &right),
+        Err(RepairError::Storage(_))
+    ));
 }
 
 #[test]
@@ -171,29 +233,50 @@ fn copies_of_a_page_come_from_memory_and_from_the_file() {
 #[test]
 fn only_the_expected_frame_is_accepted() {
     let (sim, engine) = filled();
-    let frames = engine.read_frames(LogIndex(0), LogIndex(3), 1 << 30).expect("kept");
-    assert!(matches!(engine.repair_frame(&frames[1]), Err(RepairError::NotDamaged(_))));
+    let frames = engine
+        .read_frames(LogIndex(0), LogIndex(3), 1 << 30)
+        .expect("kept");
+    assert!(matches!(
+        engine.repair_frame(&frames[1]),
+        Err(RepairError::NotDamaged(_))
+    ));
     let (file, offset) = location_of(&engine, LogIndex(1));
     let before = sim.crash(CrashChoice::KeepAll);
     sim.flip_bit(&file, offset + 60, 1);
     sim.flip_bit(&file, offset + 7000, 1);
     engine.scrub_now().unwrap();
     assert_eq!(parts(&engine), [DamagedPart::Frame(frames[1].log_id())]);
-    let forged =
-        Frame::encode(FrameKind::Record, frames[1].log_id(), None, frames[0].chain(), frames[2].payload().clone());
+    let forged = Frame::encode(
+        FrameKind::Record,
+        frames[1].log_id(),
+        None,
+        frames[0].chain(),
+        frames[2].payload().clone(),
+    );
     let operations = sim.operation_count();
     let rejected = engine.repair_frame(&forged);
-    assert!(matches!(rejected, Err(RepairError::OtherFrame)), "{rejected:?}");
+    assert!(
+        matches!(rejected, Err(RepairError::OtherFrame)),
+        "{rejected:?}"
+    );
     assert_eq!(sim.operation_count(), operations, "nothing was written");
-    engine.repair_frame(&frames[1]).expect("the copy is correct");
+    engine
+        .repair_frame(&frames[1])
+        .expect("the copy is correct");
     assert!(engine.damaged().is_empty());
     assert_eq!(engine.scrub_now().unwrap().found, 0);
     let bytes = |disk: &SimDisk| {
         let mut bytes = vec![0; 1 << 20];
-        disk.open(&file, OpenMode::Read).unwrap().read_exact_at(&mut bytes, 0).unwrap();
+        disk.open(&file, OpenMode::Read)
+            .unwrap()
+            .read_exact_at(&mut bytes, 0)
+            .unwrap();
         bytes
     };
-    assert!(bytes(&sim) == bytes(&before), "the segment has its original bytes");
+    assert!(
+        bytes(&sim) == bytes(&before),
+        "the segment has its original bytes"
+    );
     put(&engine, 9, 100);
     drop(engine);
     check(&reopened(&sim));
@@ -203,7 +286,9 @@ fn only_the_expected_frame_is_accepted() {
 #[test]
 fn a_power_cut_in_the_repair_of_a_frame_loses_no_other() {
     let (sim, engine) = filled();
-    let frames = engine.read_frames(LogIndex(0), LogIndex(3), 1 << 30).expect("kept");
+    let frames = engine
+        .read_frames(LogIndex(0), LogIndex(3), 1 << 30)
+        .expect("kept");
     let (file, offset) = location_of(&engine, LogIndex(1));
     let (mut whole, mut rejected) = (0, 0);
     drop(engine);
@@ -216,25 +301,46 @@ fn a_power_cut_in_the_repair_of_a_frame_loses_no_other() {
         engine.scrub_now().unwrap();
         disk.crash_after(boundary);
         let repaired = engine.repair_frame(&frames[1]);
-        assert_eq!(repaired.is_ok(), boundary >= 3, "boundary {boundary}: {repaired:?}");
+        assert_eq!(
+            repaired.is_ok(),
+            boundary >= 3,
+            "boundary {boundary}: {repaired:?}"
+        );
         for choice in choices() {
             let after = disk.crash(choice);
-            match Engine::open(Arc::new(after.clone()) as Arc<dyn Disk>, directory(), options()) {
+            match Engine::open(
+                Arc::new(after.clone()) as Arc<dyn Disk>,
+                directory(),
+                options(),
+            ) {
                 Ok((engine, _)) => {
-                    let found = engine.read_frames(LogIndex(0), LogIndex(3), 1 << 30).expect("kept");
-                    assert!(found.iter().zip(&frames).all(|(found, frame)| found.chain() == frame.chain()));
+                    let found = engine
+                        .read_frames(LogIndex(0), LogIndex(3), 1 << 30)
+                        .expect("kept");
+                    assert!(
+                        found
+                            .iter()
+                            .zip(&frames)
+                            .all(|(found, frame)| found.chain() == frame.chain())
+                    );
                     assert_eq!(found.len(), 3);
                     whole += 1;
                 }
                 Err(error) => {
-                    assert!(repaired.is_err(), "boundary {boundary}, {choice:?}: {error}");
+                    assert!(
+                        repaired.is_err(),
+                        "boundary {boundary}, {choice:?}: {error}"
+                    );
                     assert!(error.to_string().contains("damaged"), "{error}");
                     rejected += 1;
                 }
             }
         }
     }
-    assert!(whole > 30 && rejected > 30, "{whole} whole, {rejected} rejected");
+    assert!(
+        whole > 30 && rejected > 30,
+        "{whole} whole, {rejected} rejected"
+    );
 }
 
 /// A follower cannot apply any part of a frame that changes a damaged page. It first needs the leader's copy of the
@@ -246,7 +352,9 @@ fn a_frame_that_changes_a_damaged_page_applies_after_the_repair() {
     let follower = create(&(Arc::new(sim.clone()) as Arc<dyn Disk>), directory(), 2);
     let follow = |upto: u64| {
         let from = follower.log_state().last.map_or(0, |last| last.index.0 + 1);
-        let frames = leader.read_frames(LogIndex(from), LogIndex(upto), 1 << 30).expect("kept");
+        let frames = leader
+            .read_frames(LogIndex(from), LogIndex(upto), 1 << 30)
+            .expect("kept");
         append(&follower, frames.clone());
         frames
     };
@@ -267,13 +375,15 @@ fn a_frame_that_changes_a_damaged_page_applies_after_the_repair() {
     let frame = follow(4).remove(0);
     for _ in 0..2 {
         let rejected = follower.apply(&frame);
-        let damaged =
-            matches!(&rejected, Err(ApplyError::Storage(StorageError::DamagedPage { page, .. })) if *page == number);
+        let damaged = matches!(&rejected, Err(ApplyError::Storage(StorageError::DamagedPage { page, .. })) if *page == number);
         assert!(damaged, "{rejected:?}");
         assert_eq!(follower.applied(), before);
     }
     let copies = leader.copies_of_page(number).expect("readable");
-    let taken: Vec<bool> = copies.iter().map(|copy| follower.repair_page(number, copy.bytes()).is_ok()).collect();
+    let taken: Vec<bool> = copies
+        .iter()
+        .map(|copy| follower.repair_page(number, copy.bytes()).is_ok())
+        .collect();
     assert_eq!(taken, [false, true], "only the older version is accepted");
     follower.apply(&frame).expect("applies");
     assert_eq!(follower.applied(), leader.applied());

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
-use calamus_disk::{BLOCK_BYTES, CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
+use calamus_disk::{
+    BLOCK_BYTES, CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk,
+};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -30,17 +32,24 @@ impl BadSectorDisk {
     /// A disk with a closed database, and the number of one of its leaves.
     fn filled() -> (Self, PageNumber) {
         let (sim, engine) = filled();
-        (Self(sim, BadBlocks::default()), PageNumber(leaf_of(&engine)))
+        (
+            Self(sim, BadBlocks::default()),
+            PageNumber(leaf_of(&engine)),
+        )
     }
 
     fn break_block(&self, path: &Path, offset: u64) {
-        self.1.lock().insert((path.to_path_buf(), offset - offset % BLOCK_BYTES));
+        self.1
+            .lock()
+            .insert((path.to_path_buf(), offset - offset % BLOCK_BYTES));
     }
 
     fn engine(&self) -> Engine {
         let mut options = options();
         options.journal.cache_bytes = 0;
-        Engine::open(Arc::new(self.clone()), directory(), options).expect("opens").0
+        Engine::open(Arc::new(self.clone()), directory(), options)
+            .expect("opens")
+            .0
     }
 }
 
@@ -50,13 +59,21 @@ impl DiskInFront for BadSectorDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        Ok(Arc::new(BadSectorFile(self.0.open(path, mode)?, self.1.clone())))
+        Ok(Arc::new(BadSectorFile(
+            self.0.open(path, mode)?,
+            self.1.clone(),
+        )))
     }
 }
 
 impl BadSectorFile {
     fn touch(&self, operation: &'static str, from: u64, to: u64) -> Result<(), StorageError> {
-        match self.1.lock().iter().find(|(path, at)| path == self.0.path() && from < at + BLOCK_BYTES && *at < to) {
+        match self
+            .1
+            .lock()
+            .iter()
+            .find(|(path, at)| path == self.0.path() && from < at + BLOCK_BYTES && *at < to)
+        {
             Some((path, _)) => Err(StorageError::io(path, from, operation, &Errno::IO.into())),
             None => Ok(()),
         }
@@ -79,7 +96,9 @@ impl FileInFront for BadSectorFile {
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        self.1.lock().retain(|(path, at)| path != self.0.path() || *at < offset || end < at + BLOCK_BYTES);
+        self.1
+            .lock()
+            .retain(|(path, at)| path != self.0.path() || *at < offset || end < at + BLOCK_BYTES);
         self.touch("write", offset, end)?;
         self.0.write_at(parts, offset)
     }
@@ -99,18 +118,26 @@ fn any_page_that_is_unreadable_or_erased_is_registered_and_repaired() {
     let (disk, _) = BadSectorDisk::filled();
     let file = disk.0.open(&data(), OpenMode::Write).unwrap();
     let pages = (file.len().unwrap() / PAGE_BYTES as u64) as u32;
-    for (number, erased) in (0..pages).flat_map(|number| [(PageNumber(number), false), (PageNumber(number), true)]) {
+    for (number, erased) in
+        (0..pages).flat_map(|number| [(PageNumber(number), false), (PageNumber(number), true)])
+    {
         let (engine, mut right) = (disk.engine(), [0; PAGE_BYTES]);
         file.read_exact_at(&mut right, byte_of(number.0)).unwrap();
         if erased && right != [0; PAGE_BYTES] {
-            file.write_zeros(byte_of(number.0), PAGE_BYTES as u64).unwrap();
+            file.write_zeros(byte_of(number.0), PAGE_BYTES as u64)
+                .unwrap();
         } else {
             disk.break_block(&data(), byte_of(number.0) + 5000);
         }
-        assert!(is_rejected(&engine.read(), number), "page {number}, erased: {erased}");
+        assert!(
+            is_rejected(&engine.read(), number),
+            "page {number}, erased: {erased}"
+        );
         assert_eq!(parts(&engine), [DamagedPart::Page(number)]);
         engine.scrub_now().unwrap();
-        engine.repair_page(number, &right).expect("the copy is correct");
+        engine
+            .repair_page(number, &right)
+            .expect("the copy is correct");
         check(&engine);
     }
 }
@@ -125,7 +152,13 @@ fn a_page_that_the_scrub_skips_is_rewritten_whole() {
     file.write_zeros(BLOCK_BYTES, BLOCK_BYTES).unwrap();
     sim.fail_next_sync();
     file.sync_data().expect_err("the failure is injected");
-    let reopen = || Engine::open(Arc::new(sim.crash(CrashChoice::LoseAll)), directory(), options());
+    let reopen = || {
+        Engine::open(
+            Arc::new(sim.crash(CrashChoice::LoseAll)),
+            directory(),
+            options(),
+        )
+    };
     assert!(reopen().is_err(), "page 0 is damaged");
 
     put(&engine, 3, 1);
@@ -142,7 +175,9 @@ fn a_temporary_read_error_needs_no_repair() {
     let (file, offset) = location_of(&engine, LogIndex(0));
     disk.break_block(&file, offset);
     assert!(is_rejected(&engine.read(), leaf));
-    engine.read_frames(LogIndex(0), LogIndex(1), 1).expect_err("unreadable");
+    engine
+        .read_frames(LogIndex(0), LogIndex(1), 1)
+        .expect_err("unreadable");
     assert_eq!(parts(&engine).len(), 2);
     disk.1.lock().clear();
     // On a busy machine the failed read may have counted as a slow one.
@@ -167,7 +202,9 @@ fn a_seeding_or_backup_registers_a_damaged_page_and_does_not_copy_it() {
         }
         assert!(!seeds(&engine));
         assert_eq!(parts(&engine), [DamagedPart::Page(leaf)]);
-        engine.repair_page(leaf, right.bytes()).expect("the copy is correct");
+        engine
+            .repair_page(leaf, right.bytes())
+            .expect("the copy is correct");
         assert!(seeds(&engine));
     }
 }
@@ -175,7 +212,11 @@ fn a_seeding_or_backup_registers_a_damaged_page_and_does_not_copy_it() {
 #[test]
 fn every_reader_registers_an_unreadable_frame_and_its_whole_block_is_repaired() {
     let readers: [fn(&Engine) -> bool; 4] = [
-        |engine| engine.read_frames(LogIndex(3), LogIndex(43), 1 << 20).is_ok(),
+        |engine| {
+            engine
+                .read_frames(LogIndex(3), LogIndex(43), 1 << 20)
+                .is_ok()
+        },
         |engine| engine.tail(LogIndex(3)).next().is_ok(),
         |engine| engine.feed_after(TxnId(1)).is_ok(),
         seeds,
@@ -184,16 +225,24 @@ fn every_reader_registers_an_unreadable_frame_and_its_whole_block_is_repaired() 
         let (disk, _) = BadSectorDisk::filled();
         let engine = disk.engine();
         (3..43).for_each(|round| drop(put(&engine, round, 1)));
-        let frames: Vec<Frame> = engine.read_frames(LogIndex(0), LogIndex(43), 1 << 30).expect("kept");
+        let frames: Vec<Frame> = engine
+            .read_frames(LogIndex(0), LogIndex(43), 1 << 30)
+            .expect("kept");
         // The feed looks for its start among the frames before the checkpoint.
         let (file, offset) = location_of(&engine, LogIndex(if reader == 2 { 1 } else { 20 }));
         disk.break_block(&file, offset);
         assert!(!reads(&engine), "reader {reader}");
         assert_eq!(parts(&engine).len(), 1, "reader {reader}");
         while let Some(&DamagedPart::Frame(log_id)) = parts(&engine).first() {
-            engine.repair_frame(&frames[log_id.index.0 as usize]).expect("the copy is correct");
+            engine
+                .repair_frame(&frames[log_id.index.0 as usize])
+                .expect("the copy is correct");
         }
-        assert!(reads(&engine) && parts(&engine).is_empty(), "reader {reader}: {:?}", parts(&engine));
+        assert!(
+            reads(&engine) && parts(&engine).is_empty(),
+            "reader {reader}: {:?}",
+            parts(&engine)
+        );
         drop(engine);
         let engine = disk.engine();
         catch_up(&engine);
@@ -219,12 +268,21 @@ fn an_unreadable_block_of_the_last_group_waits_for_the_next_group() {
 #[test]
 fn a_start_and_the_scrub_both_repair_an_unreadable_slot() {
     let (disk, _) = BadSectorDisk::filled();
-    for (file, offset) in [("node.meta", 0), ("node.meta", 30_000), ("vote", 0), ("vote", 4096)] {
+    for (file, offset) in [
+        ("node.meta", 0),
+        ("node.meta", 30_000),
+        ("vote", 0),
+        ("vote", 4096),
+    ] {
         disk.break_block(&directory().join(file), offset);
         let engine = disk.engine();
         disk.break_block(&directory().join(file), offset);
         engine.scrub_now().unwrap();
-        assert_eq!((engine.damage_counts().repaired, disk.1.lock().len()), (2, 0), "{file} at {offset}");
+        assert_eq!(
+            (engine.damage_counts().repaired, disk.1.lock().len()),
+            (2, 0),
+            "{file} at {offset}"
+        );
     }
 }
 
@@ -237,7 +295,12 @@ fn offline_replay_loses_only_the_unreadable_page() {
         }
     });
     disk.break_block(&data(), byte_of(leaf.0));
-    let state = OfflineState::open(&(Arc::new(disk) as Arc<dyn Disk>), directory(), Some(LogIndex(3))).expect("opens");
+    let state = OfflineState::open(
+        &(Arc::new(disk) as Arc<dyn Disk>),
+        directory(),
+        Some(LogIndex(3)),
+    )
+    .expect("opens");
     assert!(state.page(leaf).is_err() && state.trees().is_ok());
 }
 
@@ -253,7 +316,13 @@ fn the_scrub_does_not_erase_a_temporarily_unreadable_frame() {
     engine.scrub_now().unwrap();
     disk.1.lock().clear();
     engine.scrub_now().unwrap();
-    assert_eq!(engine.read_frames(LogIndex(0), LogIndex(43), 1 << 30).expect("all are there").len(), 43);
+    assert_eq!(
+        engine
+            .read_frames(LogIndex(0), LogIndex(43), 1 << 30)
+            .expect("all are there")
+            .len(),
+        43
+    );
     assert_eq!(parts(&engine), []);
 }
 
@@ -261,6 +330,7 @@ fn the_scrub_does_not_erase_a_temporarily_unreadable_frame() {
 fn a_seeding_or_backup_does_not_mistake_an_erased_page_for_a_free_one() {
     let (disk, leaf) = BadSectorDisk::filled();
     let file = disk.0.open(&data(), OpenMode::Write).unwrap();
-    file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64).unwrap();
+    file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64)
+        .unwrap();
     assert!(!seeds(&disk.engine()));
 }

@@ -148,7 +148,11 @@ pub struct KeyBounds {
 
 impl KeyBounds {
     fn new(bits: u8, start: Bytes, end: Bytes) -> Option<Self> {
-        let start = if bits & 1 == 1 { Bound::Excluded(start) } else { Bound::Included(start) };
+        let start = if bits & 1 == 1 {
+            Bound::Excluded(start)
+        } else {
+            Bound::Included(start)
+        };
         let end = match bits & 6 {
             0 => Bound::Unbounded,
             2 => Bound::Excluded(end),
@@ -166,21 +170,38 @@ impl FrameChanges {
     /// If its record is malformed or refers to bytes outside the frame.
     pub fn decode(frame: Frame) -> Result<Self, RecordError> {
         if frame.kind() != FrameKind::Record {
-            return Ok(Self { frame, record: None });
+            return Ok(Self {
+                frame,
+                record: None,
+            });
         }
         let payload = frame.payload().bytes();
-        let Record { header, trees, operations, .. } = Record::decode(payload)?;
+        let Record {
+            header,
+            trees,
+            operations,
+            ..
+        } = Record::decode(payload)?;
         let mut changes: Vec<Change> = Vec::with_capacity(operations.len());
         for operation in operations {
             let txn = TxnId(header.first_txn.0 + u64::from(operation.txn));
-            let in_order = changes.last().is_none_or(|last| last.txn <= txn) && txn <= header.last_txn;
+            let in_order =
+                changes.last().is_none_or(|last| last.txn <= txn) && txn <= header.last_txn;
             let (tree, kind) = (operation.tree, kind_of(operation, payload));
             match kind.filter(|_| in_order) {
                 Some(kind) => changes.push(Change { txn, tree, kind }),
-                None => return Err(RecordError { offset: 0, what: "an operation that contradicts its record" }),
+                None => {
+                    return Err(RecordError {
+                        offset: 0,
+                        what: "an operation that contradicts its record",
+                    });
+                }
             }
         }
-        Ok(Self { record: Some((header, trees, changes)), frame })
+        Ok(Self {
+            record: Some((header, trees, changes)),
+            frame,
+        })
     }
 
     /// The frame.
@@ -198,7 +219,9 @@ impl FrameChanges {
     /// The wall time of the batch, in microseconds since 1970; 0 if the frame holds no record.
     #[must_use]
     pub fn wall_time_micros(&self) -> u64 {
-        self.record.as_ref().map_or(0, |(header, ..)| header.wall_time_micros)
+        self.record
+            .as_ref()
+            .map_or(0, |(header, ..)| header.wall_time_micros)
     }
 
     pub(super) fn header(&self) -> Option<&RecordHeader> {
@@ -223,25 +246,40 @@ impl FrameChanges {
 
 /// Decodes one operation. Returns `None` if its value is missing or malformed.
 fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
-    let OperationView { kind, key, value, .. } = operation;
+    let OperationView {
+        kind, key, value, ..
+    } = operation;
     let key = Bytes::from(key);
     Some(match kind {
-        OperationKind::Put => ChangeKind::Put { key, value: value_of(value, payload)? },
+        OperationKind::Put => ChangeKind::Put {
+            key,
+            value: value_of(value, payload)?,
+        },
         OperationKind::Delete => ChangeKind::Delete { key },
         OperationKind::DeleteRange => {
             let bounds = value_of(value, payload)?.to_bytes();
             let bits = *bounds.first()?;
-            ChangeKind::DeleteRange { range: KeyBounds::new(bits, key, bounds.slice(1..))? }
+            ChangeKind::DeleteRange {
+                range: KeyBounds::new(bits, key, bounds.slice(1..))?,
+            }
         }
         OperationKind::CreateTree => ChangeKind::CreateTree { multi: false },
         OperationKind::CreateMultiTree => ChangeKind::CreateTree { multi: true },
         OperationKind::DropTree => ChangeKind::DropTree,
         OperationKind::RenameTree => {
             let name = value_of(value, payload)?.to_bytes();
-            ChangeKind::RenameTree { new_name: String::from_utf8(name.into()).ok()? }
+            ChangeKind::RenameTree {
+                new_name: String::from_utf8(name.into()).ok()?,
+            }
         }
-        OperationKind::AddValue => ChangeKind::AddValue { key, value: value_of(value, payload)? },
-        OperationKind::RemoveValue => ChangeKind::RemoveValue { key, value: value_of(value, payload)? },
+        OperationKind::AddValue => ChangeKind::AddValue {
+            key,
+            value: value_of(value, payload)?,
+        },
+        OperationKind::RemoveValue => ChangeKind::RemoveValue {
+            key,
+            value: value_of(value, payload)?,
+        },
         OperationKind::RemoveValues => {
             let bounds = value_of(value, payload)?.to_bytes();
             let (bits, length) = (*bounds.first()?, u16_at(bounds.get(1..3)?, 0));
@@ -257,7 +295,9 @@ fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
 
 fn value_of(value: ValueAt, payload: &Bytes) -> Option<ChangedValue> {
     let slice = |offset: u32, length: usize| {
-        let end = (offset as usize).checked_add(length).filter(|end| *end <= payload.len())?;
+        let end = (offset as usize)
+            .checked_add(length)
+            .filter(|end| *end <= payload.len())?;
         Some(payload.slice(offset as usize..end))
     };
     Some(ChangedValue(match value {
@@ -266,7 +306,10 @@ fn value_of(value: ValueAt, payload: &Bytes) -> Option<ChangedValue> {
         ValueAt::Span(offset, length) => ValueLayout::Whole(slice(offset, length as usize)?),
         ValueAt::Run(offset, length) => {
             let length = length as usize;
-            ValueLayout::Run(slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?, length)
+            ValueLayout::Run(
+                slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?,
+                length,
+            )
         }
     }))
 }

@@ -30,16 +30,27 @@ fn create_trees(batch: &mut Batch) {
 }
 
 fn kinds(changes: &FrameChanges) -> Vec<(&str, &ChangeKind)> {
-    changes.all().iter().map(|Change { tree, kind, .. }| (&*changes.trees()[usize::from(*tree)], kind)).collect()
+    changes
+        .all()
+        .iter()
+        .map(|Change { tree, kind, .. }| (&*changes.trees()[usize::from(*tree)], kind))
+        .collect()
 }
 
 fn bounds(start: Bound<&'static [u8]>, end: Bound<&'static [u8]>) -> KeyBounds {
-    KeyBounds { start: start.map(Bytes::from_static), end: end.map(Bytes::from_static) }
+    KeyBounds {
+        start: start.map(Bytes::from_static),
+        end: end.map(Bytes::from_static),
+    }
 }
 
 #[test]
 fn inline_span_and_run_values_are_decoded() {
-    let large = |seed: u8, length: usize| (0..length).map(|at| (at as u8).wrapping_mul(31) ^ seed).collect::<Vec<_>>();
+    let large = |seed: u8, length: usize| {
+        (0..length)
+            .map(|at| (at as u8).wrapping_mul(31) ^ seed)
+            .collect::<Vec<_>>()
+    };
     // A value overwritten in the same batch is stored inline, a value in a leaf as a span, and a large value as a run.
     // One page of a run holds 8,176 bytes.
     let puts: Vec<(&'static [u8], Vec<u8>)> = vec![
@@ -67,8 +78,18 @@ fn inline_span_and_run_values_are_decoded() {
             other => panic!("{other:?} in {tree}"),
         })
         .collect();
-    let expected: Vec<(Bytes, Bytes)> = puts.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
-    assert!(found == expected, "{:?}", found.iter().map(|(key, value)| (key, value.len())).collect::<Vec<_>>());
+    let expected: Vec<(Bytes, Bytes)> = puts
+        .into_iter()
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    assert!(
+        found == expected,
+        "{:?}",
+        found
+            .iter()
+            .map(|(key, value)| (key, value.len()))
+            .collect::<Vec<_>>()
+    );
     assert!(changes.all().iter().all(|change| change.txn == TxnId(2)));
 }
 
@@ -78,17 +99,42 @@ fn deletions_report_their_keys_and_bounds() {
     let changes = changes_of(create_trees, |batch| {
         assert!(batch.delete("t", b"a").unwrap().is_some());
         assert!(batch.delete("t", b"nothing").unwrap().is_none());
-        assert_eq!(batch.delete_range("t", Excluded(b"a"), Included(b"b")).unwrap(), 1);
-        assert_eq!(batch.delete_range("t", Included(b"c"), Excluded(b"d")).unwrap(), 1);
+        assert_eq!(
+            batch
+                .delete_range("t", Excluded(b"a"), Included(b"b"))
+                .unwrap(),
+            1
+        );
+        assert_eq!(
+            batch
+                .delete_range("t", Included(b"c"), Excluded(b"d"))
+                .unwrap(),
+            1
+        );
         assert_eq!(batch.delete_range("t", Unbounded, Unbounded).unwrap(), 1);
         assert!(batch.remove_value("m", b"a", b"1").unwrap());
         assert!(batch.add("m", b"a", b"3").unwrap());
-        assert_eq!(batch.remove_values("m", b"b", Excluded(b"1"), Unbounded).unwrap(), 1);
+        assert_eq!(
+            batch
+                .remove_values("m", b"b", Excluded(b"1"), Unbounded)
+                .unwrap(),
+            1
+        );
         assert!(batch.delete("m", b"c").unwrap().is_some());
     });
     let found = kinds(&changes);
-    let range = |start, end| ChangeKind::DeleteRange { range: bounds(start, end) };
-    assert_eq!(found[0], ("t", &ChangeKind::Delete { key: Bytes::from_static(b"a") }));
+    let range = |start, end| ChangeKind::DeleteRange {
+        range: bounds(start, end),
+    };
+    assert_eq!(
+        found[0],
+        (
+            "t",
+            &ChangeKind::Delete {
+                key: Bytes::from_static(b"a")
+            }
+        )
+    );
     assert_eq!(found[1], ("t", &range(Excluded(b"a"), Included(b"b"))));
     assert_eq!(found[2], ("t", &range(Included(b"c"), Excluded(b"d"))));
     assert_eq!(found[3], ("t", &range(Included(b""), Unbounded)));
@@ -100,7 +146,16 @@ fn deletions_report_their_keys_and_bounds() {
     assert_eq!(value(found[4].1), (true, "a".into(), "1".into()));
     assert_eq!(value(found[5].1), (false, "a".into(), "3".into()));
     let values = bounds(Excluded(b"1"), Unbounded);
-    assert_eq!(found[6], ("m", &ChangeKind::RemoveValues { key: "b".into(), range: values }));
+    assert_eq!(
+        found[6],
+        (
+            "m",
+            &ChangeKind::RemoveValues {
+                key: "b".into(),
+                range: values
+            }
+        )
+    );
     assert_eq!(found[7], ("m", &ChangeKind::Delete { key: "c".into() }));
     assert_eq!(found.len(), 8);
 }
@@ -113,9 +168,19 @@ fn tree_operations_report_the_tree_name() {
         assert!(batch.drop_tree("m").unwrap());
         assert!(batch.create_multi_tree("n").unwrap());
     });
-    let renamed = ChangeKind::RenameTree { new_name: "u".into() };
-    let (plain, multi) = (ChangeKind::CreateTree { multi: false }, ChangeKind::CreateTree { multi: true });
-    let expected = [("t", &renamed), ("t", &plain), ("m", &ChangeKind::DropTree), ("n", &multi)];
+    let renamed = ChangeKind::RenameTree {
+        new_name: "u".into(),
+    };
+    let (plain, multi) = (
+        ChangeKind::CreateTree { multi: false },
+        ChangeKind::CreateTree { multi: true },
+    );
+    let expected = [
+        ("t", &renamed),
+        ("t", &plain),
+        ("m", &ChangeKind::DropTree),
+        ("n", &multi),
+    ];
     assert_eq!(kinds(&changes), expected);
 }
 
@@ -123,14 +188,24 @@ fn tree_operations_report_the_tree_name() {
 fn malformed_records_are_rejected_without_a_panic() {
     let good = changes_of(create_trees, |batch| {
         batch.put("t", b"run", &[7; 20_000]).unwrap();
-        batch.delete_range("t", Bound::Unbounded, Bound::Excluded(b"c")).unwrap();
-        batch.remove_values("m", b"a", Bound::Unbounded, Bound::Included(b"1")).unwrap();
+        batch
+            .delete_range("t", Bound::Unbounded, Bound::Excluded(b"c"))
+            .unwrap();
+        batch
+            .remove_values("m", b"a", Bound::Unbounded, Bound::Included(b"1"))
+            .unwrap();
         batch.rename_tree("t", "u").unwrap();
     });
     let bytes = good.frame().payload().bytes().to_vec();
     let decode = |bytes: Vec<u8>| {
         let payload = Payload::new(bytes.into());
-        FrameChanges::decode(Frame::encode(FrameKind::Record, good.frame().log_id(), None, 0, payload))
+        FrameChanges::decode(Frame::encode(
+            FrameKind::Record,
+            good.frame().log_id(),
+            None,
+            0,
+            payload,
+        ))
     };
     // Set each byte of the header and of the operations, which are at the end, to extreme values.
     let (mut rejected, from) = (0, bytes.len() - 400);

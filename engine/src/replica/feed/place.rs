@@ -71,9 +71,13 @@ impl FeedPlace {
     /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
         if !self.at.end.accept(changes.frame()) {
-            return Err(FeedError::OtherHistory { next: self.at.end.next_index() });
+            return Err(FeedError::OtherHistory {
+                next: self.at.end.next_index(),
+            });
         }
-        let Some(header) = changes.header() else { return Ok(&[]) };
+        let Some(header) = changes.header() else {
+            return Ok(&[]);
+        };
         // The same rule as `AppliedState::is_changed_by`.
         let state = (self.at.txn_id, self.at.digest, self.timeline);
         if (header.builds_on, header.base_digest, header.timeline) != state {
@@ -127,12 +131,19 @@ impl Engine {
             let first = store.journal.first_kept().next_index();
             let (before, oldest) = store.marks.around(after, first);
             if let Some(at) = before {
-                return Ok(FeedPlace { timeline, after, at });
+                return Ok(FeedPlace {
+                    timeline,
+                    after,
+                    at,
+                });
             }
             // A concurrent purge has passed that mark. The next iteration adds a newer one.
             let Some(oldest) = oldest else { continue };
             if oldest.end.next_index() == first {
-                return Err(FeedError::NotHeld { after, oldest: oldest.txn_id });
+                return Err(FeedError::NotHeld {
+                    after,
+                    oldest: oldest.txn_id,
+                });
             }
             survey::add_earlier_mark(&store, first, oldest)?;
         }
@@ -158,7 +169,11 @@ impl Engine {
     ///
     /// # Errors
     /// [`FeedError::NotHeld`] if the frames have been purged. Also fails if the journal cannot be read.
-    pub fn committed_frames(&self, place: &FeedPlace, max_bytes: usize) -> Result<Vec<Frame>, FeedError> {
+    pub fn committed_frames(
+        &self,
+        place: &FeedPlace,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, FeedError> {
         let mut tail = self.tail(place.next());
         let (mut frames, mut bytes) = (Vec::new(), 0);
         while bytes < max_bytes {
@@ -173,9 +188,14 @@ impl Engine {
                 Err(TailError::Storage(error)) => return Err(error.into()),
                 Err(TailError::Purged { .. }) => {
                     let oldest = self.feed_oldest()?.through();
-                    return Err(FeedError::NotHeld { after: place.through(), oldest });
+                    return Err(FeedError::NotHeld {
+                        after: place.through(),
+                        oldest,
+                    });
                 }
-                Err(TailError::OtherHistory { next }) => return Err(FeedError::OtherHistory { next }),
+                Err(TailError::OtherHistory { next }) => {
+                    return Err(FeedError::OtherHistory { next });
+                }
             }
         }
         Ok(frames)

@@ -18,18 +18,34 @@ use crate::txn::Batch;
 
 /// The segment size limits the size of a record, and is the unit of purging.
 fn with_segments(segment_bytes: u64) -> EngineOptions {
-    let journal = JournalOptions { segment_bytes, ..options().journal };
-    EngineOptions { retention_bytes: 0, journal, ..options() }
+    let journal = JournalOptions {
+        segment_bytes,
+        ..options().journal
+    };
+    EngineOptions {
+        retention_bytes: 0,
+        journal,
+        ..options()
+    }
 }
 
 fn new(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Engine {
     let options = with_segments(segment_bytes);
-    Engine::create(disk.clone(), Path::new("/node"), &identity(1), DatabaseId(9), options).expect("a new directory")
+    Engine::create(
+        disk.clone(),
+        Path::new("/node"),
+        &identity(1),
+        DatabaseId(9),
+        options,
+    )
+    .expect("a new directory")
 }
 
 fn reopened(disk: &Arc<dyn Disk>, engine: Engine) -> Engine {
     drop(engine);
-    let engine = Engine::open(disk.clone(), Path::new("/node"), with_segments(1 << 20)).expect("it opens").0;
+    let engine = Engine::open(disk.clone(), Path::new("/node"), with_segments(1 << 20))
+        .expect("it opens")
+        .0;
     crate::engine::rig_test::catch_up(&engine);
     engine
 }
@@ -43,7 +59,9 @@ fn put(engine: &Engine, key: u8, length: usize) {
 }
 
 fn purge(engine: &Engine) {
-    engine.purge(engine.applied().log_id.expect("not empty")).unwrap();
+    engine
+        .purge(engine.applied().log_id.expect("not empty"))
+        .unwrap();
     engine.checkpoint().unwrap();
 }
 
@@ -57,7 +75,13 @@ fn txns(engine: &Engine, mut place: FeedPlace) -> Vec<u64> {
         }
         for frame in frames {
             let changes = FrameChanges::decode(frame).expect("a record");
-            found.extend(place.take(&changes).unwrap().iter().map(|change| change.txn.0));
+            found.extend(
+                place
+                    .take(&changes)
+                    .unwrap()
+                    .iter()
+                    .map(|change| change.txn.0),
+            );
             found.dedup();
         }
     }
@@ -73,7 +97,10 @@ fn a_reader_resumes_after_any_txn_even_across_a_restart() {
     for _ in 0..2 {
         for after in 0..=40 {
             let expected: Vec<u64> = (after + 1..=40).collect();
-            assert_eq!(txns(&engine, engine.feed_after(TxnId(after)).unwrap()), expected);
+            assert_eq!(
+                txns(&engine, engine.feed_after(TxnId(after)).unwrap()),
+                expected
+            );
         }
         assert_eq!(engine.feed_oldest().unwrap().through(), TxnId(0));
         // A position that this node has not reached yet.
@@ -103,12 +130,20 @@ fn a_purged_position_reports_the_oldest_available_txn() {
         assert!(first > LogIndex(0) && first <= LogIndex(9), "{first}");
         // Each frame in this test holds one transaction, so indexes map to txn ids.
         let rejected = engine.feed_after(TxnId(first.0 - 1)).expect_err("purged");
-        assert!(matches!(rejected, FeedError::NotHeld { oldest, .. } if oldest == TxnId(first.0)), "{rejected}");
+        assert!(
+            matches!(rejected, FeedError::NotHeld { oldest, .. } if oldest == TxnId(first.0)),
+            "{rejected}"
+        );
         let oldest = engine.feed_oldest().unwrap();
         assert_eq!(oldest.through(), TxnId(first.0));
-        assert_eq!(txns(&engine, oldest), (first.0 + 1..=20).collect::<Vec<_>>());
+        assert_eq!(
+            txns(&engine, oldest),
+            (first.0 + 1..=20).collect::<Vec<_>>()
+        );
         let rejected = engine.committed_frames(&slow, 1).expect_err("purged");
-        assert!(matches!(rejected, FeedError::NotHeld { after: TxnId(1), oldest } if oldest == TxnId(first.0)));
+        assert!(
+            matches!(rejected, FeedError::NotHeld { after: TxnId(1), oldest } if oldest == TxnId(first.0))
+        );
         engine = reopened(&disk, engine);
     }
     drop(pin);
@@ -131,7 +166,10 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
     let frame = frame_of(&engine, &void);
     append(&engine, vec![frame.clone()]);
     engine.drop_staged();
-    assert_eq!(engine.apply(&frame).expect("applies"), crate::store::Applied::Void);
+    assert_eq!(
+        engine.apply(&frame).expect("applies"),
+        crate::store::Applied::Void
+    );
     put(&engine, 2, 100);
     put(&engine, 3, 100);
     for _ in 0..2 {
@@ -144,7 +182,13 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
     let mut place = engine.feed_after(TxnId(0)).unwrap();
     let frames = engine.committed_frames(&place, 1 << 20).expect("readable");
     let skipped = FrameChanges::decode(frames[1].clone()).expect("a record");
-    assert!(matches!(place.take(&skipped), Err(FeedError::OtherHistory { next: LogIndex(0) })), "a frame was skipped");
+    assert!(
+        matches!(
+            place.take(&skipped),
+            Err(FeedError::OtherHistory { next: LogIndex(0) })
+        ),
+        "a frame was skipped"
+    );
 }
 
 type FeedModel = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -152,11 +196,15 @@ type FeedModel = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Applies a change to the model of the tree `t`.
 fn replay(model: &mut FeedModel, kind: &ChangeKind) {
     match kind {
-        ChangeKind::Put { key, value } => drop(model.insert(key.to_vec(), value.to_bytes().to_vec())),
+        ChangeKind::Put { key, value } => {
+            drop(model.insert(key.to_vec(), value.to_bytes().to_vec()))
+        }
         ChangeKind::Delete { key } => assert!(model.remove(&key[..]).is_some(), "the key existed"),
         ChangeKind::DeleteRange { range } => {
-            let bounds: (Bound<&[u8]>, Bound<&[u8]>) =
-                (range.start.as_ref().map(|key| &key[..]), range.end.as_ref().map(|key| &key[..]));
+            let bounds: (Bound<&[u8]>, Bound<&[u8]>) = (
+                range.start.as_ref().map(|key| &key[..]),
+                range.end.as_ref().map(|key| &key[..]),
+            );
             model.retain(|key, _| !RangeBounds::<[u8]>::contains(&bounds, &key[..]));
         }
         ChangeKind::CreateTree { .. } | ChangeKind::DropTree => model.clear(),
@@ -173,7 +221,11 @@ fn write(engine: &Engine, random: &mut StdRng) {
         for _ in 0..random.random_range(1..6) {
             let key = format!("k{}", random.random_range(0..60)).into_bytes();
             match random.random_range(0..12) {
-                0 => assert!(batch.delete_range("t", Bound::Included(&key), Bound::Unbounded).is_ok()),
+                0 => assert!(
+                    batch
+                        .delete_range("t", Bound::Included(&key), Bound::Unbounded)
+                        .is_ok()
+                ),
                 1..4 => assert!(batch.delete("t", &key).is_ok()),
                 4 if random.random_ratio(1, 10) => {
                     batch.drop_tree("t").unwrap();
@@ -181,13 +233,17 @@ fn write(engine: &Engine, random: &mut StdRng) {
                 }
                 _ => {
                     let length = [0, 30, 900, 9_000, 30_000][random.random_range(0..5)];
-                    batch.put("t", &key, &vec![random.random(); length]).unwrap();
+                    batch
+                        .put("t", &key, &vec![random.random(); length])
+                        .unwrap();
                 }
             }
         }
         batch.commit_txn();
     }
-    let Some(staged) = batch.seal(1).unwrap() else { return };
+    let Some(staged) = batch.seal(1).unwrap() else {
+        return;
+    };
     let frame = frame_of(engine, &staged);
     append(engine, vec![frame.clone()]);
     engine.apply(&frame).expect("applies");
@@ -196,7 +252,9 @@ fn write(engine: &Engine, random: &mut StdRng) {
 /// Reads up to `most` new frames. Only the txn id and the model carry over to the next call.
 fn resume_reading(engine: &Engine, through: &mut TxnId, model: &mut FeedModel, most: usize) {
     let mut place = engine.feed_after(*through).expect("the pin holds it");
-    let frames = engine.committed_frames(&place, usize::MAX).expect("readable");
+    let frames = engine
+        .committed_frames(&place, usize::MAX)
+        .expect("readable");
     let mut taken = 0;
     for frame in frames {
         let changes = FrameChanges::decode(frame).expect("a record");
@@ -216,14 +274,18 @@ fn resume_reading(engine: &Engine, through: &mut TxnId, model: &mut FeedModel, m
 fn a_reader_interrupted_at_random_agrees_with_a_scan() {
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);
-        println!("seed {seed}; run it again: cargo test -p calamus-engine --lib a_reader_interrupted");
+        println!(
+            "seed {seed}; run it again: cargo test -p calamus-engine --lib a_reader_interrupted"
+        );
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
         let mut engine = new(&disk, 1 << 20);
         let (mut through, mut model) = (TxnId(0), FeedModel::new());
         for _ in 0..120 {
             match random.random_range(0..10) {
                 0..6 => write(&engine, &mut random),
-                6..8 => resume_reading(&engine, &mut through, &mut model, random.random_range(1..8)),
+                6..8 => {
+                    resume_reading(&engine, &mut through, &mut model, random.random_range(1..8))
+                }
                 8 => {
                     // Pin the frames that the reader has not seen.
                     let next = engine.feed_after(through).unwrap().next();
@@ -239,7 +301,13 @@ fn a_reader_interrupted_at_random_agrees_with_a_scan() {
         }
         resume_reading(&engine, &mut through, &mut model, usize::MAX);
         assert_eq!(through, engine.applied().txn_id, "seed {seed}");
-        assert!(model == contents(&engine, "t"), "seed {seed}: the model differs from the tree");
-        assert!(engine.applied().txn_id > TxnId(50), "seed {seed}: too few transactions to show anything");
+        assert!(
+            model == contents(&engine, "t"),
+            "seed {seed}: the model differs from the tree"
+        );
+        assert!(
+            engine.applied().txn_id > TxnId(50),
+            "seed {seed}: too few transactions to show anything"
+        );
     }
 }

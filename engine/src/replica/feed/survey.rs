@@ -24,8 +24,16 @@ const READ_BYTES: usize = 4 << 20;
 
 /// Adds a mark one step before the `oldest` mark, in a journal that starts at `first`. Does nothing if a concurrent
 /// purge removes those frames.
-pub(super) fn add_earlier_mark(store: &Store, first: LogIndex, oldest: Mark) -> Result<(), StorageError> {
-    let from = LogIndex(first.0.max(oldest.end.next_index().0.saturating_sub(STEP_FRAMES)));
+pub(super) fn add_earlier_mark(
+    store: &Store,
+    first: LogIndex,
+    oldest: Mark,
+) -> Result<(), StorageError> {
+    let from = LogIndex(
+        first
+            .0
+            .max(oldest.end.next_index().0.saturating_sub(STEP_FRAMES)),
+    );
     let end = store.journal.end_before(from);
     let headers = match read_headers(store, from, oldest.end.next_index()) {
         Ok(headers) => headers,
@@ -40,11 +48,19 @@ pub(super) fn add_earlier_mark(store: &Store, first: LogIndex, oldest: Mark) -> 
             (txn_id, digest) = (header.builds_on, header.base_digest);
         }
     }
-    store.marks.add(Mark { end, txn_id, digest });
+    store.marks.add(Mark {
+        end,
+        txn_id,
+        digest,
+    });
     Ok(())
 }
 
-fn read_headers(store: &Store, from: LogIndex, until: LogIndex) -> Result<Vec<RecordHeader>, StorageError> {
+fn read_headers(
+    store: &Store,
+    from: LogIndex,
+    until: LogIndex,
+) -> Result<Vec<RecordHeader>, StorageError> {
     let mut headers = Vec::new();
     let mut next = from;
     while next < until {

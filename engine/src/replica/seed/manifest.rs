@@ -50,11 +50,15 @@ impl SeedManifest {
     /// Decodes a manifest and verifies its checksum.
     pub fn decode(bytes: &[u8]) -> Result<Self, SeedError> {
         let bad = |what: &str| SeedError::Stream(format!("bad manifest: {what}"));
-        let Some((body, sum)) = bytes.split_last_chunk::<8>() else { return Err(bad("it is truncated")) };
+        let Some((body, sum)) = bytes.split_last_chunk::<8>() else {
+            return Err(bad("it is truncated"));
+        };
         if xxh3_64(body) != u64::from_le_bytes(*sum) {
             return Err(bad("it does not match its checksum"));
         }
-        let Some((fixed, state)) = body.split_first_chunk::<FIXED_BYTES>() else { return Err(bad("too short")) };
+        let Some((fixed, state)) = body.split_first_chunk::<FIXED_BYTES>() else {
+            return Err(bad("too short"));
+        };
         if &fixed[..8] != MAGIC {
             return Err(bad("wrong magic or unknown version"));
         }

@@ -134,9 +134,14 @@ impl StateTracker {
     /// Advances over `frame`. Returns its record, if it has one that is not void.
     pub(crate) fn accept(&mut self, frame: &Frame) -> Result<Option<Record>, String> {
         if !self.state.log_end().accept(frame) {
-            return Err(format!("frame {} does not follow {:?}", frame.log_id(), self.state.log_id));
+            return Err(format!(
+                "frame {} does not follow {:?}",
+                frame.log_id(),
+                self.state.log_id
+            ));
         }
-        advance(&mut self.state, self.timeline, frame).map_err(|error| format!("frame {}: {error}", frame.log_id()))
+        advance(&mut self.state, self.timeline, frame)
+            .map_err(|error| format!("frame {}: {error}", frame.log_id()))
     }
 }
 
@@ -151,7 +156,9 @@ pub enum SeedError {
     #[error("bad seed stream: {0}")]
     Stream(String),
     /// The stream belongs to another database.
-    #[error("the seed belongs to database {found}, but this node has {expected}; seed it from its own cluster")]
+    #[error(
+        "the seed belongs to database {found}, but this node has {expected}; seed it from its own cluster"
+    )]
     OtherDatabase {
         /// This node's database id.
         expected: String,
@@ -159,7 +166,9 @@ pub enum SeedError {
         found: String,
     },
     /// The receiver was too slow, and the source released its pin on the journal.
-    #[error("the unsent journal grew beyond {hold_bytes} bytes because the receiver was too slow; start again")]
+    #[error(
+        "the unsent journal grew beyond {hold_bytes} bytes because the receiver was too slow; start again"
+    )]
     TooSlow {
         /// The size limit of the pin.
         hold_bytes: u64,

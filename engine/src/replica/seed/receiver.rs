@@ -18,7 +18,10 @@ use crate::engine::{Core, Engine, Paths, open_store};
 use crate::journal::Frame;
 use crate::journal::{Journal, JournalOptions, LogEnd, completion};
 use crate::store::meta::NodeMeta;
-use crate::store::{AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file, verified_checksum};
+use crate::store::{
+    AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file,
+    verified_checksum,
+};
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Free space is checked again after this many bytes of frames. The smallest segment holds them.
@@ -145,7 +148,14 @@ impl SeedReceiver {
         self.progress.step();
         self.phase = match (std::mem::replace(&mut self.phase, SeedPhase::Broken), chunk) {
             (SeedPhase::Start, SeedChunk::Manifest(bytes)) => SeedPhase::Pages(self.start(&bytes)?),
-            (SeedPhase::Pages(mut seed), SeedChunk::Pages { first, bytes, target }) => {
+            (
+                SeedPhase::Pages(mut seed),
+                SeedChunk::Pages {
+                    first,
+                    bytes,
+                    target,
+                },
+            ) => {
                 seed.pages.check(first, &bytes).map_err(SeedError::Stream)?;
                 self.bytes += bytes.len() as u64;
                 seed.pages.take(first, bytes)?;
@@ -153,26 +163,49 @@ impl SeedReceiver {
                 seed.target = seed.target.max(target);
                 SeedPhase::Pages(seed)
             }
-            (SeedPhase::Pages(mut seed), SeedChunk::PagesDone { target, pages_sent, .. }) => {
+            (
+                SeedPhase::Pages(mut seed),
+                SeedChunk::PagesDone {
+                    target, pages_sent, ..
+                },
+            ) => {
                 if pages_sent != self.pages {
                     let what = format!("{pages_sent} pages were sent and {} arrived", self.pages);
                     return Err(SeedError::Stream(what));
                 }
                 seed.pages.end()?;
                 let SyncSink(data) = seed.pages.sink();
-                if !self.core.options.fail_points.is_set("seed.no_sync_before_switch") {
+                if !self
+                    .core
+                    .options
+                    .fail_points
+                    .is_set("seed.no_sync_before_switch")
+                {
                     data.sync_data()?;
                 }
                 seed.pages = NewPages::complete(SyncSink(data.clone()), seed.page_count);
                 seed.target = seed.target.max(target);
                 SeedPhase::Frames(seed)
             }
-            (SeedPhase::Pages(seed), SeedChunk::Frames(frames)) => SeedPhase::Pages(self.append(seed, frames)?),
-            (SeedPhase::Frames(seed), SeedChunk::Frames(frames)) => SeedPhase::Frames(self.append(seed, frames)?),
+            (SeedPhase::Pages(seed), SeedChunk::Frames(frames)) => {
+                SeedPhase::Pages(self.append(seed, frames)?)
+            }
+            (SeedPhase::Frames(seed), SeedChunk::Frames(frames)) => {
+                SeedPhase::Frames(self.append(seed, frames)?)
+            }
             (SeedPhase::Frames(seed), SeedChunk::Done { last, chain }) => {
                 let journal = &seed.journal;
-                if last < seed.target || end_of(journal) != (LogEnd { previous: last, chain }) {
-                    let what = format!("it ends at {last:?}, but its frames end at {:?}", journal.last());
+                if last < seed.target
+                    || end_of(journal)
+                        != (LogEnd {
+                            previous: last,
+                            chain,
+                        })
+                {
+                    let what = format!(
+                        "it ends at {last:?}, but its frames end at {:?}",
+                        journal.last()
+                    );
                     return Err(SeedError::Stream(what));
                 }
                 SeedPhase::Complete(seed)
@@ -210,7 +243,10 @@ impl SeedReceiver {
             // An empty chunk is a keep-alive and needs no sync.
             return Ok(seed);
         }
-        let bytes = frames.iter().map(|frame| frame.frame_bytes() as u64).sum::<u64>();
+        let bytes = frames
+            .iter()
+            .map(|frame| frame.frame_bytes() as u64)
+            .sum::<u64>();
         self.bytes += bytes;
         self.until_space_check = self.until_space_check.saturating_sub(bytes);
         if self.until_space_check == 0 {
@@ -222,7 +258,11 @@ impl SeedReceiver {
     }
 
     fn start(&mut self, manifest: &Bytes) -> Result<PartialSeed, SeedError> {
-        let SeedManifest { database_id, page_count, checkpoint } = SeedManifest::decode(manifest)?;
+        let SeedManifest {
+            database_id,
+            page_count,
+            checkpoint,
+        } = SeedManifest::decode(manifest)?;
         if database_id != self.core.database_id {
             let (expected, found) = (self.core.database_id.to_string(), database_id.to_string());
             return Err(SeedError::OtherDatabase { expected, found });
@@ -232,10 +272,21 @@ impl SeedReceiver {
         let data = disk.open(&Paths::data(&self.home), OpenMode::CreateNew)?;
         data.set_len(u64::from(page_count) * PAGE_BYTES as u64)?;
         let options = self.journal_options();
-        let journal = Journal::create(disk.clone(), &Paths::journal(&self.home), checkpoint.log_end(), options)?;
+        let journal = Journal::create(
+            disk.clone(),
+            &Paths::journal(&self.home),
+            checkpoint.log_end(),
+            options,
+        )?;
         journal.limit_room(self.core.sizes().segment_bytes);
         let pages = NewPages::new(SyncSink(data), page_count);
-        Ok(PartialSeed { pages, journal, checkpoint, page_count, target: None })
+        Ok(PartialSeed {
+            pages,
+            journal,
+            checkpoint,
+            page_count,
+            target: None,
+        })
     }
 
     /// Fails if the seed would take space that this node's accepted writes need. The total size of the frames is
@@ -247,7 +298,9 @@ impl SeedReceiver {
         let wanted = page_bytes + self.core.seed_journal_bytes(&store) + space.needed_bytes;
         match space.free_bytes {
             Some(free) if free < wanted => {
-                let what = format!("the seed may need {wanted} bytes, but only {free} are free: free some disk space");
+                let what = format!(
+                    "the seed may need {wanted} bytes, but only {free} are free: free some disk space"
+                );
                 let error = std::io::Error::new(std::io::ErrorKind::StorageFull, what);
                 Err(StorageError::io(&self.home, 0, "seed", &error).into())
             }
@@ -257,7 +310,10 @@ impl SeedReceiver {
 
     fn journal_options(&self) -> JournalOptions {
         let segment_bytes = self.core.meta.lock().value.segment_bytes;
-        JournalOptions { segment_bytes, ..self.core.options.journal }
+        JournalOptions {
+            segment_bytes,
+            ..self.core.options.journal
+        }
     }
 
     /// Verifies the new generation and switches to it. Returns the node's new applied state.
@@ -268,40 +324,94 @@ impl SeedReceiver {
     /// Opens the new generation, replays its frames and verifies every page. The time this takes grows with the
     /// database. The node's state is untouched.
     pub fn verify(mut self) -> Result<VerifiedSeed, SeedError> {
-        let SeedPhase::Complete(seed) = std::mem::replace(&mut self.phase, SeedPhase::Broken) else {
+        let SeedPhase::Complete(seed) = std::mem::replace(&mut self.phase, SeedPhase::Broken)
+        else {
             return Err(SeedError::Stream("it ended early".into()));
         };
-        let PartialSeed { journal, checkpoint, page_count, .. } = seed;
+        let PartialSeed {
+            journal,
+            checkpoint,
+            page_count,
+            ..
+        } = seed;
         let end = end_of(&journal);
         journal.close();
         drop(journal);
-        let Core { disk, directory, options, counters, lock, .. } = &*self.core;
+        let Core {
+            disk,
+            directory,
+            options,
+            counters,
+            lock,
+            ..
+        } = &*self.core;
         disk.sync_dir(&self.home)?;
         disk.sync_dir(directory)?;
 
         let target = self.state_at(&checkpoint, end)?;
         let meta = self.meta_with(&checkpoint, &target, self.core.meta.lock().value.clone());
-        let opened = open_store(disk, directory, &meta, options, counters.clone(), lock.clone())?;
+        let opened = open_store(
+            disk,
+            directory,
+            &meta,
+            options,
+            counters.clone(),
+            lock.clone(),
+        )?;
         verify(&*self.core.disk, &self.home, &opened.store, &self.progress)?;
-        Ok(VerifiedSeed { store: opened.store, checkpoint, target, page_count, receiver: self })
+        Ok(VerifiedSeed {
+            store: opened.store,
+            checkpoint,
+            target,
+            page_count,
+            receiver: self,
+        })
     }
 
     /// The contents of `node.meta` after the switch.
-    fn meta_with(&self, checkpoint: &AppliedState, target: &AppliedState, current: NodeMeta) -> NodeMeta {
+    fn meta_with(
+        &self,
+        checkpoint: &AppliedState,
+        target: &AppliedState,
+        current: NodeMeta,
+    ) -> NodeMeta {
         let (checkpoint, target) = (checkpoint.clone(), target.clone());
-        NodeMeta { generation: self.generation, checkpoint, target, purged: None, ..current }
+        NodeMeta {
+            generation: self.generation,
+            checkpoint,
+            target,
+            purged: None,
+            ..current
+        }
     }
 
     /// Computes the state after the frames from `checkpoint` to `end`.
     fn state_at(&self, checkpoint: &AppliedState, end: LogEnd) -> Result<AppliedState, SeedError> {
-        let (journal, _) = Journal::open(self.core.disk.clone(), &Paths::journal(&self.home), self.journal_options())?;
+        let (journal, _) = Journal::open(
+            self.core.disk.clone(),
+            &Paths::journal(&self.home),
+            self.journal_options(),
+        )?;
         let path = Paths::data(&self.home);
-        let data = DataFile::open(&*self.core.disk, &path, OpenMode::Read, self.core.options.map_bytes)?;
-        let mut tracker = StateTracker { state: checkpoint.clone(), timeline: timeline_of(&data)? };
-        for_each_frame(&journal, tracker.next_index().0, end.next_index().0, |frame| {
-            self.progress.step();
-            tracker.accept(frame).map(drop).map_err(SeedError::Stream)
-        })?;
+        let data = DataFile::open(
+            &*self.core.disk,
+            &path,
+            OpenMode::Read,
+            self.core.options.map_bytes,
+        )?;
+        let mut tracker = StateTracker {
+            state: checkpoint.clone(),
+            timeline: timeline_of(&data)?,
+        };
+        for_each_frame(
+            &journal,
+            tracker.next_index().0,
+            end.next_index().0,
+            |frame| {
+                self.progress.step();
+                tracker.accept(frame).map(drop).map_err(SeedError::Stream)
+            },
+        )?;
         journal.close();
         Ok(tracker.state)
     }
@@ -325,7 +435,10 @@ impl SeedReceiver {
         let applied = store.readers.newest().applied.clone();
         let old_applied = old.readers.newest().applied.log_id;
         if applied.log_id < old_applied {
-            let what = format!("it ends at {:?}, and this node has applied {old_applied:?}", applied.log_id);
+            let what = format!(
+                "it ends at {:?}, and this node has applied {old_applied:?}",
+                applied.log_id
+            );
             return Err(SeedError::Stream(what));
         }
         let same_history = match applied.log_id {
@@ -333,13 +446,22 @@ impl SeedReceiver {
             None => old.journal.first_kept().previous.is_none(),
         };
         if same_history {
-            let (next, end) = (applied.log_end().next_index(), end_of(&old.journal).next_index());
-            for_each_frame(&old.journal, next.0, end.0, |frame| append_checked(&store.journal, vec![frame.clone()]))?;
+            let (next, end) = (
+                applied.log_end().next_index(),
+                end_of(&old.journal).next_index(),
+            );
+            for_each_frame(&old.journal, next.0, end.0, |frame| {
+                append_checked(&store.journal, vec![frame.clone()])
+            })?;
         }
         // Even if the update fails, `node.meta` may refer to the new generation, so it must be kept.
         self.finished = true;
-        let update =
-            || self.core.meta.lock().update(|value| *value = self.meta_with(checkpoint, target, value.clone()));
+        let update = || {
+            self.core
+                .meta
+                .lock()
+                .update(|value| *value = self.meta_with(checkpoint, target, value.clone()))
+        };
         let switched = self.core.reserve.retry(update);
         if let Err(error) = switched {
             stop(&self.core, &old, &error);
@@ -375,7 +497,13 @@ impl VerifiedSeed {
     /// Makes the generation current with one slot write. Returns the node's new applied state.
     pub fn switch(self) -> Result<AppliedState, SeedError> {
         // Locals are dropped in reverse order, so the store is dropped before the receiver.
-        let Self { mut receiver, checkpoint, target, store, .. } = self;
+        let Self {
+            mut receiver,
+            checkpoint,
+            target,
+            store,
+            ..
+        } = self;
         receiver.switch(store, &checkpoint, &target)
     }
 
@@ -384,16 +512,31 @@ impl VerifiedSeed {
     /// # Errors
     /// If the disk fails. The received data is then discarded.
     pub fn reopen(self) -> Result<SeedReceiver, SeedError> {
-        let Self { mut receiver, checkpoint, target, page_count, store } = self;
+        let Self {
+            mut receiver,
+            checkpoint,
+            target,
+            page_count,
+            store,
+        } = self;
         store.journal.close();
         drop(store);
         let disk = &receiver.core.disk;
         let data = disk.open(&Paths::data(&receiver.home), OpenMode::Write)?;
-        let (journal, _) = Journal::open(disk.clone(), &Paths::journal(&receiver.home), receiver.journal_options())?;
+        let (journal, _) = Journal::open(
+            disk.clone(),
+            &Paths::journal(&receiver.home),
+            receiver.journal_options(),
+        )?;
         journal.limit_room(receiver.core.sizes().segment_bytes);
         let pages = NewPages::complete(SyncSink(data), page_count);
-        receiver.phase =
-            SeedPhase::Complete(PartialSeed { pages, journal, checkpoint, page_count, target: target.log_id });
+        receiver.phase = SeedPhase::Complete(PartialSeed {
+            pages,
+            journal,
+            checkpoint,
+            page_count,
+            target: target.log_id,
+        });
         Ok(receiver)
     }
 }
@@ -417,14 +560,21 @@ fn stop(core: &Core, old: &Store, error: &StorageError) {
     core.failed.lock().get_or_insert_with(|| error.clone());
     let (done, wait) = completion();
     let why = error.clone();
-    if old.journal.run_in_order(Box::new(move || Err(why)), done).is_ok() {
+    if old
+        .journal
+        .run_in_order(Box::new(move || Err(why)), done)
+        .is_ok()
+    {
         // Wait until the journal has stopped. The result is always an error.
         let _ = wait();
     }
 }
 
 fn end_of(journal: &Journal) -> LogEnd {
-    LogEnd { previous: journal.last(), chain: journal.last_chain() }
+    LogEnd {
+        previous: journal.last(),
+        chain: journal.last_chain(),
+    }
 }
 
 /// Checks that `frames` continue the journal, appends them, and waits until they are durable.
@@ -440,14 +590,21 @@ pub(crate) fn append_checked(journal: &Journal, frames: Vec<Frame>) -> Result<()
 }
 
 /// Checks every page of the store against its checksum, and all of them against the digest.
-fn verify(disk: &dyn Disk, home: &Path, store: &Store, progress: &SeedProgress) -> Result<(), SeedError> {
+fn verify(
+    disk: &dyn Disk,
+    home: &Path,
+    store: &Store,
+    progress: &SeedProgress,
+) -> Result<(), SeedError> {
     let view = store.readers.newest();
     let snapshot = view.applied.txn_id;
-    let checksum_of = |number: PageNumber, page: &Page| match store.versions.newest_at(number, snapshot) {
-        Some(image) => Ok(image.checksum()),
-        // The page is intact, so its checksum becomes the expected value for later reads.
-        None => verified_checksum(number, page).map(|sum| store.data.checksums().get_or_adopt(number, sum)),
-    };
+    let checksum_of =
+        |number: PageNumber, page: &Page| match store.versions.newest_at(number, snapshot) {
+            Some(image) => Ok(image.checksum()),
+            // The page is intact, so its checksum becomes the expected value for later reads.
+            None => verified_checksum(number, page)
+                .map(|sum| store.data.checksums().get_or_adopt(number, sum)),
+        };
     let mut report = |_| {
         progress.step();
         ControlFlow::Continue(())
@@ -455,7 +612,12 @@ fn verify(disk: &dyn Disk, home: &Path, store: &Store, progress: &SeedProgress) 
     // Read through a new handle, not one that wrote the file.
     let file = disk.open(&Paths::data(home), OpenMode::Read)?;
     let expected = view.applied.digest;
-    match digest_of_file(&*file, view.superblock.page_count, &checksum_of, &mut report) {
+    match digest_of_file(
+        &*file,
+        view.superblock.page_count,
+        &checksum_of,
+        &mut report,
+    ) {
         Ok(found) if found == expected => Ok(()),
         Ok(found) => Err(SeedError::Digest { expected, found }),
         Err(DigestError::Storage(error)) => Err(error.into()),

@@ -69,9 +69,21 @@ impl SeedResume {
     /// The position right after the manifest.
     #[must_use]
     pub fn from_manifest(manifest: &SeedManifest) -> Self {
-        let SeedManifest { page_count, checkpoint, .. } = manifest.clone();
+        let SeedManifest {
+            page_count,
+            checkpoint,
+            ..
+        } = manifest.clone();
         let (last, chain) = (checkpoint.log_id, checkpoint.chain);
-        Self { checkpoint, page_count, next_page: PageNumber(0), pages_sent: 0, target: None, last, chain }
+        Self {
+            checkpoint,
+            page_count,
+            next_page: PageNumber(0),
+            pages_sent: 0,
+            target: None,
+            last,
+            chain,
+        }
     }
 }
 
@@ -87,38 +99,70 @@ impl Engine {
         let (pin, checkpoint) = Pin::after_checkpoint(&self.core, &store, "seeding", hold_bytes);
         // The file may have grown since the checkpoint. If it has shrunk, the frames restore any page that is needed.
         let bytes = store.data.bytes()?;
-        let page_count = u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
-        Ok(SeedSource::new(self.core.clone(), store, pin, hold_bytes, checkpoint, page_count))
+        let page_count =
+            u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
+        Ok(SeedSource::new(
+            self.core.clone(),
+            store,
+            pin,
+            hold_bytes,
+            checkpoint,
+            page_count,
+        ))
     }
 
     /// Resumes an interrupted stream. The manifest is not sent again.
     ///
     /// # Errors
     /// [`SeedError::CannotResume`] if this node lacks data that the stream needs. Also fails if the disk does.
-    pub fn resume_seed_source(&self, from: SeedResume, hold_bytes: u64) -> Result<SeedSource, SeedError> {
+    pub fn resume_seed_source(
+        &self,
+        from: SeedResume,
+        hold_bytes: u64,
+    ) -> Result<SeedSource, SeedError> {
         let _awaited = self.core.bell.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
-        let SeedResume { checkpoint, page_count, next_page, pages_sent, target, last, chain } = from;
+        let SeedResume {
+            checkpoint,
+            page_count,
+            next_page,
+            pages_sent,
+            target,
+            last,
+            chain,
+        } = from;
         let cannot = |what: String| Err(SeedError::CannotResume(what));
         let known = store.journal.last();
         if page_count < next_page.0 || last < checkpoint.log_id {
             return cannot("the resume position contradicts itself".into());
         }
         if last.map(|last| last.index) > known.map(|known| known.index) {
-            return cannot(format!("it stopped at {}, but this node's journal ends at {}", shown(last), shown(known)));
+            return cannot(format!(
+                "it stopped at {}, but this node's journal ends at {}",
+                shown(last),
+                shown(known)
+            ));
         }
-        let sent = LogEnd { previous: last, chain };
+        let sent = LogEnd {
+            previous: last,
+            chain,
+        };
         let next_frame = sent.next_index();
         let pin = match Pin::at(&self.core, &store, "seeding", next_frame, hold_bytes) {
             Ok(pin) => pin,
             Err(PinError::Purged { oldest, .. }) => {
-                return cannot(format!("it needs frame {next_frame}, but the journal begins with frame {oldest}"));
+                return cannot(format!(
+                    "it needs frame {next_frame}, but the journal begins with frame {oldest}"
+                ));
             }
             Err(error) => return cannot(error.to_string()),
         };
         if !journal_contains(&store, sent) {
-            return cannot(format!("the journal does not have the frame {} at which it stopped", shown(last)));
+            return cannot(format!(
+                "the journal does not have the frame {} at which it stopped",
+                shown(last)
+            ));
         }
         let finished = self.core.meta.lock().value.checkpoint.log_id;
         if next_page.0 < page_count && finished < checkpoint.log_id {
@@ -129,20 +173,39 @@ impl Engine {
         }
         let stable = durable_and_applied(&store).previous;
         // If the target is purged here, the chain value of a later frame has already proved the common history.
-        let diverged =
-            target.and_then(|log_id| store.journal.log_id(log_id.index)).is_some_and(|here| Some(here) != target);
+        let diverged = target
+            .and_then(|log_id| store.journal.log_id(log_id.index))
+            .is_some_and(|here| Some(here) != target);
         if diverged || stable < target.max(last) {
             let (here, there) = (shown(stable), shown(target.max(last)));
-            return cannot(format!("it reached {there}, but this node has applied {here}"));
+            return cannot(format!(
+                "it reached {there}, but this node has applied {here}"
+            ));
         }
-        let begun = SeedSource::new(self.core.clone(), store, pin, hold_bytes, checkpoint, page_count);
+        let begun = SeedSource::new(
+            self.core.clone(),
+            store,
+            pin,
+            hold_bytes,
+            checkpoint,
+            page_count,
+        );
         let phase = SourcePhase::Pages { next: next_page.0 };
-        Ok(SeedSource { phase, pages_sent, next_frame, at_least: target.max(last), ..begun })
+        Ok(SeedSource {
+            phase,
+            pages_sent,
+            next_frame,
+            at_least: target.max(last),
+            ..begun
+        })
     }
 }
 
 fn shown(log_id: Option<LogId>) -> String {
-    log_id.map_or_else(|| "the start of the log".to_owned(), |log_id| log_id.to_string())
+    log_id.map_or_else(
+        || "the start of the log".to_owned(),
+        |log_id| log_id.to_string(),
+    )
 }
 
 /// Whether `position` is the start of the journal, or the position after one of its frames.
@@ -150,7 +213,8 @@ fn journal_contains(store: &Store, position: LogEnd) -> bool {
     let (journal, start) = (&store.journal, store.journal.first_kept());
     match position.previous {
         Some(last) if start.previous != Some(last) => {
-            journal.log_id(last.index) == Some(last) && journal.chain(last.index) == Some(position.chain)
+            journal.log_id(last.index) == Some(last)
+                && journal.chain(last.index) == Some(position.chain)
         }
         _ => start == position,
     }
@@ -161,8 +225,14 @@ fn durable_and_applied(store: &Store) -> LogEnd {
     let applied = store.head.lock().view.applied.log_end();
     match store.journal.durable() {
         Some(durable) if Some(durable.index) < applied.previous.map(|log_id| log_id.index) => {
-            let chain = store.journal.chain(durable.index).expect("the last durable frame is indexed");
-            LogEnd { previous: Some(durable), chain }
+            let chain = store
+                .journal
+                .chain(durable.index)
+                .expect("the last durable frame is indexed");
+            LogEnd {
+                previous: Some(durable),
+                chain,
+            }
         }
         _ => applied,
     }
@@ -229,7 +299,11 @@ impl SeedSource {
     /// [`Self::until_applied`].
     #[must_use]
     pub fn frames_beside(self) -> Self {
-        Self { interleave: true, until_applied: true, ..self }
+        Self {
+            interleave: true,
+            until_applied: true,
+            ..self
+        }
     }
 
     /// Returns the next chunk, of at most about `max_bytes`, or `None` at the end.
@@ -264,7 +338,10 @@ impl SeedSource {
                 }
                 SourcePhase::Frames { end } => {
                     if !self.read_frames(end, max_bytes)? {
-                        self.ready.push_back(SeedChunk::Done { last: end.previous, chain: end.chain });
+                        self.ready.push_back(SeedChunk::Done {
+                            last: end.previous,
+                            chain: end.chain,
+                        });
                         self.phase = SourcePhase::Finished;
                     }
                 }
@@ -276,7 +353,9 @@ impl SeedSource {
     fn check_pin(&self) -> Result<(), SeedError> {
         let needs_journal = !matches!(self.phase, SourcePhase::Finished);
         if needs_journal && self.pin.check().is_err() {
-            return Err(SeedError::TooSlow { hold_bytes: self.hold_bytes });
+            return Err(SeedError::TooSlow {
+                hold_bytes: self.hold_bytes,
+            });
         }
         Ok(())
     }
@@ -287,7 +366,9 @@ impl SeedSource {
         }
         if self.store.data.bytes()? <= offset_of(PageNumber(next)) {
             // The file has shrunk, or is shorter than the previous source's. All remaining pages are free.
-            self.phase = SourcePhase::Pages { next: self.page_count };
+            self.phase = SourcePhase::Pages {
+                next: self.page_count,
+            };
             return Ok(());
         }
         let wanted = u32::try_from((max_bytes / PAGE_BYTES).max(1)).unwrap_or(u32::MAX);
@@ -303,10 +384,15 @@ impl SeedSource {
             match (filled, run_start) {
                 (true, None) => run_start = Some(index),
                 (false, Some(start)) => {
-                    let first = PageNumber(next + u32::try_from(start).expect("a page of this chunk"));
+                    let first =
+                        PageNumber(next + u32::try_from(start).expect("a page of this chunk"));
                     self.pages_sent += (index - start) as u64;
                     let bytes = buffer.slice(start * PAGE_BYTES..index * PAGE_BYTES);
-                    self.ready.push_back(SeedChunk::Pages { first, bytes, target });
+                    self.ready.push_back(SeedChunk::Pages {
+                        first,
+                        bytes,
+                        target,
+                    });
                     run_start = None;
                 }
                 _ => {}
@@ -335,7 +421,10 @@ impl SeedSource {
         let mut end = target.log_end();
         if self.until_applied || self.at_least > end.previous {
             let stable = durable_and_applied(&self.store);
-            assert!(stable.previous >= end.previous.max(self.at_least), "target <= min(applied, durable here)");
+            assert!(
+                stable.previous >= end.previous.max(self.at_least),
+                "target <= min(applied, durable here)"
+            );
             end = stable;
         }
         self.ready.push_back(SeedChunk::PagesDone {
@@ -356,7 +445,10 @@ impl SeedSource {
         let read = self.store.read_frames(next, until, max_bytes);
         // The journal may have been purged since the pin was checked.
         let frames = read.or_else(|error| self.check_pin().and(Err(error.into())))?;
-        assert!(!frames.is_empty(), "the journal is pinned from frame {next} on");
+        assert!(
+            !frames.is_empty(),
+            "the journal is pinned from frame {next} on"
+        );
         self.next_frame = LogIndex(next.0 + frames.len() as u64);
         // These frames are already read. A lost pin is detected before the next read.
         let _ = self.pin.advance(self.next_frame);

@@ -7,7 +7,9 @@ use calamus_disk::ids::PageNumber;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Allocator, BitmapPages, MAX_RUN_PAGES, PAGES_PER_GROUP, bitmap_page_of, is_bitmap_page};
+use super::{
+    Allocator, BitmapPages, MAX_RUN_PAGES, PAGES_PER_GROUP, bitmap_page_of, is_bitmap_page,
+};
 use crate::tree::btree::{PageRef, PageSource, ReadError};
 use crate::tree::page::{PAGE_HEADER_BYTES, Page, PageKind};
 
@@ -19,7 +21,9 @@ struct Bitmaps(HashMap<PageNumber, Box<Page>>);
 impl Bitmaps {
     fn get(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         assert!(is_bitmap_page(number), "page {number} was asked for");
-        Ok(PageRef::Mapped(self.0.get(&number).ok_or_else(|| StorageError::corrupted("data", 0, "no such page"))?))
+        Ok(PageRef::Mapped(self.0.get(&number).ok_or_else(|| {
+            StorageError::corrupted("data", 0, "no such page")
+        })?))
     }
 }
 
@@ -57,21 +61,43 @@ impl AllocatorModel {
         let (mut pages, mut page_count) = (Bitmaps::default(), 0);
         let allocator = Allocator::create(&mut pages, &mut page_count).unwrap();
         assert_eq!(page_count, 2);
-        Self { pages, page_count, allocator, taken: BTreeSet::new() }
+        Self {
+            pages,
+            page_count,
+            allocator,
+            taken: BTreeSet::new(),
+        }
     }
 
     fn allocate(&mut self, count: u32) -> u32 {
-        let first = self.allocator.allocate(&mut self.pages, &mut self.page_count, count).unwrap().0;
+        let first = self
+            .allocator
+            .allocate(&mut self.pages, &mut self.page_count, count)
+            .unwrap()
+            .0;
         for page in first..first + count {
-            assert!(page >= 2 && page < self.page_count && !is_bitmap_page(PageNumber(page)), "page {page}");
-            assert_eq!(bitmap_page_of(PageNumber(page)), bitmap_page_of(PageNumber(first)));
+            assert!(
+                page >= 2 && page < self.page_count && !is_bitmap_page(PageNumber(page)),
+                "page {page}"
+            );
+            assert_eq!(
+                bitmap_page_of(PageNumber(page)),
+                bitmap_page_of(PageNumber(first))
+            );
             assert!(self.taken.insert(page), "page {page} was allocated twice");
         }
         first
     }
 
     fn free(&mut self, first: u32, count: u32) {
-        self.allocator.free(&mut self.pages, &mut self.page_count, PageNumber(first), count).unwrap();
+        self.allocator
+            .free(
+                &mut self.pages,
+                &mut self.page_count,
+                PageNumber(first),
+                count,
+            )
+            .unwrap();
         for page in first..first + count {
             assert!(self.taken.remove(&page));
         }
@@ -79,7 +105,10 @@ impl AllocatorModel {
 
     fn trim(&mut self) -> u32 {
         let before = self.page_count;
-        let trimmed = self.allocator.trim_tail(&mut self.pages, &mut self.page_count).unwrap();
+        let trimmed = self
+            .allocator
+            .trim_tail(&mut self.pages, &mut self.page_count)
+            .unwrap();
         assert_eq!(before - trimmed, self.page_count);
         trimmed
     }
@@ -87,14 +116,33 @@ impl AllocatorModel {
     fn check(&self) {
         let groups = self.page_count.div_ceil(B);
         let fixed = 1 + groups;
-        assert_eq!(self.allocator.free_pages(), self.page_count - fixed - self.taken.len() as u32);
+        assert_eq!(
+            self.allocator.free_pages(),
+            self.page_count - fixed - self.taken.len() as u32
+        );
         let loaded = Allocator::load(&self.pages, self.page_count).unwrap();
         assert_eq!(loaded.free_pages(), self.allocator.free_pages());
         assert_eq!(loaded.page_count(), self.page_count);
-        for page in [0, 1, 2, 3, B - 1, B, B + 1, self.page_count - 1, self.page_count] {
-            let expected =
-                page < self.page_count && (page == 0 || is_bitmap_page(PageNumber(page)) || self.taken.contains(&page));
-            assert_eq!(self.allocator.is_allocated(&self.pages, PageNumber(page)).unwrap(), expected, "page {page}");
+        for page in [
+            0,
+            1,
+            2,
+            3,
+            B - 1,
+            B,
+            B + 1,
+            self.page_count - 1,
+            self.page_count,
+        ] {
+            let expected = page < self.page_count
+                && (page == 0 || is_bitmap_page(PageNumber(page)) || self.taken.contains(&page));
+            assert_eq!(
+                self.allocator
+                    .is_allocated(&self.pages, PageNumber(page))
+                    .unwrap(),
+                expected,
+                "page {page}"
+            );
         }
     }
 }
@@ -122,9 +170,15 @@ fn runs_do_not_cross_groups() {
     assert_eq!(model.allocate(MAX_RUN_PAGES), 2);
     assert_eq!(model.page_count, B);
     assert_eq!((model.allocate(1), model.page_count), (B + 1, B + 2));
-    assert_eq!((model.allocate(B - 20), model.page_count), (B + 2, 2 * B - 18));
+    assert_eq!(
+        (model.allocate(B - 20), model.page_count),
+        (B + 2, 2 * B - 18)
+    );
     // 18 pages are left in the group, so a run of 19 goes to the next group.
-    assert_eq!((model.allocate(19), model.page_count), (2 * B + 1, 2 * B + 20));
+    assert_eq!(
+        (model.allocate(19), model.page_count),
+        (2 * B + 1, 2 * B + 20)
+    );
     assert_eq!(model.allocate(18), 2 * B - 18);
     model.check();
 }
@@ -141,7 +195,11 @@ fn trimming_an_empty_group_removes_its_bitmap() {
     assert_eq!(model.trim(), 0, "page {} is in use", model.page_count - 1);
     model.free(next + 500, 500);
     let before = model.page_count;
-    assert_eq!(model.trim(), before - (big + B - 100), "the whole group and the free end of the one before");
+    assert_eq!(
+        model.trim(),
+        before - (big + B - 100),
+        "the whole group and the free end of the one before"
+    );
     model.check();
     model.free(big, B - 100);
     model.free(low, 1);
@@ -172,7 +230,11 @@ fn choices_depend_on_the_bitmaps_alone() {
                 let mut fresh = Allocator::load(&pages, page_count).unwrap();
                 let expected = fresh.allocate(&mut pages, &mut page_count, count).unwrap();
                 let first = model.allocate(count);
-                assert_eq!((first, model.page_count), (expected.0, page_count), "seed {seed}, step {step}");
+                assert_eq!(
+                    (first, model.page_count),
+                    (expected.0, page_count),
+                    "seed {seed}, step {step}"
+                );
                 runs.push((first, count));
             } else {
                 let (first, count) = runs.swap_remove(random.random_range(0..runs.len()));
@@ -193,7 +255,10 @@ fn a_page_is_not_freed_twice() {
     let first = model.allocate(3);
     let mut page_count = model.page_count;
     for _ in 0..2 {
-        model.allocator.free(&mut model.pages, &mut page_count, PageNumber(first), 1).unwrap();
+        model
+            .allocator
+            .free(&mut model.pages, &mut page_count, PageNumber(first), 1)
+            .unwrap();
     }
 }
 
@@ -201,10 +266,20 @@ fn a_page_is_not_freed_twice() {
 fn damaged_bitmaps_are_not_loaded() {
     let mut model = AllocatorModel::new();
     model.allocate(100);
-    for (offset, bit) in [(8, 0), (9, 0), (16, 0), (16, 1), (16 + 102 / 8, 102 % 8), (8191, 7)] {
+    for (offset, bit) in [
+        (8, 0),
+        (9, 0),
+        (16, 0),
+        (16, 1),
+        (16 + 102 / 8, 102 % 8),
+        (8191, 7),
+    ] {
         let mut pages = model.pages.clone();
         pages.page_mut(PageNumber(1)).unwrap().bytes_mut()[offset] ^= 1 << bit;
-        assert!(Allocator::load(&pages, model.page_count).is_err(), "bit {bit} of byte {offset}");
+        assert!(
+            Allocator::load(&pages, model.page_count).is_err(),
+            "bit {bit} of byte {offset}"
+        );
     }
 }
 
@@ -212,7 +287,11 @@ fn damaged_bitmaps_are_not_loaded() {
 fn perforated(page_count: u32) -> AllocatorModel {
     let mut pages = Bitmaps::default();
     for first in (0..page_count).step_by(B as usize) {
-        let number = if first == 0 { PageNumber(1) } else { PageNumber(first) };
+        let number = if first == 0 {
+            PageNumber(1)
+        } else {
+            PageNumber(first)
+        };
         let in_file = (page_count - first).min(B);
         let bitmap = pages.new_bitmap(number).unwrap();
         bitmap.set_kind(PageKind::Bitmap);
@@ -221,7 +300,12 @@ fn perforated(page_count: u32) -> AllocatorModel {
         }
     }
     let allocator = Allocator::load(&pages, page_count).unwrap();
-    AllocatorModel { pages, page_count, allocator, taken: BTreeSet::new() }
+    AllocatorModel {
+        pages,
+        page_count,
+        allocator,
+        taken: BTreeSet::new(),
+    }
 }
 
 #[test]
@@ -245,7 +329,9 @@ fn runs_are_found_fast_in_a_hundred_gigabytes_of_single_holes() {
     // Newly freed runs are found lowest first, without scanning the other groups.
     let mut random = StdRng::seed_from_u64(1);
     let before = searched(&model);
-    let mut holes: Vec<u32> = (0..1_000).map(|_| random.random_range(page_count / 32..page_count / 16) * 8).collect();
+    let mut holes: Vec<u32> = (0..1_000)
+        .map(|_| random.random_range(page_count / 32..page_count / 16) * 8)
+        .collect();
     holes.sort_unstable();
     holes.dedup();
     holes.retain(|hole| (2..B - 8).contains(&(hole % B)));
@@ -260,7 +346,11 @@ fn runs_are_found_fast_in_a_hundred_gigabytes_of_single_holes() {
     let words = searched(&model) - before;
     // Each search resumes where the last one of its class ended, so together they scan a quarter of the file once.
     let once = u64::from(page_count / 4 / 64 + 2 * (B / 64));
-    assert!(words <= once + holes.len() as u64 * 16, "{words} words for {}", holes.len());
+    assert!(
+        words <= once + holes.len() as u64 * 16,
+        "{words} words for {}",
+        holes.len()
+    );
 }
 
 /// The worst case for a stale bound: in each group, a run is allocated as soon as it is freed.
@@ -276,8 +366,15 @@ fn failed_searches_are_no_more_than_frees() {
         model.taken.insert(hole);
         model.free(hole, 1);
         assert_eq!(model.allocate(2), hole - 1);
-        assert_eq!(model.allocate(4) / B, (page_count + 1) / B, "after all holes");
+        assert_eq!(
+            model.allocate(4) / B,
+            (page_count + 1) / B,
+            "after all holes"
+        );
     }
     let words = model.allocator.searched_words() - before;
-    assert!(words <= u64::from(rounds) * 2 * u64::from(B / 64), "{words} words");
+    assert!(
+        words <= u64::from(rounds) * 2 * u64::from(B / 64),
+        "{words} words"
+    );
 }

@@ -75,12 +75,16 @@ fn word(bitmap: &Page, index: u32) -> u64 {
 }
 
 pub(super) fn count_set(bitmap: &Page) -> u32 {
-    (0..PAGES_PER_GROUP / 64).map(|index| word(bitmap, index).count_ones()).sum()
+    (0..PAGES_PER_GROUP / 64)
+        .map(|index| word(bitmap, index).count_ones())
+        .sum()
 }
 
 /// The highest set bit.
 pub(super) fn highest_set(bitmap: &Page) -> Option<u32> {
-    let index = (0..PAGES_PER_GROUP / 64).rev().find(|index| word(bitmap, *index) != 0)?;
+    let index = (0..PAGES_PER_GROUP / 64)
+        .rev()
+        .find(|index| word(bitmap, *index) != 0)?;
     Some(index * 64 + 63 - word(bitmap, index).leading_zeros())
 }
 
@@ -89,7 +93,11 @@ pub(super) fn flip(bitmap: &mut Page, bits: Range<u32>, to: bool) {
     for index in bits {
         let mask = 1 << (index % 8);
         let byte = &mut bitmap.bytes_mut()[PAGE_HEADER_BYTES + index as usize / 8];
-        assert!((*byte & mask != 0) != to, "page {index} of a group is {} already", if to { "taken" } else { "free" });
+        assert!(
+            (*byte & mask != 0) != to,
+            "page {index} of a group is {} already",
+            if to { "taken" } else { "free" }
+        );
         *byte ^= mask;
     }
 }
@@ -109,7 +117,12 @@ pub(super) struct RunSearch {
 /// Finds `count` consecutive clear bits, starting at bit `from`. Also records the first run of `note` bits, where `note
 /// <= count`.
 pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> RunSearch {
-    let mut search = RunSearch { found: None, first_noted: PAGES_PER_GROUP, longest: 0, words: 0 };
+    let mut search = RunSearch {
+        found: None,
+        first_noted: PAGES_PER_GROUP,
+        longest: 0,
+        words: 0,
+    };
     let (mut start, mut at) = (from, from);
     while at < PAGES_PER_GROUP {
         let left = 64 - at % 64;
@@ -153,7 +166,9 @@ pub(super) fn clear_from(bitmap: &Page, start: u32, most: u32) -> u32 {
     let mut count = 0;
     while count < most && start + count < PAGES_PER_GROUP {
         let first = start + count;
-        let clear = (word(bitmap, first / 64) >> (first % 64)).trailing_zeros().min(64 - first % 64);
+        let clear = (word(bitmap, first / 64) >> (first % 64))
+            .trailing_zeros()
+            .min(64 - first % 64);
         count += clear;
         if clear < 64 - first % 64 {
             break;
@@ -173,7 +188,9 @@ mod tests {
         assert_eq!(bitmap_page_of(PageNumber(b - 1)), PageNumber(1));
         assert_eq!(bitmap_page_of(PageNumber(b)), PageNumber(b));
         assert_eq!(bitmap_page_of(PageNumber(2 * b + 5)), PageNumber(2 * b));
-        let bitmaps: Vec<u32> = (0..=2 * b).filter(|n| is_bitmap_page(PageNumber(*n))).collect();
+        let bitmaps: Vec<u32> = (0..=2 * b)
+            .filter(|n| is_bitmap_page(PageNumber(*n)))
+            .collect();
         assert_eq!(bitmaps, [1, b, 2 * b]);
     }
 
@@ -197,7 +214,9 @@ mod tests {
         for round in 0..40_u64 {
             let mut page = Page::zeroed();
             for index in 0..PAGES_PER_GROUP {
-                seed = seed.wrapping_mul(6364136223846793005).wrapping_add(round | 1);
+                seed = seed
+                    .wrapping_mul(6364136223846793005)
+                    .wrapping_add(round | 1);
                 // Runs of very different lengths: the chance of a set bit changes along the page.
                 if (seed >> 33) % 97 < u64::from(index / 4096) * round / 4 {
                     flip(&mut page, index..index + 1, true);
@@ -207,16 +226,40 @@ mod tests {
             for count in [1_u32, 2, 3, 17, 64, 65, 200, 1027] {
                 let note = 1 << count.ilog2();
                 let search = find_clear(&page, from, count, note);
-                let free = |start: u32, count: u32| (start..start + count).all(|index| !bit(&page, index));
-                let expected = |count: u32| (from..=PAGES_PER_GROUP - count).find(|start| free(*start, count));
-                assert_eq!(search.found, expected(count), "round {round}, {count} bits from {from}");
+                let free =
+                    |start: u32, count: u32| (start..start + count).all(|index| !bit(&page, index));
+                let expected =
+                    |count: u32| (from..=PAGES_PER_GROUP - count).find(|start| free(*start, count));
+                assert_eq!(
+                    search.found,
+                    expected(count),
+                    "round {round}, {count} bits from {from}"
+                );
                 let noted = expected(note).unwrap_or(PAGES_PER_GROUP);
-                assert_eq!(search.first_noted, noted, "round {round}, {note} bits from {from}");
+                assert_eq!(
+                    search.first_noted, noted,
+                    "round {round}, {note} bits from {from}"
+                );
                 let at = noted.min(PAGES_PER_GROUP - 1);
-                let below = (0..at).rev().take(count as usize).take_while(|index| !bit(&page, *index)).count();
-                assert_eq!(clear_below(&page, at, count) as usize, below, "round {round}, {count} bits below {at}");
-                let above = (at..PAGES_PER_GROUP).take(count as usize).take_while(|index| !bit(&page, *index)).count();
-                assert_eq!(clear_from(&page, at, count) as usize, above, "round {round}, {count} bits from {at}");
+                let below = (0..at)
+                    .rev()
+                    .take(count as usize)
+                    .take_while(|index| !bit(&page, *index))
+                    .count();
+                assert_eq!(
+                    clear_below(&page, at, count) as usize,
+                    below,
+                    "round {round}, {count} bits below {at}"
+                );
+                let above = (at..PAGES_PER_GROUP)
+                    .take(count as usize)
+                    .take_while(|index| !bit(&page, *index))
+                    .count();
+                assert_eq!(
+                    clear_from(&page, at, count) as usize,
+                    above,
+                    "round {round}, {count} bits from {at}"
+                );
             }
         }
     }

@@ -76,7 +76,11 @@ struct Summary {
 
 impl Summary {
     fn new(allocated: u32) -> Self {
-        Self { allocated, longest: PAGES_PER_GROUP - allocated, begins: [0; CLASSES] }
+        Self {
+            allocated,
+            longest: PAGES_PER_GROUP - allocated,
+            begins: [0; CLASSES],
+        }
     }
 
     /// The size class of a run.
@@ -87,7 +91,11 @@ impl Summary {
     /// Records a failed search.
     fn note_failure(&mut self, class: usize, search: &RunSearch) {
         // All runs below the start of the search are too short for this class.
-        let below = if self.begins[class] == 0 { 0 } else { (1 << class) - 1 };
+        let below = if self.begins[class] == 0 {
+            0
+        } else {
+            (1 << class) - 1
+        };
         self.longest = self.longest.min(search.longest.max(below));
         self.begins[class] = search.first_noted as u16;
     }
@@ -97,7 +105,11 @@ impl Summary {
         self.allocated += count;
         self.longest = self.longest.min(PAGES_PER_GROUP - self.allocated);
         self.begins[class] = search.first_noted as u16;
-        for begins in self.begins.iter_mut().filter(|begins| u32::from(**begins) == start) {
+        for begins in self
+            .begins
+            .iter_mut()
+            .filter(|begins| u32::from(**begins) == start)
+        {
             *begins = (start + count) as u16;
         }
     }
@@ -107,9 +119,18 @@ impl Summary {
     fn note_freed(&mut self, start: u32, count: u32, below: u32, above: u32) {
         self.allocated -= count;
         // A capped run is at most as long as the previous longest run.
-        let bound = |counted: u32| if counted < LAST_CLASS_PAGES { counted } else { self.longest };
+        let bound = |counted: u32| {
+            if counted < LAST_CLASS_PAGES {
+                counted
+            } else {
+                self.longest
+            }
+        };
         let joined = bound(below) + count + bound(above);
-        self.longest = self.longest.max(joined).min(PAGES_PER_GROUP - self.allocated);
+        self.longest = self
+            .longest
+            .max(joined)
+            .min(PAGES_PER_GROUP - self.allocated);
         // If `below` was capped, that run was already in every class, so `begins` already covers its start.
         let (begin, length) = ((start - below) as u16, below + count + above);
         for (class, begins) in self.begins.iter_mut().enumerate() {
@@ -134,9 +155,16 @@ impl Allocator {
     ///
     /// # Panics
     /// If the page count is not 0.
-    pub fn create<P: BitmapPages + ?Sized>(pages: &mut P, page_count: &mut u32) -> Result<Self, ReadError> {
+    pub fn create<P: BitmapPages + ?Sized>(
+        pages: &mut P,
+        page_count: &mut u32,
+    ) -> Result<Self, ReadError> {
         assert!(*page_count == 0, "a new database has no pages yet");
-        let mut allocator = Self { groups: Arc::default(), page_count: 0, searched_words: 0 };
+        let mut allocator = Self {
+            groups: Arc::default(),
+            page_count: 0,
+            searched_words: 0,
+        };
         allocator.add_group(pages)?;
         *page_count = allocator.page_count;
         Ok(allocator)
@@ -150,11 +178,20 @@ impl Allocator {
             let bitmap = source.page(number)?;
             if let Some(what) = bitmap_defect(&bitmap, group, page_count) {
                 let offset = u64::from(number.0) * PAGE_BYTES as u64;
-                return Err(StorageError::corrupted(source.file(), offset, format!("page {number}: {what}")).into());
+                return Err(StorageError::corrupted(
+                    source.file(),
+                    offset,
+                    format!("page {number}: {what}"),
+                )
+                .into());
             }
             groups.push(Summary::new(bitmap::count_set(&bitmap)));
         }
-        Ok(Self { groups: Arc::new(groups), page_count, searched_words: 0 })
+        Ok(Self {
+            groups: Arc::new(groups),
+            page_count,
+            searched_words: 0,
+        })
     }
 
     /// Allocates `count` consecutive pages and returns the first.
@@ -170,8 +207,15 @@ impl Allocator {
         page_count: &mut u32,
         count: u32,
     ) -> Result<PageNumber, ReadError> {
-        assert!((1..=MAX_RUN_PAGES).contains(&count), "a run of {count} pages");
-        assert!(*page_count == self.page_count, "page count {page_count}, not {}", self.page_count);
+        assert!(
+            (1..=MAX_RUN_PAGES).contains(&count),
+            "a run of {count} pages"
+        );
+        assert!(
+            *page_count == self.page_count,
+            "page count {page_count}, not {}",
+            self.page_count
+        );
         for index in 0..self.groups.len() {
             if let Some(first) = self.allocate_in(pages, index, count)? {
                 *page_count = self.page_count;
@@ -204,7 +248,9 @@ impl Allocator {
             summary.note_failure(class, &search);
             return Ok(None);
         };
-        let Ok(end) = u32::try_from(group.start() + u64::from(start + count)) else { return Ok(None) };
+        let Ok(end) = u32::try_from(group.start() + u64::from(start + count)) else {
+            return Ok(None);
+        };
         bitmap::flip(pages.page_mut(number)?, start..start + count, true);
         summary.note_taken(class, &search, start, count);
         self.page_count = self.page_count.max(end);
@@ -214,7 +260,9 @@ impl Allocator {
     fn add_group<P: BitmapPages + ?Sized>(&mut self, pages: &mut P) -> Result<(), ReadError> {
         let group = PageGroup(u32::try_from(self.groups.len()).expect("fewer groups than pages"));
         let fixed = group.fixed_pages();
-        let Ok(end) = u32::try_from(group.start() + u64::from(fixed)) else { return Err(exhausted()) };
+        let Ok(end) = u32::try_from(group.start() + u64::from(fixed)) else {
+            return Err(exhausted());
+        };
         let bitmap = pages.new_bitmap(group.bitmap_page())?;
         bitmap.set_kind(PageKind::Bitmap);
         bitmap::flip(bitmap, 0..fixed, true);
@@ -234,8 +282,15 @@ impl Allocator {
         first: PageNumber,
         count: u32,
     ) -> Result<(), ReadError> {
-        assert!(*page_count == self.page_count, "page count {page_count}, not {}", self.page_count);
-        assert!((1..=MAX_RUN_PAGES).contains(&count), "a run of {count} pages");
+        assert!(
+            *page_count == self.page_count,
+            "page count {page_count}, not {}",
+            self.page_count
+        );
+        assert!(
+            (1..=MAX_RUN_PAGES).contains(&count),
+            "a run of {count} pages"
+        );
         let group = PageGroup::of(first);
         let start = first.0 % PAGES_PER_GROUP;
         let in_file = u64::from(first.0) + u64::from(count) <= u64::from(self.page_count);
@@ -262,8 +317,17 @@ impl Allocator {
         pages: &mut P,
         page_count: &mut u32,
     ) -> Result<u32, ReadError> {
-        assert!(*page_count == self.page_count, "page count {page_count}, not {}", self.page_count);
-        while self.groups.len() > 1 && self.groups.last().is_some_and(|summary| summary.allocated == 1) {
+        assert!(
+            *page_count == self.page_count,
+            "page count {page_count}, not {}",
+            self.page_count
+        );
+        while self.groups.len() > 1
+            && self
+                .groups
+                .last()
+                .is_some_and(|summary| summary.allocated == 1)
+        {
             Arc::make_mut(&mut self.groups).pop();
             self.page_count = self.groups.len() as u32 * PAGES_PER_GROUP;
         }
@@ -271,7 +335,12 @@ impl Allocator {
         let bitmap = pages.page(group.bitmap_page())?;
         let highest = bitmap::highest_set(&bitmap).expect("a bitmap's own page is allocated");
         let end = group.start() + u64::from(highest) + 1;
-        assert!(end <= u64::from(self.page_count), "page {} is allocated, of {}", end - 1, self.page_count);
+        assert!(
+            end <= u64::from(self.page_count),
+            "page {} is allocated, of {}",
+            end - 1,
+            self.page_count
+        );
         self.page_count = end as u32;
         let trimmed = *page_count - self.page_count;
         *page_count = self.page_count;
@@ -279,7 +348,11 @@ impl Allocator {
     }
 
     /// Whether a page is allocated. A page beyond the end of the file is not.
-    pub fn is_allocated<P: BitmapPages + ?Sized>(&self, pages: &P, number: PageNumber) -> Result<bool, ReadError> {
+    pub fn is_allocated<P: BitmapPages + ?Sized>(
+        &self,
+        pages: &P,
+        number: PageNumber,
+    ) -> Result<bool, ReadError> {
         if number.0 >= self.page_count {
             return Ok(false);
         }
@@ -289,7 +362,12 @@ impl Allocator {
     /// The number of free pages in the file.
     #[must_use]
     pub fn free_pages(&self) -> u32 {
-        self.page_count - self.groups.iter().map(|summary| summary.allocated).sum::<u32>()
+        self.page_count
+            - self
+                .groups
+                .iter()
+                .map(|summary| summary.allocated)
+                .sum::<u32>()
     }
 
     /// The number of bitmap words scanned so far.
@@ -307,7 +385,10 @@ impl Allocator {
 
 #[cold]
 fn exhausted() -> ReadError {
-    let source = std::io::Error::new(std::io::ErrorKind::StorageFull, "all page numbers are in use");
+    let source = std::io::Error::new(
+        std::io::ErrorKind::StorageFull,
+        "all page numbers are in use",
+    );
     StorageError::io("data", 0, "allocate", &source).into()
 }
 
@@ -316,7 +397,10 @@ fn bitmap_defect(bitmap: &Page, group: PageGroup, page_count: u32) -> Option<&'s
     if bitmap.kind() != Some(PageKind::Bitmap) {
         return Some("expected an allocation bitmap");
     }
-    if bitmap.bytes()[9..crate::tree::page::PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
+    if bitmap.bytes()[9..crate::tree::page::PAGE_HEADER_BYTES]
+        .iter()
+        .any(|byte| *byte != 0)
+    {
         return Some("an allocation bitmap with non-zero reserved header bytes");
     }
     if (0..group.fixed_pages()).any(|index| !bitmap::bit(bitmap, index)) {
@@ -329,7 +413,11 @@ fn bitmap_defect(bitmap: &Page, group: PageGroup, page_count: u32) -> Option<&'s
 }
 
 /// Describes the defect of a bitmap page, if it has one. Used by the whole-file check.
-pub(crate) fn check_bitmap(bitmap: &Page, number: PageNumber, page_count: u32) -> Option<&'static str> {
+pub(crate) fn check_bitmap(
+    bitmap: &Page,
+    number: PageNumber,
+    page_count: u32,
+) -> Option<&'static str> {
     assert!(is_bitmap_page(number) && number.0 < page_count);
     bitmap_defect(bitmap, PageGroup::of(number), page_count)
 }

@@ -62,7 +62,10 @@ pub(crate) fn check_tree<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
 ) -> Result<(), ReadError> {
     let Some(root) = tree.root else {
         if *tree != TreeState::empty(tree.kind) {
-            visitor.problem(PageNumber(0), "a tree without a root, yet not empty".to_owned());
+            visitor.problem(
+                PageNumber(0),
+                "a tree without a root, yet not empty".to_owned(),
+            );
         }
         return Ok(());
     };
@@ -81,15 +84,35 @@ fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
         visitor.problem(root, format!("a tree of height {}", tree.height));
         return Ok(0);
     }
-    let mut check = TreeCheck { source, visitor, content, height: tree.height, entries: 0, values: 0, pages: 0 };
+    let mut check = TreeCheck {
+        source,
+        visitor,
+        content,
+        height: tree.height,
+        entries: 0,
+        values: 0,
+        pages: 0,
+    };
     check.subtree(root, tree.height - 1, None, None)?;
     let (entries, values, pages) = (check.entries, check.values, check.pages);
     if (entries, pages) != (tree.entries, tree.pages) {
         let counted = format!("{entries} entries in {pages} pages");
-        visitor.problem(root, format!("the tree has {counted}, not {} in {} as it says", tree.entries, tree.pages));
+        visitor.problem(
+            root,
+            format!(
+                "the tree has {counted}, not {} in {} as it says",
+                tree.entries, tree.pages
+            ),
+        );
     }
     if values != tree.values {
-        visitor.problem(root, format!("the tree has {values} values, not {} as it says", tree.values));
+        visitor.problem(
+            root,
+            format!(
+                "the tree has {values} values, not {} as it says",
+                tree.values
+            ),
+        );
     }
     Ok(pages)
 }
@@ -107,7 +130,9 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
     fn read(&mut self, number: PageNumber) -> Result<Option<PageRef<'c>>, ReadError> {
         match self.source.page(number) {
             Ok(page) => Ok(Some(page)),
-            Err(ReadError::Storage(StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. })) => {
+            Err(ReadError::Storage(
+                StorageError::Corrupted { what, .. } | StorageError::DamagedPage { what, .. },
+            )) => {
                 self.visitor.problem(number, what);
                 Ok(None)
             }
@@ -138,7 +163,9 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
         lower: Option<&[u8]>,
         upper: Option<&[u8]>,
     ) -> Result<(), CheckStop> {
-        let Some(page) = self.reach(number, 1).map_err(CheckStop::Failed)? else { return Ok(()) };
+        let Some(page) = self.reach(number, 1).map_err(CheckStop::Failed)? else {
+            return Ok(());
+        };
         let node = Node::at_level(&page, level)?;
         check_layout(&page, &node)?;
         check_keys(&node, lower, upper)?;
@@ -146,15 +173,25 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
             return Err(PageDefect("a page without cells").into());
         }
         if level == LEAF {
-            return (0..node.count()).try_for_each(|slot| self.entry(number, &node.leaf_cell(slot)?));
+            return (0..node.count())
+                .try_for_each(|slot| self.entry(number, &node.leaf_cell(slot)?));
         }
         if level + 1 == self.height && node.count() == 1 {
             return Err(PageDefect("a root with only one child").into());
         }
         for slot in 0..node.count() {
-            let low = if slot == 0 { lower } else { Some(node.key(slot)?) };
-            let high = if slot + 1 == node.count() { upper } else { Some(node.key(slot + 1)?) };
-            self.subtree(node.child(slot)?, level - 1, low, high).map_err(CheckStop::Failed)?;
+            let low = if slot == 0 {
+                lower
+            } else {
+                Some(node.key(slot)?)
+            };
+            let high = if slot + 1 == node.count() {
+                upper
+            } else {
+                Some(node.key(slot + 1)?)
+            };
+            self.subtree(node.child(slot)?, level - 1, low, high)
+                .map_err(CheckStop::Failed)?;
         }
         Ok(())
     }
@@ -181,7 +218,8 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
         }
         self.visitor.entry(number, cell.key, cell.version, value);
         if let CellPayload::Overflow(first, length) = cell.payload {
-            self.run(first, run_pages(length as usize)).map_err(CheckStop::Failed)?;
+            self.run(first, run_pages(length as usize))
+                .map_err(CheckStop::Failed)?;
         }
         Ok(())
     }
@@ -197,7 +235,8 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
         self.visitor.entry(number, cell.key, cell.version, None);
         if let Values::Tree(tree) = &values {
             let root = tree.root.expect("a tree of values has a root");
-            self.pages += walk(self.source, tree, root, Content::Values, self.visitor).map_err(CheckStop::Failed)?;
+            self.pages += walk(self.source, tree, root, Content::Values, self.visitor)
+                .map_err(CheckStop::Failed)?;
         }
         Ok(())
     }
@@ -208,12 +247,23 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
             let Some(current) = page else { return Ok(()) };
             let number = PageNumber(first.0 + index);
             if current.kind() != Some(PageKind::Overflow) {
-                self.visitor.problem(number, "expected an overflow page".to_owned());
+                self.visitor
+                    .problem(number, "expected an overflow page".to_owned());
             }
-            if current.bytes()[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
-                self.visitor.problem(number, "an overflow page with non-zero reserved header bytes".to_owned());
+            if current.bytes()[9..PAGE_HEADER_BYTES]
+                .iter()
+                .any(|byte| *byte != 0)
+            {
+                self.visitor.problem(
+                    number,
+                    "an overflow page with non-zero reserved header bytes".to_owned(),
+                );
             }
-            page = if index + 1 < count { self.read(number.next())? } else { None };
+            page = if index + 1 < count {
+                self.read(number.next())?
+            } else {
+                None
+            };
         }
         Ok(())
     }
@@ -228,7 +278,10 @@ fn check_layout(page: &Page, node: &Node<'_>) -> Result<(), PageDefect> {
         .map(|slot| Ok((node.offset(slot)?, node.cell_bytes(slot)?)))
         .collect::<Result<Vec<_>, PageDefect>>()?;
     cells.sort_unstable();
-    if cells.windows(2).any(|pair| pair[0].0 + pair[0].1 > pair[1].0) {
+    if cells
+        .windows(2)
+        .any(|pair| pair[0].0 + pair[0].1 > pair[1].0)
+    {
         return Err(PageDefect("cells overlap"));
     }
     let live: usize = cells.iter().map(|(_, bytes)| bytes).sum();
@@ -238,7 +291,11 @@ fn check_layout(page: &Page, node: &Node<'_>) -> Result<(), PageDefect> {
     Ok(())
 }
 
-fn check_keys(node: &Node<'_>, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<(), PageDefect> {
+fn check_keys(
+    node: &Node<'_>,
+    lower: Option<&[u8]>,
+    upper: Option<&[u8]>,
+) -> Result<(), PageDefect> {
     let mut previous: Option<&[u8]> = None;
     for slot in 0..node.count() {
         let key = node.key(slot)?;
@@ -258,7 +315,9 @@ fn check_keys(node: &Node<'_>, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Re
             return Err(PageDefect("keys out of order"));
         }
         if lower.is_some_and(|lower| key < lower) || upper.is_some_and(|upper| key >= upper) {
-            return Err(PageDefect("a key outside the bounds that the branch above sets"));
+            return Err(PageDefect(
+                "a key outside the bounds that the branch above sets",
+            ));
         }
         previous = Some(key);
     }

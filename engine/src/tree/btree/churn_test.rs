@@ -25,7 +25,11 @@ fn fill(workload: ChurnWorkload, seed: u64) -> f64 {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     let mut entries: Vec<([u8; 16], usize)> = Vec::new();
     for index in 0..5_000 + workload.operations {
-        let dice = if index < 5_000 { workload.remove } else { random.random_range(0..100) };
+        let dice = if index < 5_000 {
+            workload.remove
+        } else {
+            random.random_range(0..100)
+        };
         let at = random.random_range(0..entries.len().max(1));
         if dice < workload.remove {
             let (key, _) = entries.swap_remove(at);
@@ -41,7 +45,14 @@ fn fill(workload: ChurnWorkload, seed: u64) -> f64 {
             entries[at].1 = length;
             at
         };
-        insert(&mut store, &mut tree, &entries[at].0, &vec![1; length], TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &entries[at].0,
+            &vec![1; length],
+            TxnId(1),
+        )
+        .unwrap();
     }
     store.assert_sound(&[("t", tree)]);
     let used: usize = entries.iter().map(|(_, length)| 2 + 12 + 16 + length).sum();
@@ -50,14 +61,54 @@ fn fill(workload: ChurnWorkload, seed: u64) -> f64 {
 
 #[test]
 fn pages_stay_full_enough_under_random_changes() {
-    let workload = ChurnWorkload { remove: 25, put: 25, value_bytes: (256, 257), operations: 50_000 };
+    let workload = ChurnWorkload {
+        remove: 25,
+        put: 25,
+        value_bytes: (256, 257),
+        operations: 50_000,
+    };
     let all = [
-        ("puts alone", ChurnWorkload { operations: 0, ..workload }),
+        (
+            "puts alone",
+            ChurnWorkload {
+                operations: 0,
+                ..workload
+            },
+        ),
         ("as many removals as puts", workload),
-        ("updates of any length", ChurnWorkload { remove: 0, put: 0, value_bytes: (0, 512), ..workload }),
-        ("everything, of any length", ChurnWorkload { value_bytes: (0, 512), ..workload }),
-        ("removals alone", ChurnWorkload { remove: 100, operations: 4_000, ..workload }),
-        ("more removals than puts", ChurnWorkload { remove: 40, put: 20, operations: 20_000, ..workload }),
+        (
+            "updates of any length",
+            ChurnWorkload {
+                remove: 0,
+                put: 0,
+                value_bytes: (0, 512),
+                ..workload
+            },
+        ),
+        (
+            "everything, of any length",
+            ChurnWorkload {
+                value_bytes: (0, 512),
+                ..workload
+            },
+        ),
+        (
+            "removals alone",
+            ChurnWorkload {
+                remove: 100,
+                operations: 4_000,
+                ..workload
+            },
+        ),
+        (
+            "more removals than puts",
+            ChurnWorkload {
+                remove: 40,
+                put: 20,
+                operations: 20_000,
+                ..workload
+            },
+        ),
     ];
     for (name, workload) in all {
         let fill = fill(workload, 1);

@@ -14,7 +14,8 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use super::node::{BRANCH, CellPayload, Node, PageDefect};
 use super::search::{Step, checked_height};
 use super::{
-    MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged, read_node,
+    MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged,
+    read_node,
 };
 use crate::tree::page::{PAGE_BYTES, Page};
 use crate::tree::raw::{CACHE_LINE_BYTES, prefetch_line};
@@ -138,7 +139,9 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
 
     /// Moves to the first entry whose key is `key` or above, and returns whether it exists.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, ReadError> {
-        let Some(found) = self.descend_to(key)? else { return Ok(false) };
+        let Some(found) = self.descend_to(key)? else {
+            return Ok(false);
+        };
         match found {
             Ok(slot) => self.select(slot),
             Err(slot) if slot < self.leaf_entries => self.select(slot),
@@ -148,7 +151,9 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
 
     /// Moves to the last entry whose key is `key` or below, and returns whether it exists.
     pub fn seek_back(&mut self, key: &[u8]) -> Result<bool, ReadError> {
-        let Some(found) = self.descend_to(key)? else { return Ok(false) };
+        let Some(found) = self.descend_to(key)? else {
+            return Ok(false);
+        };
         match found {
             Ok(slot) => self.select(slot),
             Err(0) => self.turn_leaf(Direction::Back),
@@ -157,13 +162,18 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     }
 
     /// Moves to the next entry, and returns whether it exists.
-    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "items borrow from the cursor"
+    )]
     #[inline]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         match self.state {
             CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
             CursorState::AfterLast => Ok(false),
-            CursorState::AtEntry if self.entry.slot + 1 < self.leaf_entries => self.step_to(self.entry.slot + 1),
+            CursorState::AtEntry if self.entry.slot + 1 < self.leaf_entries => {
+                self.step_to(self.entry.slot + 1)
+            }
             CursorState::AtEntry => self.turn_leaf(Direction::Forward),
         }
     }
@@ -215,22 +225,42 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
 
     /// The current entry, in a form that stays valid when the cursor moves.
     pub(super) fn key_value(&self) -> KeyValue<'a> {
-        KeyValue { source: self.source.as_page_source(), leaf: self.current_leaf().clone(), entry: self.entry }
+        KeyValue {
+            source: self.source.as_page_source(),
+            leaf: self.current_leaf().clone(),
+            entry: self.entry,
+        }
     }
 
     #[inline]
     fn current_leaf(&self) -> &PageRef<'a> {
-        assert!(self.state == CursorState::AtEntry, "the cursor is not at an entry");
+        assert!(
+            self.state == CursorState::AtEntry,
+            "the cursor is not at an entry"
+        );
         self.leaf.as_ref().expect("a positioned cursor has a leaf")
     }
 
     /// The leaf and the byte range of the current payload, for a multi-value tree to parse.
-    pub(super) fn place_in_leaf(&self) -> Result<(PageNumber, PageRef<'a>, Range<usize>), ReadError> {
-        let (leaf, number) = (self.current_leaf().clone(), self.steps[self.branches()].page);
+    pub(super) fn place_in_leaf(
+        &self,
+    ) -> Result<(PageNumber, PageRef<'a>, Range<usize>), ReadError> {
+        let (leaf, number) = (
+            self.current_leaf().clone(),
+            self.steps[self.branches()].page,
+        );
         if self.entry.run.is_some() {
-            return Err(damaged(self.source, number, PageDefect("an overflow run in a multi-value tree")));
+            return Err(damaged(
+                self.source,
+                number,
+                PageDefect("an overflow run in a multi-value tree"),
+            ));
         }
-        Ok((number, leaf, self.entry.payload_start..self.entry.payload_end))
+        Ok((
+            number,
+            leaf,
+            self.entry.payload_start..self.entry.payload_end,
+        ))
     }
 
     /// Returns an error unless the entry is a valid key without a payload, as in a tree of values.
@@ -264,7 +294,9 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     fn begin(&mut self) -> Result<Option<PageNumber>, ReadError> {
         self.reset();
         self.tree.kind.require(TreeKind::Plain)?;
-        let Some(root) = self.tree.root else { return Ok(None) };
+        let Some(root) = self.tree.root else {
+            return Ok(None);
+        };
         checked_height(self.source, root, &self.tree)?;
         Ok(Some(root))
     }
@@ -287,23 +319,42 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         for index in depth..self.branches() {
             number = read_node(self.source, number, BRANCH, |node| {
                 let slot = choose(node)?;
-                self.steps[index] = Step { page: number, slot: slot as u16 };
+                self.steps[index] = Step {
+                    page: number,
+                    slot: slot as u16,
+                };
                 node.child(slot)
             })?;
         }
         let page = self.source.page(number)?;
-        let count = Node::leaf(&page).map_err(|damage| self.fail(number, damage))?.count();
+        let count = Node::leaf(&page)
+            .map_err(|damage| self.fail(number, damage))?
+            .count();
         if count == 0 {
             return Err(self.fail(number, PageDefect("a leaf without entries")));
         }
-        self.steps[self.branches()] = Step { page: number, slot: 0 };
+        self.steps[self.branches()] = Step {
+            page: number,
+            slot: 0,
+        };
         (self.leaf, self.leaf_entries) = (Some(page), count);
         Ok(())
     }
 
     /// Moves to the first or last entry of the subtree at `depth`.
-    fn descend_edge(&mut self, from: PageNumber, depth: usize, direction: Direction) -> Result<bool, ReadError> {
-        let edge_slot = |count: usize| if direction == Direction::Forward { 0 } else { count.saturating_sub(1) };
+    fn descend_edge(
+        &mut self,
+        from: PageNumber,
+        depth: usize,
+        direction: Direction,
+    ) -> Result<bool, ReadError> {
+        let edge_slot = |count: usize| {
+            if direction == Direction::Forward {
+                0
+            } else {
+                count.saturating_sub(1)
+            }
+        };
         self.descend(from, depth, |node| Ok(edge_slot(node.count())))?;
         self.start_prefetch(direction);
         self.select(edge_slot(self.leaf_entries))
@@ -311,18 +362,30 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
 
     /// Descends to the leaf for `key`, and returns the result of the binary search in it. `None` in an empty tree.
     fn descend_to(&mut self, key: &[u8]) -> Result<Option<Result<usize, usize>>, ReadError> {
-        let Some(root) = self.begin()? else { return Ok(None) };
+        let Some(root) = self.begin()? else {
+            return Ok(None);
+        };
         self.descend(root, 0, |node| node.child_slot(key))?;
-        let found = Node::leaf(self.leaf.as_ref().expect("a descent ends in a leaf")).and_then(|node| node.find(key));
-        found.map(Some).map_err(|damage| self.fail(self.steps[self.branches()].page, damage))
+        let found = Node::leaf(self.leaf.as_ref().expect("a descent ends in a leaf"))
+            .and_then(|node| node.find(key));
+        found
+            .map(Some)
+            .map_err(|damage| self.fail(self.steps[self.branches()].page, damage))
     }
 
     /// Starts to prefetch the next leaf, if it has the same parent.
     fn start_prefetch(&mut self, direction: Direction) {
-        let Some(Step { page, slot }) = self.branches().checked_sub(1).map(|index| self.steps[index]) else { return };
+        let Some(Step { page, slot }) = self
+            .branches()
+            .checked_sub(1)
+            .map(|index| self.steps[index])
+        else {
+            return;
+        };
         let child = |branch| {
             let node = Node::branch(branch).ok()?;
-            node.child(adjacent(usize::from(slot), node.count(), direction)?).ok()
+            node.child(adjacent(usize::from(slot), node.count(), direction)?)
+                .ok()
         };
         let next = self.source.cached_page(page).and_then(child);
         let next = next.and_then(|number| self.source.cached_page(number));
@@ -367,14 +430,20 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         for index in (0..self.branches()).rev() {
             let Step { page: number, slot } = self.steps[index];
             let next = read_node(self.source, number, BRANCH, |node| {
-                adjacent(slot.into(), node.count(), direction).map(|slot| Ok((slot, node.child(slot)?))).transpose()
+                adjacent(slot.into(), node.count(), direction)
+                    .map(|slot| Ok((slot, node.child(slot)?)))
+                    .transpose()
             })?;
             if let Some((slot, child)) = next {
                 self.steps[index].slot = slot as u16;
                 return self.descend_edge(child, index + 1, direction);
             }
         }
-        self.state = if direction == Direction::Forward { CursorState::AfterLast } else { CursorState::BeforeFirst };
+        self.state = if direction == Direction::Forward {
+            CursorState::AfterLast
+        } else {
+            CursorState::BeforeFirst
+        };
         Ok(false)
     }
 }
@@ -392,7 +461,11 @@ struct Prefetch<'a> {
 impl<'a> Prefetch<'a> {
     /// Spreads the prefetch of a page over about `steps` steps.
     fn new(page: Option<&'a Page>, steps: usize) -> Self {
-        Self { page, line: 0, lines_per_step: LINES.div_ceil(steps.max(1)) }
+        Self {
+            page,
+            line: 0,
+            lines_per_step: LINES.div_ceil(steps.max(1)),
+        }
     }
 
     #[inline]

@@ -36,12 +36,25 @@ impl PageSource for RecordingSource<'_> {
 #[test]
 fn prefetching_reads_nothing() {
     let (store, tree) = tree(3_000);
-    for cached in [|_| true, |number: PageNumber| !number.0.is_multiple_of(3), |_| false] {
-        let watched = RecordingSource { store: &store, cached, read: Mutex::default(), prefetched: Mutex::default() };
+    for cached in [
+        |_| true,
+        |number: PageNumber| !number.0.is_multiple_of(3),
+        |_| false,
+    ] {
+        let watched = RecordingSource {
+            store: &store,
+            cached,
+            read: Mutex::default(),
+            prefetched: Mutex::default(),
+        };
         let (mut cursor, mut plain) = (Cursor::new(&watched, tree), Cursor::new(&store, tree));
         let mut there = cursor.first().unwrap();
         assert!(there && plain.first().unwrap());
-        assert_eq!(watched.read.lock().len(), usize::from(tree.height), "one path");
+        assert_eq!(
+            watched.read.lock().len(),
+            usize::from(tree.height),
+            "one path"
+        );
         while there {
             assert_eq!(cursor.key(), plain.key());
             there = cursor.next().unwrap();
@@ -49,9 +62,15 @@ fn prefetching_reads_nothing() {
         }
         let all = watched.read.lock().len();
         assert_eq!(all as u64, tree.pages, "each page of the tree");
-        assert!(watched.prefetched.lock().len() > all / 2 || !cached(PageNumber(3)), "leaves were prefetched");
+        assert!(
+            watched.prefetched.lock().len() > all / 2 || !cached(PageNumber(3)),
+            "leaves were prefetched"
+        );
         for entry in 0..3_000 {
-            assert!(cursor.previous().unwrap() && plain.previous().unwrap(), "{entry}");
+            assert!(
+                cursor.previous().unwrap() && plain.previous().unwrap(),
+                "{entry}"
+            );
             assert_eq!(cursor.key(), plain.key());
         }
         assert!(!cursor.previous().unwrap());
@@ -62,7 +81,14 @@ fn prefetching_reads_nothing() {
 fn tree(count: u32) -> (TestStore, TreeState) {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     for key in (1..=count).map(|key| format!("{:06}", key * 10)) {
-        insert(&mut store, &mut tree, key.as_bytes(), &[b'v'; 300], TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            key.as_bytes(),
+            &[b'v'; 300],
+            TxnId(1),
+        )
+        .unwrap();
     }
     (store, tree)
 }

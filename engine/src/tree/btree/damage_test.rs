@@ -11,21 +11,34 @@ use rand::{Rng, SeedableRng};
 
 use super::rig_test::TestStore;
 use super::{
-    Cursor, MAX_HEIGHT, PageSource, PageStore, ReadError, TreeState, destroy, get, insert, locate, remove, remove_range,
+    Cursor, MAX_HEIGHT, PageSource, PageStore, ReadError, TreeState, destroy, get, insert, locate,
+    remove, remove_range,
 };
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 const KEYS: u32 = 900;
 
 fn key(number: u32) -> Vec<u8> {
-    format!("{:0width$}", number, width = 4 + (number as usize * 7) % 400).into_bytes()
+    format!(
+        "{:0width$}",
+        number,
+        width = 4 + (number as usize * 7) % 400
+    )
+    .into_bytes()
 }
 
 fn sound() -> (TestStore, TreeState) {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     for number in 0..KEYS {
         let bytes = [0, 30, 300, 2_500, 9_000][number as usize % 5];
-        insert(&mut store, &mut tree, &key(number), &vec![number as u8; bytes], TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key(number),
+            &vec![number as u8; bytes],
+            TxnId(1),
+        )
+        .unwrap();
     }
     (store.sealed(&[("t", tree)]), tree)
 }
@@ -33,7 +46,9 @@ fn sound() -> (TestStore, TreeState) {
 fn only_damage<T>(result: Result<T, ReadError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
-        Err(ReadError::Storage(StorageError::Corrupted { .. } | StorageError::DamagedPage { .. })) => None,
+        Err(ReadError::Storage(
+            StorageError::Corrupted { .. } | StorageError::DamagedPage { .. },
+        )) => None,
         Err(error) => panic!("not reported as damage: {error}"),
     }
 }
@@ -69,7 +84,10 @@ fn read_everything(store: &TestStore, tree: &TreeState) {
 
 #[test]
 fn every_flipped_bit_is_found_and_none_panics() {
-    let seed = std::env::var("CALAMUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(11);
+    let seed = std::env::var("CALAMUS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(11);
     println!("CALAMUS_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let (store, tree) = sound();
@@ -78,19 +96,30 @@ fn every_flipped_bit_is_found_and_none_panics() {
         let mut bad = store.clone();
         let number = PageNumber(random.random_range(0..bad.page_count));
         // Headers and slots matter most, so they are hit more often.
-        let end = if random.random_bool(0.6) { PAGE_HEADER_BYTES + 60 } else { PAGE_BYTES };
+        let end = if random.random_bool(0.6) {
+            PAGE_HEADER_BYTES + 60
+        } else {
+            PAGE_BYTES
+        };
         let (offset, bit) = (random.random_range(0..end), random.random_range(0..8));
         bad.page_mut(number).unwrap().bytes_mut()[offset] ^= 1 << bit;
         read_everything(&bad, &tree);
         let report = bad.report();
         let found = report.problems.iter().any(|problem| problem.page == number);
-        assert!(found, "bit {bit} of byte {offset} of page {number}: {:?}", report.problems);
+        assert!(
+            found,
+            "bit {bit} of byte {offset} of page {number}: {:?}",
+            report.problems
+        );
     }
 }
 
 #[test]
 fn pages_of_noise_never_panic() {
-    let seed = std::env::var("CALAMUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(12);
+    let seed = std::env::var("CALAMUS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(12);
     println!("CALAMUS_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let (store, tree) = sound();
@@ -98,7 +127,10 @@ fn pages_of_noise_never_panic() {
         let mut bad = store.clone();
         for _ in 0..random.random_range(1..40) {
             let number = PageNumber(random.random_range(0..bad.page_count));
-            let (from, length) = (random.random_range(8..PAGE_BYTES), random.random_range(1..600));
+            let (from, length) = (
+                random.random_range(8..PAGE_BYTES),
+                random.random_range(1..600),
+            );
             let kind = bad.page(number).unwrap().bytes()[8];
             let page = bad.page_mut(number).unwrap();
             page.bytes_mut()[from..(from + length).min(PAGE_BYTES)].fill_with(|| random.random());
@@ -114,7 +146,10 @@ fn pages_of_noise_never_panic() {
 /// A real store verifies a page before it is written. Even without that, a write must fail cleanly.
 #[test]
 fn writing_into_damage_gives_errors() {
-    let seed = std::env::var("CALAMUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(13);
+    let seed = std::env::var("CALAMUS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(13);
     println!("CALAMUS_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let (store, tree) = sound();
@@ -123,7 +158,13 @@ fn writing_into_damage_gives_errors() {
         let (mut bad, mut tree) = (store.clone(), tree);
         bad.page_mut(root).unwrap().bytes_mut()[offset] ^= 1 << random.random_range(0..8);
         for number in (0..KEYS).step_by(97) {
-            only_damage(insert(&mut bad, &mut tree, &key(number), &[1; 700], TxnId(2)));
+            only_damage(insert(
+                &mut bad,
+                &mut tree,
+                &key(number),
+                &[1; 700],
+                TxnId(2),
+            ));
         }
     }
 }
@@ -143,7 +184,9 @@ fn damage_names_the_page() {
     let (mut store, tree) = sound();
     let root = tree.root.unwrap();
     store.page_mut(root).unwrap().bytes_mut()[8] = 5;
-    let Err(error) = get(&store, &tree, &key(1)) else { panic!("damage was not seen") };
+    let Err(error) = get(&store, &tree, &key(1)) else {
+        panic!("damage was not seen")
+    };
     let offset = u64::from(root.0) * PAGE_BYTES as u64;
     let text = format!("data is damaged at byte {offset}: page {root}: expected a branch");
     assert_eq!(error.to_string(), text);
@@ -153,12 +196,22 @@ fn damage_names_the_page() {
 #[test]
 fn a_count_underflow_is_damage() {
     let (sound_store, tree) = sound();
-    let low = TreeState { entries: 1, pages: 1, ..tree };
-    let fails = |what: &str, work: &dyn Fn(&mut TestStore, &mut TreeState) -> Result<(), ReadError>| {
-        let (mut store, mut tree) = (sound_store.clone(), low);
-        assert!(only_damage(work(&mut store, &mut tree)).is_none(), "{what}: the counts ran out unnoticed");
+    let low = TreeState {
+        entries: 1,
+        pages: 1,
+        ..tree
     };
-    fails("remove", &|store, tree| (0..KEYS).try_for_each(|number| remove(store, tree, &key(number)).map(drop)));
+    let fails =
+        |what: &str, work: &dyn Fn(&mut TestStore, &mut TreeState) -> Result<(), ReadError>| {
+            let (mut store, mut tree) = (sound_store.clone(), low);
+            assert!(
+                only_damage(work(&mut store, &mut tree)).is_none(),
+                "{what}: the counts ran out unnoticed"
+            );
+        };
+    fails("remove", &|store, tree| {
+        (0..KEYS).try_for_each(|number| remove(store, tree, &key(number)).map(drop))
+    });
     fails("remove a range", &|store, tree| {
         let keys: BTreeSet<Vec<u8>> = (0..KEYS).map(key).collect();
         let (first, last) = (keys.first().expect("keys"), keys.last().expect("keys"));

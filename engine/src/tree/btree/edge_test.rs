@@ -51,8 +51,17 @@ struct TwinTrees {
 impl TwinTrees {
     fn new() -> Self {
         let tree = TreeState::default();
-        let (appended, inserted) = ((TestStore::new(), tree, Edge::default()), (TestStore::new(), tree));
-        Self { appended, inserted, appends: 0, last: 0, keys: BTreeSet::new() }
+        let (appended, inserted) = (
+            (TestStore::new(), tree, Edge::default()),
+            (TestStore::new(), tree),
+        );
+        Self {
+            appended,
+            inserted,
+            appends: 0,
+            last: 0,
+            keys: BTreeSet::new(),
+        }
     }
 
     fn put(&mut self, key: u32, value_bytes: usize) {
@@ -61,10 +70,21 @@ impl TwinTrees {
         match append(store, tree, edge, &name, &value, TxnId(1)).unwrap() {
             Appended::Done(_) => self.appends += 1,
             Appended::NoRoom => {
-                assert_eq!(self.keys.range(key..).next(), None, "{key} was appended, but is not the highest key");
-                assert_eq!(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap().previous, None);
+                assert_eq!(
+                    self.keys.range(key..).next(),
+                    None,
+                    "{key} was appended, but is not the highest key"
+                );
+                assert_eq!(
+                    insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1))
+                        .unwrap()
+                        .previous,
+                    None
+                );
             }
-            Appended::NotAtEdge => drop(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap()),
+            Appended::NotAtEdge => {
+                drop(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap())
+            }
         }
         let (store, tree) = &mut self.inserted;
         insert(store, tree, &name, &value, TxnId(1)).unwrap();
@@ -120,7 +140,11 @@ fn keys_in_order_are_appended() {
     let mut pair = TwinTrees::new();
     (1..=10_000).for_each(|key| pair.put(key, 100));
     let (store, tree, edge) = &mut pair.appended;
-    assert!(pair.appends > 9_500, "{} of 10,000: all but the first of each leaf", pair.appends);
+    assert!(
+        pair.appends > 9_500,
+        "{} of 10,000: all but the first of each leaf",
+        pair.appends
+    );
     // Appending a key that is not the new maximum changes nothing.
     let before = store.clone();
     for key in [10_000_u32, 9_999, 1] {
@@ -128,7 +152,22 @@ fn keys_in_order_are_appended() {
         assert_eq!(none, Appended::NotAtEdge);
     }
     let long = vec![7; 3_000];
-    assert_eq!(append(store, tree, edge, &20_000_u32.to_be_bytes(), &long, TxnId(2)).unwrap(), Appended::NoRoom);
+    assert_eq!(
+        append(
+            store,
+            tree,
+            edge,
+            &20_000_u32.to_be_bytes(),
+            &long,
+            TxnId(2)
+        )
+        .unwrap(),
+        Appended::NoRoom
+    );
     assert_eq!(store.changed_since(&before), (0, 0));
-    assert!(get(store, tree, &20_000_u32.to_be_bytes()).unwrap().is_none());
+    assert!(
+        get(store, tree, &20_000_u32.to_be_bytes())
+            .unwrap()
+            .is_none()
+    );
 }

@@ -9,14 +9,16 @@
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{
-    self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, MAX_INLINE_CELL_BYTES, Node, PageDefect, SLOT_BYTES, overflows,
-    separator,
+    self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, MAX_INLINE_CELL_BYTES, Node, PageDefect,
+    SLOT_BYTES, overflows, separator,
 };
 use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages};
 use super::rebalance::{Reach, rebalance, spill_to_sibling};
 use super::remove::subtract;
 use super::search::{Path, Step, checked_height, descend, descend_branches};
-use super::{MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node};
+use super::{
+    MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node,
+};
 use crate::tree::page::Page;
 
 #[derive(Clone, Copy)]
@@ -59,7 +61,8 @@ pub fn insert<S: PageStore + ?Sized>(
     value: &[u8],
     version: TxnId,
 ) -> Result<Option<TxnId>, ReadError> {
-    insert_with_last_leaf(store, tree, &mut Edge::default(), key, value, version).map(|put| put.previous)
+    insert_with_last_leaf(store, tree, &mut Edge::default(), key, value, version)
+        .map(|put| put.previous)
 }
 
 /// The result of [`insert_with_last_leaf`].
@@ -126,27 +129,41 @@ fn put_entry<S: PageStore + ?Sized>(
     version: TxnId,
 ) -> Result<Put, ReadError> {
     assert_insertable(tree, key, value.len());
-    let mut path = tree.root.map(|root| descend_branches(store, root, tree, key)).transpose()?;
+    let mut path = tree
+        .root
+        .map(|root| descend_branches(store, root, tree, key))
+        .transpose()?;
     if let Some(path) = &mut path {
         // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at every step.
         store.prepare_write(path.leaf().page)?;
         if path.search_leaf(store, key)? {
             let (old_version, payload) = replace_payload(store, tree, path.leaf(), key, value)?;
             replace_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
-            return Ok(Put { previous: Some(old_version), place: Some(path.leaf()), at_edge: false });
+            return Ok(Put {
+                previous: Some(old_version),
+                place: Some(path.leaf()),
+                at_edge: false,
+            });
         }
     }
     let path = path.as_ref();
     let at_edge = path.map_or(Ok(true), |path| is_at_edge(store, path))?;
     let payload = write_payload(store, tree, key, value)?;
     put_new_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
-    Ok(Put { previous: None, place: path.map(Path::leaf), at_edge })
+    Ok(Put {
+        previous: None,
+        place: path.map(Path::leaf),
+        at_edge,
+    })
 }
 
 /// Whether a path ends after the last entry of the tree.
 fn is_at_edge<S: PageStore + ?Sized>(store: &S, path: &Path) -> Result<bool, ReadError> {
     let Step { page, slot } = path.leaf();
-    Ok(path.rightmost && read_node(store, page, LEAF, |node| Ok(node.count() == usize::from(slot)))?)
+    Ok(path.rightmost
+        && read_node(store, page, LEAF, |node| {
+            Ok(node.count() == usize::from(slot))
+        })?)
 }
 
 /// Inserts the cell of a new key at the end of `path`, which is `None` in an empty tree.
@@ -175,8 +192,9 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     let leaf = path.leaf();
     let slot = usize::from(leaf.slot);
-    let (offset, old_bytes) =
-        read_node(store, leaf.page, LEAF, |node| Ok((node.offset(slot)?, node.cell_bytes(slot)?)))?;
+    let (offset, old_bytes) = read_node(store, leaf.page, LEAF, |node| {
+        Ok((node.offset(slot)?, node.cell_bytes(slot)?))
+    })?;
     if cell.len() == old_bytes {
         cell.write(store.part_mut(leaf.page, offset..offset + old_bytes)?);
         return Ok(());
@@ -201,7 +219,9 @@ fn put_in_leaf<S: PageStore + ?Sized>(
     rightmost: bool,
 ) -> Result<(), ReadError> {
     let (Step { page: leaf, slot }, path) = (path.leaf(), path.steps());
-    if change(store, leaf, |page| node::insert(page, usize::from(slot), cell))? {
+    if change(store, leaf, |page| {
+        node::insert(page, usize::from(slot), cell)
+    })? {
         return Ok(());
     }
     if rightmost || !spill_to_sibling(store, path)? {
@@ -213,7 +233,11 @@ fn put_in_leaf<S: PageStore + ?Sized>(
 }
 
 /// Allocates and formats an empty page.
-fn new_page<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState, level: u8) -> Result<PageNumber, ReadError> {
+fn new_page<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    level: u8,
+) -> Result<PageNumber, ReadError> {
     let number = store.allocate(1)?;
     tree.pages += 1;
     node::format(store.page_mut(number)?, level);
@@ -234,7 +258,10 @@ fn write_payload<'v, S: PageStore + ?Sized>(
         fill_run(store, first, bytes)?;
     }
     tree.pages += u64::from(run_pages(value.len()));
-    Ok(CellPayload::Overflow(first, u32::try_from(value.len()).expect("a value is at most 8 MiB")))
+    Ok(CellPayload::Overflow(
+        first,
+        u32::try_from(value.len()).expect("a value is at most 8 MiB"),
+    ))
 }
 
 /// Frees or reuses the run of the entry at `leaf`, writes the new value's run, and returns the old version.
@@ -255,7 +282,12 @@ fn replace_payload<'v, S: PageStore + ?Sized>(
         if let NewValue::Bytes(bytes) = value {
             fill_run(store, first, bytes)?;
         }
-        subtract(store, leaf.page, &mut tree.pages, u64::from(pages - run_pages(value.len())))?;
+        subtract(
+            store,
+            leaf.page,
+            &mut tree.pages,
+            u64::from(pages - run_pages(value.len())),
+        )?;
         let length = u32::try_from(value.len()).expect("a value is at most 8 MiB");
         return Ok((old_version, CellPayload::Overflow(first, length)));
     }
@@ -292,9 +324,19 @@ fn put<S: PageStore + ?Sized>(
     }
     let Split { separator, right } = split(store, tree, number, level, slot, cell, rightmost)?;
     match above.last() {
-        Some(parent) => put(store, tree, above, parent.slot + 1, &Cell::branch(&separator, right), rightmost),
+        Some(parent) => put(
+            store,
+            tree,
+            above,
+            parent.slot + 1,
+            &Cell::branch(&separator, right),
+            rightmost,
+        ),
         None => {
-            assert!(usize::from(tree.height) < MAX_HEIGHT, "a tree of {MAX_HEIGHT} levels cannot grow");
+            assert!(
+                usize::from(tree.height) < MAX_HEIGHT,
+                "a tree of {MAX_HEIGHT} levels cannot grow"
+            );
             let root = new_page(store, tree, tree.height)?;
             change(store, root, |page| {
                 node::append(page, &Cell::branch(&[], number))?;
@@ -313,10 +355,17 @@ pub struct Edge(Option<PageNumber>);
 
 impl Edge {
     fn find<S: PageStore + ?Sized>(store: &S, tree: &TreeState) -> Result<Self, ReadError> {
-        let Some(mut number) = tree.root else { return Ok(Self(None)) };
+        let Some(mut number) = tree.root else {
+            return Ok(Self(None));
+        };
         for _ in 1..checked_height(store, number, tree)? {
-            let last =
-                |node: Node<'_>| node.child(node.count().checked_sub(1).ok_or(PageDefect("a page without cells"))?);
+            let last = |node: Node<'_>| {
+                node.child(
+                    node.count()
+                        .checked_sub(1)
+                        .ok_or(PageDefect("a page without cells"))?,
+                )
+            };
             number = read_node(store, number, BRANCH, last)?;
         }
         Ok(Self(Some(number)))
@@ -348,12 +397,16 @@ pub fn append<S: PageStore + ?Sized>(
     version: TxnId,
 ) -> Result<Appended, ReadError> {
     assert_insertable(tree, key, value.len());
-    let Some(leaf) = edge.0 else { return Ok(Appended::NotAtEdge) };
+    let Some(leaf) = edge.0 else {
+        return Ok(Appended::NotAtEdge);
+    };
     let place = read_node(store, leaf, LEAF, |node| {
         let count = node.count();
         Ok((count > 0 && node.key(count - 1)? < key).then_some(count))
     })?;
-    let Some(slot) = place else { return Ok(Appended::NotAtEdge) };
+    let Some(slot) = place else {
+        return Ok(Appended::NotAtEdge);
+    };
     if overflows(key.len(), value.len()) {
         return Ok(Appended::NoRoom);
     }
@@ -363,7 +416,10 @@ pub fn append<S: PageStore + ?Sized>(
     }
     store.note_mutation();
     tree.entries += 1;
-    Ok(Appended::Done(Step { page: leaf, slot: slot as u16 }))
+    Ok(Appended::Done(Step {
+        page: leaf,
+        slot: slot as u16,
+    }))
 }
 
 /// The entry that a split adds to the parent.
@@ -392,7 +448,9 @@ fn split<S: PageStore + ?Sized>(
 ) -> Result<Split, ReadError> {
     if level == LEAF
         && rightmost
-        && let Some(separator) = read_node(store, number, LEAF, |node| separator_at_end(node, slot, cell))?
+        && let Some(separator) = read_node(store, number, LEAF, |node| {
+            separator_at_end(node, slot, cell)
+        })?
     {
         let right = new_page(store, tree, level)?;
         change(store, right, |page| node::append(page, cell))?;
@@ -401,14 +459,23 @@ fn split<S: PageStore + ?Sized>(
     let old: Page = (*store.page(number)?).clone();
     let percent = usize::from(store.split_policy().percent);
     let node = Node::at_level(&old, level).map_err(|damage| damaged(store, number, damage))?;
-    let plan = plan(&node, slot, cell, rightmost, percent).map_err(|damage| damaged(store, number, damage))?;
+    let plan = plan(&node, slot, cell, rightmost, percent)
+        .map_err(|damage| damaged(store, number, damage))?;
 
     let right = new_page(store, tree, level)?;
     change(store, right, |page| {
         for index in plan.left..=node.count() {
-            let moved = if index == slot { *cell } else { Cell::copied(node.cell(old_slot(index, slot))?) };
+            let moved = if index == slot {
+                *cell
+            } else {
+                Cell::copied(node.cell(old_slot(index, slot))?)
+            };
             if level > 0 && index == plan.left {
-                let child = if index == slot { cell.child() } else { node.child(old_slot(index, slot))? };
+                let child = if index == slot {
+                    cell.child()
+                } else {
+                    node.child(old_slot(index, slot))?
+                };
                 node::append(page, &Cell::branch(&[], child))?;
             } else {
                 node::append(page, &moved)?;
@@ -419,14 +486,27 @@ fn split<S: PageStore + ?Sized>(
     change(store, number, |page| {
         let stays = plan.left - usize::from(slot < plan.left);
         node::remove(page, stays..node.count())?;
-        if slot < plan.left { node::insert_fitting(page, slot, cell) } else { Ok(()) }
+        if slot < plan.left {
+            node::insert_fitting(page, slot, cell)
+        } else {
+            Ok(())
+        }
     })?;
-    Ok(Split { separator: plan.separator, right })
+    Ok(Split {
+        separator: plan.separator,
+        right,
+    })
 }
 
 /// The separator between a leaf and a new cell, if the cell sorts after all its entries.
-fn separator_at_end(node: Node<'_>, slot: usize, cell: &Cell<'_>) -> Result<Option<Vec<u8>>, PageDefect> {
-    let Some(last) = slot.checked_sub(1).filter(|_| slot == node.count()) else { return Ok(None) };
+fn separator_at_end(
+    node: Node<'_>,
+    slot: usize,
+    cell: &Cell<'_>,
+) -> Result<Option<Vec<u8>>, PageDefect> {
+    let Some(last) = slot.checked_sub(1).filter(|_| slot == node.count()) else {
+        return Ok(None);
+    };
     Ok(Some(separator(node.key(last)?, cell.key()).to_vec()))
 }
 
@@ -448,7 +528,11 @@ fn plan(
         return Err(PageDefect("too few cells to split, yet no free space"));
     }
     let size = |index: usize| -> Result<usize, PageDefect> {
-        let bytes = if index == slot { cell.len() } else { node.cell_bytes(old_slot(index, slot))? };
+        let bytes = if index == slot {
+            cell.len()
+        } else {
+            node.cell_bytes(old_slot(index, slot))?
+        };
         Ok(bytes + SLOT_BYTES)
     };
     let left = if rightmost && slot == node.count() {
@@ -466,7 +550,20 @@ fn plan(
         }
         best.ok_or(PageDefect("oversized cells"))?
     };
-    let key = |index: usize| if index == slot { Ok(cell.key()) } else { node.key(old_slot(index, slot)) };
-    let separator = if node.is_leaf() { separator(key(left - 1)?, key(left)?) } else { key(left)? };
-    Ok(SplitPlan { left, separator: separator.to_vec() })
+    let key = |index: usize| {
+        if index == slot {
+            Ok(cell.key())
+        } else {
+            node.key(old_slot(index, slot))
+        }
+    };
+    let separator = if node.is_leaf() {
+        separator(key(left - 1)?, key(left)?)
+    } else {
+        key(left)?
+    };
+    Ok(SplitPlan {
+        left,
+        separator: separator.to_vec(),
+    })
 }

@@ -152,7 +152,9 @@ pub enum ReadError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The reader was expired to free memory: open a new one.
-    #[error("this reader was expired to free memory, after it held its snapshot for too long; open a new one")]
+    #[error(
+        "this reader was expired to free memory, after it held its snapshot for too long; open a new one"
+    )]
     Expired,
     /// The operation does not support trees of this kind.
     #[error("{}", describe_kind(*.0))]
@@ -226,7 +228,11 @@ pub trait PageStore: PageSource {
     /// Returns a page for writing. The first call for a page in a batch makes a private copy.
     fn page_mut(&mut self, number: PageNumber) -> Result<&mut Page, ReadError>;
     /// Returns some bytes of a page for writing. The store need not save or compare the others.
-    fn part_mut(&mut self, number: PageNumber, part: std::ops::Range<usize>) -> Result<&mut [u8], ReadError> {
+    fn part_mut(
+        &mut self,
+        number: PageNumber,
+        part: std::ops::Range<usize>,
+    ) -> Result<&mut [u8], ReadError> {
         Ok(&mut self.page_mut(number)?.bytes_mut()[part])
     }
     /// Announces a write to a page, so that the store can make its copy before the caller reads the page.
@@ -256,9 +262,18 @@ pub trait PageStore: PageSource {
 
 /// Converts damage to an error that names the file and the page.
 #[cold]
-fn damaged<S: PageSource + ?Sized>(source: &S, number: PageNumber, damage: PageDefect) -> ReadError {
+fn damaged<S: PageSource + ?Sized>(
+    source: &S,
+    number: PageNumber,
+    damage: PageDefect,
+) -> ReadError {
     let offset = u64::from(number.0) * PAGE_BYTES as u64;
-    StorageError::corrupted(source.file(), offset, format!("page {number}: {}", damage.0)).into()
+    StorageError::corrupted(
+        source.file(),
+        offset,
+        format!("page {number}: {}", damage.0),
+    )
+    .into()
 }
 
 /// Calls `read` on a page at the given level, and reports any damage with the page's number.
@@ -270,7 +285,9 @@ fn read_node<S: PageSource + ?Sized, T>(
     read: impl FnOnce(Node<'_>) -> Result<T, PageDefect>,
 ) -> Result<T, ReadError> {
     let page = source.page(number)?;
-    Node::at_level(&page, level).and_then(read).map_err(|damage| damaged(source, number, damage))
+    Node::at_level(&page, level)
+        .and_then(read)
+        .map_err(|damage| damaged(source, number, damage))
 }
 
 /// Calls `apply` on a writable page, and reports any damage with the page's number.

@@ -11,8 +11,9 @@ use proptest::prelude::*;
 use super::overflow::fill_run;
 use super::rig_test::TestStore;
 use super::{
-    Cursor, MAX_KEY_BYTES, PageSource, PageStore, SettleLimits, SettlePlace, SplitPolicy, TreeState, ValueLocation,
-    destroy, get, insert, locate, remove, remove_range, reserve, settle_leaf,
+    Cursor, MAX_KEY_BYTES, PageSource, PageStore, SettleLimits, SettlePlace, SplitPolicy,
+    TreeState, ValueLocation, destroy, get, insert, locate, remove, remove_range, reserve,
+    settle_leaf,
 };
 use crate::tree::page::PAGE_HEADER_BYTES;
 
@@ -80,7 +81,9 @@ fn key_bytes(shape: KeyShape, key: u16) -> Vec<u8> {
 }
 
 fn value_of(txn: u64, bytes: usize) -> Vec<u8> {
-    (0..bytes).map(|index| (txn as usize * 31 + index / 3) as u8).collect()
+    (0..bytes)
+        .map(|index| (txn as usize * 31 + index / 3) as u8)
+        .collect()
 }
 
 fn value_bytes() -> impl Strategy<Value = usize> {
@@ -130,10 +133,19 @@ struct PlainRun {
 impl PlainRun {
     fn put(&mut self, key: u16, value_bytes: usize) {
         self.txn += 1;
-        let (key, value, version) = (key_bytes(self.shape, key), value_of(self.txn, value_bytes), TxnId(self.txn));
+        let (key, value, version) = (
+            key_bytes(self.shape, key),
+            value_of(self.txn, value_bytes),
+            TxnId(self.txn),
+        );
         let old = if self.txn.is_multiple_of(3) {
             let old = reserve(&mut self.store, &mut self.tree, &key, value.len(), version).unwrap();
-            let zeros = get(&self.store, &self.tree, &key).unwrap().unwrap().value.to_vec().unwrap();
+            let zeros = get(&self.store, &self.tree, &key)
+                .unwrap()
+                .unwrap()
+                .value
+                .to_vec()
+                .unwrap();
             assert!(
                 zeros.len() == value.len() && zeros.iter().all(|byte| *byte == 0),
                 "{} reserved bytes",
@@ -144,7 +156,12 @@ impl PlainRun {
         } else {
             insert(&mut self.store, &mut self.tree, &key, &value, version).unwrap()
         };
-        assert_eq!(old, self.model.insert(key, (version, value)).map(|(version, _)| version));
+        assert_eq!(
+            old,
+            self.model
+                .insert(key, (version, value))
+                .map(|(version, _)| version)
+        );
         self.mutations += 1;
     }
 
@@ -155,14 +172,20 @@ impl PlainRun {
                 let place = usize::from(offset)..usize::from(offset) + value.len();
                 self.store.page_mut(page).unwrap().bytes_mut()[place].copy_from_slice(value);
             }
-            ValueLocation::Overflow { first, .. } => fill_run(&mut self.store, first, value).unwrap(),
+            ValueLocation::Overflow { first, .. } => {
+                fill_run(&mut self.store, first, value).unwrap()
+            }
         }
     }
 
     /// Moves pages into the first `percent` of the file, a few at a time.
     fn settle(&mut self, percent: u32) {
         let end = PageNumber((u64::from(self.store.page_count) * u64::from(percent) / 100) as u32);
-        let limits = SettleLimits { end, pages: 40, longest_run: 30 };
+        let limits = SettleLimits {
+            end,
+            pages: 40,
+            longest_run: 30,
+        };
         let (mut place, before) = (SettlePlace::default(), self.tree.pages);
         loop {
             let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
@@ -182,9 +205,21 @@ impl PlainRun {
     fn apply(&mut self, operation: &PlainOperation) {
         match operation.clone() {
             PlainOperation::Insert { key, value_bytes } => self.put(key, value_bytes),
-            PlainOperation::InsertRun { key, count, value_bytes, descending } => {
+            PlainOperation::InsertRun {
+                key,
+                count,
+                value_bytes,
+                descending,
+            } => {
                 for index in 0..count {
-                    self.put(if descending { key + count - index } else { key + index }, value_bytes);
+                    self.put(
+                        if descending {
+                            key + count - index
+                        } else {
+                            key + index
+                        },
+                        value_bytes,
+                    );
                 }
             }
             PlainOperation::Settle { percent } => self.settle(percent),
@@ -197,7 +232,10 @@ impl PlainRun {
             PlainOperation::RemoveRange { start, end } => {
                 let start = start.map(|key| key_bytes(self.shape, key));
                 let end = end.map(|key| key_bytes(self.shape, key));
-                let (start, end) = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+                let (start, end) = (
+                    start.as_ref().map(Vec::as_slice),
+                    end.as_ref().map(Vec::as_slice),
+                );
                 let removed = remove_range(&mut self.store, &mut self.tree, start, end).unwrap();
                 let before = self.model.len();
                 let above = |key: &[u8]| match start {
@@ -218,7 +256,9 @@ impl PlainRun {
             PlainOperation::Reopen => {
                 self.tree = TreeState::decode(&self.tree.encode()).unwrap();
                 self.store.trim();
-                self.store.allocator = crate::tree::alloc::Allocator::load(&self.store, self.store.page_count).unwrap();
+                self.store.allocator =
+                    crate::tree::alloc::Allocator::load(&self.store, self.store.page_count)
+                        .unwrap();
             }
             PlainOperation::Destroy => {
                 destroy(&mut self.store, &mut self.tree).unwrap();
@@ -239,7 +279,9 @@ impl PlainRun {
         for _ in 0..30 {
             let entry = expected.next();
             assert_eq!(at, entry.is_some());
-            let Some((key, (version, value))) = entry else { break };
+            let Some((key, (version, value))) = entry else {
+                break;
+            };
             assert_eq!((cursor.key(), cursor.version()), (key.as_slice(), *version));
             assert_eq!(&cursor.value().to_vec().unwrap(), value);
             at = cursor.next().unwrap();
@@ -249,7 +291,9 @@ impl PlainRun {
         for _ in 0..30 {
             let entry = expected.next();
             assert_eq!(at, entry.is_some());
-            let Some((key, (version, _))) = entry else { break };
+            let Some((key, (version, _))) = entry else {
+                break;
+            };
             assert_eq!((cursor.key(), cursor.version()), (key.as_slice(), *version));
             at = cursor.previous().unwrap();
         }
@@ -281,9 +325,13 @@ impl PlainRun {
     /// Reads a value directly from its location.
     fn read(&self, location: ValueLocation) -> Vec<u8> {
         match location {
-            ValueLocation::Inline { page, offset, length } => {
-                self.store.page(page).unwrap().bytes()[usize::from(offset)..][..usize::from(length)].to_vec()
-            }
+            ValueLocation::Inline {
+                page,
+                offset,
+                length,
+            } => self.store.page(page).unwrap().bytes()[usize::from(offset)..]
+                [..usize::from(length)]
+                .to_vec(),
             ValueLocation::Overflow { first, length } => {
                 let mut bytes = Vec::new();
                 for number in first.0.. {
@@ -301,7 +349,10 @@ impl PlainRun {
 }
 
 fn cases() -> u32 {
-    std::env::var("CALAMUS_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(48)
+    std::env::var("CALAMUS_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(48)
 }
 
 proptest! {

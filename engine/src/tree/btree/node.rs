@@ -86,9 +86,14 @@ pub(super) const VERSION_OFFSET: usize = 4;
 pub(super) const CHILD_OFFSET: usize = 2;
 
 const _: () = assert!(DEAD_BYTES_OFFSET + 2 == PAGE_HEADER_BYTES);
-const _: () = assert!(VERSION_OFFSET + 8 == LEAF_CELL_HEADER_BYTES && CHILD_OFFSET + 4 == BRANCH_CELL_HEADER_BYTES);
+const _: () = assert!(
+    VERSION_OFFSET + 8 == LEAF_CELL_HEADER_BYTES && CHILD_OFFSET + 4 == BRANCH_CELL_HEADER_BYTES
+);
 const _: () = assert!(REFERENCE_BYTES <= SUB_TREE_BYTES && MAX_INLINE_CELL_BYTES <= MAX_CELL_BYTES);
-const _: () = assert!(3 * (MAX_CELL_BYTES + SLOT_BYTES) <= BODY_BYTES, "a split must always find a split point");
+const _: () = assert!(
+    3 * (MAX_CELL_BYTES + SLOT_BYTES) <= BODY_BYTES,
+    "a split must always find a split point"
+);
 const _: () = assert!(MAX_KEY_BYTES < OVERFLOW_BIT as usize && PAGE_BYTES <= u16::MAX as usize);
 
 /// A defect in a page. The caller adds the page number and converts it to a storage error.
@@ -103,7 +108,8 @@ fn u16_at(bytes: &[u8; PAGE_BYTES], offset: usize) -> usize {
 /// Whether a value goes into an overflow run.
 #[must_use]
 pub(crate) fn overflows(key_bytes: usize, value_bytes: usize) -> bool {
-    LEAF_CELL_HEADER_BYTES + key_bytes + value_bytes > MAX_INLINE_CELL_BYTES && value_bytes > REFERENCE_BYTES
+    LEAF_CELL_HEADER_BYTES + key_bytes + value_bytes > MAX_INLINE_CELL_BYTES
+        && value_bytes > REFERENCE_BYTES
 }
 
 /// The shortest prefix of `right` that is greater than `left`. Requires `left < right`.
@@ -168,7 +174,11 @@ impl<'p> Node<'p> {
     /// Parses a page as a leaf at level 0, and as a branch at any other level.
     #[inline]
     pub(crate) fn at_level(page: &'p Page, level: u8) -> Result<Self, PageDefect> {
-        if level == 0 { Self::leaf(page) } else { Self::branch(page) }
+        if level == 0 {
+            Self::leaf(page)
+        } else {
+            Self::branch(page)
+        }
     }
 
     #[inline]
@@ -197,7 +207,12 @@ impl<'p> Node<'p> {
             return Err(PageDefect("slots and cells overlap"));
         }
         let (slots, _) = bytes[slots].as_chunks();
-        Ok(Self { bytes, slots, cells_start, cell_header_bytes })
+        Ok(Self {
+            bytes,
+            slots,
+            cells_start,
+            cell_header_bytes,
+        })
     }
 
     /// The number of cells.
@@ -254,7 +269,9 @@ impl<'p> Node<'p> {
         let offset = self.offset(slot)?;
         let length = u16_at(self.bytes, offset) & !usize::from(OVERFLOW_BIT);
         let start = offset + self.cell_header_bytes;
-        self.bytes.get(start..start + length).ok_or(PageDefect("a key reaches beyond the page"))
+        self.bytes
+            .get(start..start + length)
+            .ok_or(PageDefect("a key reaches beyond the page"))
     }
 
     /// The size of a cell in bytes, without its slot.
@@ -265,9 +282,15 @@ impl<'p> Node<'p> {
     pub(crate) fn cell(&self, slot: usize) -> Result<&'p [u8], PageDefect> {
         let offset = self.offset(slot)?;
         let key_bytes = u16_at(self.bytes, offset) & !usize::from(OVERFLOW_BIT);
-        let payload_bytes = if self.is_leaf() { u16_at(self.bytes, offset + 2) } else { 0 };
+        let payload_bytes = if self.is_leaf() {
+            u16_at(self.bytes, offset + 2)
+        } else {
+            0
+        };
         let end = offset + self.cell_header_bytes + key_bytes + payload_bytes;
-        self.bytes.get(offset..end).ok_or(PageDefect("a cell reaches beyond the page"))
+        self.bytes
+            .get(offset..end)
+            .ok_or(PageDefect("a cell reaches beyond the page"))
     }
 
     /// An entry. The node must be a leaf.
@@ -280,7 +303,10 @@ impl<'p> Node<'p> {
         let payload_bytes = u16_at(self.bytes, offset + 2);
         let key_start = offset + LEAF_CELL_HEADER_BYTES;
         let payload_offset = key_start + key_bytes;
-        let Some(payload) = self.bytes.get(payload_offset..payload_offset + payload_bytes) else {
+        let Some(payload) = self
+            .bytes
+            .get(payload_offset..payload_offset + payload_bytes)
+        else {
             return Err(PageDefect("a cell reaches beyond the page"));
         };
         let payload = if key_word & usize::from(OVERFLOW_BIT) == 0 {
@@ -291,19 +317,29 @@ impl<'p> Node<'p> {
             }
             let (first, length) = (u32_at(payload, 0), u32_at(payload, 4));
             if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
-                return Err(PageDefect("an overflow reference with an impossible length"));
+                return Err(PageDefect(
+                    "an overflow reference with an impossible length",
+                ));
             }
             CellPayload::Overflow(PageNumber(first), length)
         };
         let version = TxnId(u64_at(self.bytes, offset + VERSION_OFFSET));
-        Ok(LeafCell { key: &self.bytes[key_start..payload_offset], version, payload_offset, payload })
+        Ok(LeafCell {
+            key: &self.bytes[key_start..payload_offset],
+            version,
+            payload_offset,
+            payload,
+        })
     }
 
     /// The child in a slot. The node must be a branch.
     #[inline]
     pub(crate) fn child(&self, slot: usize) -> Result<PageNumber, PageDefect> {
         debug_assert!(!self.is_leaf());
-        Ok(PageNumber(u32_at(self.bytes, self.offset(slot)? + CHILD_OFFSET)))
+        Ok(PageNumber(u32_at(
+            self.bytes,
+            self.offset(slot)? + CHILD_OFFSET,
+        )))
     }
 
     /// The head in an existing slot.
@@ -346,19 +382,27 @@ impl<'p> Node<'p> {
     }
 
     /// The slots that a key range covers: the entries of a leaf, or the children of a branch that may overlap it.
-    pub(super) fn slots_in(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Range<usize>, PageDefect> {
+    pub(super) fn slots_in(
+        &self,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<Range<usize>, PageDefect> {
         if !self.is_leaf() && self.count() == 0 {
             return Err(PageDefect("a branch without children"));
         }
         let first = match start {
             Bound::Unbounded => 0,
-            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => self.child_slot(key)?,
+            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => {
+                self.child_slot(key)?
+            }
             Bound::Included(key) => self.find(key)?.unwrap_or_else(|slot| slot),
             Bound::Excluded(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
         };
         let end = match end {
             Bound::Unbounded => self.count(),
-            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => self.child_slot(key)? + 1,
+            Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => {
+                self.child_slot(key)? + 1
+            }
             Bound::Included(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
             Bound::Excluded(key) => self.find(key)?.unwrap_or_else(|slot| slot),
         };
@@ -408,8 +452,14 @@ impl<'c> Cell<'c> {
                 (Tail::Reference(reference), OVERFLOW_BIT)
             }
         };
-        let mut cell = Self { head: [0; LEAF_CELL_HEADER_BYTES], head_bytes: LEAF_CELL_HEADER_BYTES, key, tail };
-        let payload_bytes = u16::try_from(cell.tail().len()).expect("a long value is in an overflow run");
+        let mut cell = Self {
+            head: [0; LEAF_CELL_HEADER_BYTES],
+            head_bytes: LEAF_CELL_HEADER_BYTES,
+            key,
+            tail,
+        };
+        let payload_bytes =
+            u16::try_from(cell.tail().len()).expect("a long value is in an overflow run");
         cell.head[0..2].copy_from_slice(&(short(key.len()) | bit).to_le_bytes());
         cell.head[2..4].copy_from_slice(&payload_bytes.to_le_bytes());
         cell.head[4..12].copy_from_slice(&version.0.to_le_bytes());
@@ -421,12 +471,22 @@ impl<'c> Cell<'c> {
         let mut head = [0; LEAF_CELL_HEADER_BYTES];
         head[0..2].copy_from_slice(&short(key.len()).to_le_bytes());
         head[2..6].copy_from_slice(&child.0.to_le_bytes());
-        Self { head, head_bytes: BRANCH_CELL_HEADER_BYTES, key, tail: Tail::Bytes(&[]) }
+        Self {
+            head,
+            head_bytes: BRANCH_CELL_HEADER_BYTES,
+            key,
+            tail: Tail::Bytes(&[]),
+        }
     }
 
     /// An encoded cell from another page.
     pub(crate) fn copied(bytes: &'c [u8]) -> Self {
-        Self { head: [0; LEAF_CELL_HEADER_BYTES], head_bytes: 0, key: bytes, tail: Tail::Bytes(&[]) }
+        Self {
+            head: [0; LEAF_CELL_HEADER_BYTES],
+            head_bytes: 0,
+            key: bytes,
+            tail: Tail::Bytes(&[]),
+        }
     }
 
     fn tail(&self) -> &[u8] {
@@ -449,7 +509,10 @@ impl<'c> Cell<'c> {
 
     /// The child of a branch's cell that was not copied.
     pub(crate) fn child(&self) -> PageNumber {
-        assert!(self.head_bytes == BRANCH_CELL_HEADER_BYTES, "only a branch's cell has a child");
+        assert!(
+            self.head_bytes == BRANCH_CELL_HEADER_BYTES,
+            "only a branch's cell has a child"
+        );
         PageNumber(u32_at(&self.head, CHILD_OFFSET))
     }
 
@@ -489,7 +552,11 @@ fn set_head(page: &mut Page, slot: usize) -> Result<(), PageDefect> {
 
 /// Formats a zeroed page as an empty node.
 pub(crate) fn format(page: &mut Page, level: u8) {
-    page.set_kind(if level == 0 { PageKind::Leaf } else { PageKind::Branch });
+    page.set_kind(if level == 0 {
+        PageKind::Leaf
+    } else {
+        PageKind::Branch
+    });
     set_u16(page, CELLS_START_OFFSET, PAGE_BYTES);
 }
 
@@ -500,9 +567,15 @@ impl Layout {
     fn of(page: &Page) -> Result<Self, PageDefect> {
         let view = node(page)?;
         let mut layout = Self([(0, 0, 0); MAX_SLOTS], view.count());
-        let Some(cells) = layout.0.get_mut(..view.count()) else { return Err(PageDefect("more slots than fit")) };
+        let Some(cells) = layout.0.get_mut(..view.count()) else {
+            return Err(PageDefect("more slots than fit"));
+        };
         for (slot, entry) in cells.iter_mut().enumerate() {
-            *entry = (short(view.offset(slot)?), short(view.cell_bytes(slot)?), short(slot));
+            *entry = (
+                short(view.offset(slot)?),
+                short(view.cell_bytes(slot)?),
+                short(slot),
+            );
         }
         cells.sort_unstable_by(|a, b| b.cmp(a));
         let mut end = PAGE_BYTES;
@@ -516,9 +589,9 @@ impl Layout {
     }
 
     fn cells(&self) -> impl Iterator<Item = (usize, usize, usize)> + '_ {
-        self.0[..self.1]
-            .iter()
-            .map(|(offset, size, slot)| (usize::from(*offset), usize::from(*size), usize::from(*slot)))
+        self.0[..self.1].iter().map(|(offset, size, slot)| {
+            (usize::from(*offset), usize::from(*size), usize::from(*slot))
+        })
     }
 
     /// The offset of the smallest hole of at least `bytes`.
@@ -602,7 +675,8 @@ pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bo
     }
     let offset = allocate_cell(page, cell.len(), SLOT_BYTES)?;
     cell.write(&mut page.bytes_mut()[offset..offset + cell.len()]);
-    page.bytes_mut().copy_within(slot_start(slot)..slot_start(count), slot_start(slot + 1));
+    page.bytes_mut()
+        .copy_within(slot_start(slot)..slot_start(count), slot_start(slot + 1));
     set_u16(page, slot_start(slot), offset);
     set_u16(page, SLOT_COUNT_OFFSET, count + 1);
     set_head(page, slot)?;
@@ -610,8 +684,16 @@ pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bo
 }
 
 /// Inserts a cell that is known to fit. A lack of space therefore means damage.
-pub(crate) fn insert_fitting(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<(), PageDefect> {
-    if insert(page, slot, cell)? { Ok(()) } else { Err(PageDefect("cells larger than the header says")) }
+pub(crate) fn insert_fitting(
+    page: &mut Page,
+    slot: usize,
+    cell: &Cell<'_>,
+) -> Result<(), PageDefect> {
+    if insert(page, slot, cell)? {
+        Ok(())
+    } else {
+        Err(PageDefect("cells larger than the header says"))
+    }
 }
 
 /// Inserts a cell after the last slot.
@@ -623,7 +705,10 @@ pub(crate) fn append(page: &mut Page, cell: &Cell<'_>) -> Result<(), PageDefect>
 /// Removes cells. The caller frees the pages that they refer to.
 pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDefect> {
     let count = node(page)?.count();
-    assert!(slots.end <= count && slots.start <= slots.end, "slots {slots:?} of {count}");
+    assert!(
+        slots.end <= count && slots.start <= slots.end,
+        "slots {slots:?} of {count}"
+    );
     if slots.len() == count {
         // The page becomes empty, so resetting the header is enough.
         set_u16(page, SLOT_COUNT_OFFSET, 0);
@@ -636,7 +721,10 @@ pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDef
         let (offset, size) = (view.offset(slot)?, view.cell_bytes(slot)?);
         free_cell(page, offset, size)?;
     }
-    page.bytes_mut().copy_within(slot_start(slots.end)..slot_start(count), slot_start(slots.start));
+    page.bytes_mut().copy_within(
+        slot_start(slots.end)..slot_start(count),
+        slot_start(slots.start),
+    );
     set_u16(page, SLOT_COUNT_OFFSET, count - slots.len());
     Ok(())
 }

@@ -35,17 +35,28 @@ pub(crate) fn run_page<S: PageSource + ?Sized>(
     index: u32,
 ) -> Result<PageRef<'_>, ReadError> {
     let Some(number) = first.0.checked_add(index).map(PageNumber) else {
-        return Err(damaged(source, first, PageDefect("an overflow run beyond the last page number")));
+        return Err(damaged(
+            source,
+            first,
+            PageDefect("an overflow run beyond the last page number"),
+        ));
     };
     let page = source.page(number)?;
     if page.kind() != Some(PageKind::Overflow) {
-        return Err(damaged(source, number, PageDefect("expected an overflow page")));
+        return Err(damaged(
+            source,
+            number,
+            PageDefect("expected an overflow page"),
+        ));
     }
     Ok(page)
 }
 
 /// Allocates a zeroed run for a value.
-pub(crate) fn reserve_run<S: PageStore + ?Sized>(store: &mut S, length_bytes: usize) -> Result<PageNumber, ReadError> {
+pub(crate) fn reserve_run<S: PageStore + ?Sized>(
+    store: &mut S,
+    length_bytes: usize,
+) -> Result<PageNumber, ReadError> {
     let pages = run_pages(length_bytes);
     let first = store.allocate(pages)?;
     for number in (first.0..first.0 + pages).map(PageNumber) {
@@ -67,7 +78,9 @@ pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     for index in 0..needed {
         // A page of another kind means damage, and must not be overwritten.
         run_page(store, first, index)?;
-        store.overwrite(PageNumber(first.0 + index))?.set_kind(PageKind::Overflow);
+        store
+            .overwrite(PageNumber(first.0 + index))?
+            .set_kind(PageKind::Overflow);
     }
     if needed < pages {
         store.free(PageNumber(first.0 + needed), pages - needed)?;
@@ -76,7 +89,11 @@ pub(crate) fn reuse_run<S: PageStore + ?Sized>(
 }
 
 /// Writes a value into a run of the right length.
-pub(crate) fn fill_run<S: PageStore + ?Sized>(store: &mut S, first: PageNumber, value: &[u8]) -> Result<(), ReadError> {
+pub(crate) fn fill_run<S: PageStore + ?Sized>(
+    store: &mut S,
+    first: PageNumber,
+    value: &[u8],
+) -> Result<(), ReadError> {
     for (index, chunk) in (0..).zip(value.chunks(OVERFLOW_CAPACITY_BYTES)) {
         let page = store.page_mut(PageNumber(first.0 + index))?;
         page.bytes_mut()[PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + chunk.len()].copy_from_slice(chunk);
@@ -117,7 +134,9 @@ impl Holding {
     pub(super) fn of(kind: TreeKind, cell: &LeafCell<'_>) -> Result<Self, PageDefect> {
         let (owned, values) = match (kind, cell.payload) {
             (TreeKind::Plain, CellPayload::Inline(_)) => (Owned::Nothing, 0),
-            (TreeKind::Plain, CellPayload::Overflow(first, length)) => (Owned::Run(first, length), 0),
+            (TreeKind::Plain, CellPayload::Overflow(first, length)) => {
+                (Owned::Run(first, length), 0)
+            }
             (TreeKind::Multi, _) => match cell.multi_values()? {
                 Values::List(list) => (Owned::Nothing, list.count() as u64),
                 Values::Tree(tree) => (Owned::Values(tree), tree.entries),

@@ -23,7 +23,9 @@ pub struct Range<'a, S: PageSource + ?Sized> {
 /// The upper bound of the keys that start with `prefix`. The lower bound is the prefix itself.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Bound<Vec<u8>> {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bound::Unbounded };
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
+        return Bound::Unbounded;
+    };
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
     Bound::Excluded(end)
@@ -35,7 +37,12 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
         let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
-        Self { cursor: Cursor::new(source, tree), start, end, state: CursorState::Unpositioned }
+        Self {
+            cursor: Cursor::new(source, tree),
+            start,
+            end,
+            state: CursorState::Unpositioned,
+        }
     }
 
     /// The entries of a tree whose keys begin with `prefix`.
@@ -43,7 +50,12 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     #[must_use]
     pub fn with_prefix(source: &'a S, tree: TreeState, prefix: &[u8]) -> Self {
         let (start, end) = (Bound::Included(prefix.to_vec()), prefix_end(prefix));
-        Self { cursor: Cursor::new(source, tree), start, end, state: CursorState::Unpositioned }
+        Self {
+            cursor: Cursor::new(source, tree),
+            start,
+            end,
+            state: CursorState::Unpositioned,
+        }
     }
 
     /// Moves to the first entry of the range, and returns whether it exists.
@@ -52,7 +64,9 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
         let found = match &self.start {
             Bound::Unbounded => self.cursor.first()?,
             Bound::Included(key) => self.cursor.seek(key)?,
-            Bound::Excluded(key) => self.cursor.seek(key)? && (self.cursor.key() != key || self.cursor.next()?),
+            Bound::Excluded(key) => {
+                self.cursor.seek(key)? && (self.cursor.key() != key || self.cursor.next()?)
+            }
         };
         Ok(self.set_state(found && self.is_before_end(), CursorState::AfterLast))
     }
@@ -64,14 +78,18 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
             Bound::Unbounded => self.cursor.last()?,
             Bound::Included(key) => self.cursor.seek_back(key)?,
             Bound::Excluded(key) => {
-                self.cursor.seek_back(key)? && (self.cursor.key() != key || self.cursor.previous()?)
+                self.cursor.seek_back(key)?
+                    && (self.cursor.key() != key || self.cursor.previous()?)
             }
         };
         Ok(self.set_state(found && self.is_after_start(), CursorState::BeforeFirst))
     }
 
     /// Moves to the next entry, and returns whether it exists.
-    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "items borrow from the cursor"
+    )]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         match self.state {
             CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
@@ -98,7 +116,11 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     }
 
     fn set_state(&mut self, inside: bool, otherwise: CursorState) -> bool {
-        self.state = if inside { CursorState::AtEntry } else { otherwise };
+        self.state = if inside {
+            CursorState::AtEntry
+        } else {
+            otherwise
+        };
         inside
     }
 
@@ -119,7 +141,10 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     }
 
     fn current(&self) -> &Cursor<'a, S> {
-        assert!(self.state == CursorState::AtEntry, "the range is not at an entry");
+        assert!(
+            self.state == CursorState::AtEntry,
+            "the range is not at an entry"
+        );
         &self.cursor
     }
 
@@ -160,21 +185,42 @@ pub struct Entries<'a, S: PageSource + ?Sized> {
 }
 
 impl<'a, S: PageSource + ?Sized> Entries<'a, S> {
-    pub(crate) fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
+    pub(crate) fn new(
+        source: &'a S,
+        tree: TreeState,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Self {
         let range = || Range::new(source, tree, start, end);
-        Self { front: range(), back: range(), finished: false }
+        Self {
+            front: range(),
+            back: range(),
+            finished: false,
+        }
     }
 
     fn step(&mut self, forward: bool) -> Option<Result<KeyValue<'a>, ReadError>> {
         if self.finished {
             return None;
         }
-        let moved = if forward { self.front.next() } else { self.back.previous() };
-        let (this, other) = if forward { (&self.front, &self.back) } else { (&self.back, &self.front) };
+        let moved = if forward {
+            self.front.next()
+        } else {
+            self.back.previous()
+        };
+        let (this, other) = if forward {
+            (&self.front, &self.back)
+        } else {
+            (&self.back, &self.front)
+        };
         // Each end rests on the entry that it yielded last, so the iteration ends when the two meet.
-        let found = moved.map(|found| found && (other.state != CursorState::AtEntry || other.key() != this.key()));
+        let found = moved.map(|found| {
+            found && (other.state != CursorState::AtEntry || other.key() != this.key())
+        });
         self.finished = !matches!(found, Ok(true));
-        found.map(|found| found.then(|| this.cursor.key_value())).transpose()
+        found
+            .map(|found| found.then(|| this.cursor.key_value()))
+            .transpose()
     }
 }
 
@@ -229,9 +275,23 @@ fn count_subtree<S: PageSource + ?Sized>(
     }
     let mut entries = 0;
     for slot in slots.clone() {
-        let start = if slot == slots.start { start } else { Bound::Unbounded };
-        let end = if slot + 1 == slots.end { end } else { Bound::Unbounded };
-        entries += count_subtree(source, node.child(slot).map_err(fail)?, level - 1, start, end)?;
+        let start = if slot == slots.start {
+            start
+        } else {
+            Bound::Unbounded
+        };
+        let end = if slot + 1 == slots.end {
+            end
+        } else {
+            Bound::Unbounded
+        };
+        entries += count_subtree(
+            source,
+            node.child(slot).map_err(fail)?,
+            level - 1,
+            start,
+            end,
+        )?;
     }
     Ok(entries)
 }
@@ -259,7 +319,9 @@ pub fn first_part<S: PageSource + ?Sized>(
     keys: u64,
     pages: u64,
 ) -> Result<RangePart, ReadError> {
-    let Some(root) = tree.root else { return Ok(RangePart::default()) };
+    let Some(root) = tree.root else {
+        return Ok(RangePart::default());
+    };
     let level = checked_height(source, root, tree)? - 1;
     let mut walk = PartWalk {
         source,
@@ -286,7 +348,12 @@ struct PartWalk<'a, S: ?Sized> {
 
 impl<S: PageSource + ?Sized> PartWalk<'_, S> {
     /// Adds the entries of a subtree to the part. Returns whether the part is complete.
-    fn subtree(&mut self, number: PageNumber, level: u8, mut start: Bound<&[u8]>) -> Result<bool, ReadError> {
+    fn subtree(
+        &mut self,
+        number: PageNumber,
+        level: u8,
+        mut start: Bound<&[u8]>,
+    ) -> Result<bool, ReadError> {
         let source = self.source;
         let page = source.page(number)?;
         let fail = |damage| damaged(source, number, damage);

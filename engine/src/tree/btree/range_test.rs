@@ -13,7 +13,8 @@ type RangeModel = BTreeMap<Vec<u8>, usize>;
 
 /// Keys in steps of three, of up to four bytes, so that many have a prefix in common; long values make more levels.
 fn tree(keys: u32, value_bytes: usize) -> (TestStore, TreeState, RangeModel) {
-    let (mut store, mut tree, mut map) = (TestStore::new(), TreeState::default(), RangeModel::new());
+    let (mut store, mut tree, mut map) =
+        (TestStore::new(), TreeState::default(), RangeModel::new());
     for key in (0..keys).map(|key| key_of(key * 3)) {
         insert(&mut store, &mut tree, &key, &vec![1; value_bytes], TxnId(1)).unwrap();
         map.insert(key, value_bytes);
@@ -47,7 +48,10 @@ fn within(map: &RangeModel, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Vec<Vec<u
         Bound::Excluded(end) => key < end,
         Bound::Unbounded => true,
     };
-    map.keys().filter(|key| above(key) && below(key)).cloned().collect()
+    map.keys()
+        .filter(|key| above(key) && below(key))
+        .cloned()
+        .collect()
 }
 
 fn assert_walks<S: PageSource>(mut range: Range<'_, S>, expected: &[Vec<u8>]) {
@@ -118,7 +122,25 @@ impl PageSource for Nothing {
 
 #[test]
 fn a_whole_tree_is_counted_without_a_page() {
-    let tree = TreeState { root: Some(PageNumber(9)), height: 3, entries: 77, pages: 8, ..TreeState::default() };
-    assert_eq!(count_range(&Nothing, &tree, Bound::Unbounded, Bound::Unbounded).unwrap(), 77);
-    assert_eq!(count_range(&Nothing, &tree, Bound::Excluded(b"b"), Bound::Included(b"a")).unwrap(), 0);
+    let tree = TreeState {
+        root: Some(PageNumber(9)),
+        height: 3,
+        entries: 77,
+        pages: 8,
+        ..TreeState::default()
+    };
+    assert_eq!(
+        count_range(&Nothing, &tree, Bound::Unbounded, Bound::Unbounded).unwrap(),
+        77
+    );
+    assert_eq!(
+        count_range(
+            &Nothing,
+            &tree,
+            Bound::Excluded(b"b"),
+            Bound::Included(b"a")
+        )
+        .unwrap(),
+        0
+    );
 }

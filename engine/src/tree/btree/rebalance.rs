@@ -11,7 +11,8 @@
 use calamus_disk::ids::PageNumber;
 
 use super::node::{
-    self, BODY_BYTES, BRANCH, Cell, LEAF, Node, PageDefect, SLOT_BYTES, SPARSE_BYTES, UNDERFULL_BYTES, separator,
+    self, BODY_BYTES, BRANCH, Cell, LEAF, Node, PageDefect, SLOT_BYTES, SPARSE_BYTES,
+    UNDERFULL_BYTES, separator,
 };
 use super::remove::subtract;
 use super::search::Step;
@@ -37,12 +38,16 @@ pub(super) fn rebalance<S: PageStore + ?Sized>(
     for index in (1..path.len()).rev() {
         let (number, parent) = (path[index].page, path[index - 1]);
         let level = tree.height - 1 - u8::try_from(index).expect("at most 32 levels");
-        let (count, used) = read_node(store, number, level, |node| Ok((node.count(), node.used_bytes())))?;
+        let (count, used) = read_node(store, number, level, |node| {
+            Ok((node.count(), node.used_bytes()))
+        })?;
         let slot = usize::from(parent.slot);
         if count == 0 {
             store.free(number, 1)?;
             subtract(store, number, &mut tree.pages, 1)?;
-            change(store, parent.page, |page| node::remove_children(page, slot..slot + 1))?;
+            change(store, parent.page, |page| {
+                node::remove_children(page, slot..slot + 1)
+            })?;
         } else if used < SPARSE_BYTES {
             join(store, tree, parent.page, slot, level)?;
         } else if reach == Reach::WhileUnderfull {
@@ -53,7 +58,10 @@ pub(super) fn rebalance<S: PageStore + ?Sized>(
 }
 
 /// Removes the root while it is empty or has only one child.
-pub(super) fn lower_root<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState) -> Result<(), ReadError> {
+pub(super) fn lower_root<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+) -> Result<(), ReadError> {
     while let Some(root) = tree.root {
         let child = match read_node(store, root, tree.height - 1, |node| Ok(node.count()))? {
             0 => None,
@@ -80,22 +88,48 @@ struct Siblings {
 }
 
 impl Siblings {
-    fn read<S: PageStore + ?Sized>(store: &S, parent: PageNumber, right_slot: usize) -> Result<Self, ReadError> {
+    fn read<S: PageStore + ?Sized>(
+        store: &S,
+        parent: PageNumber,
+        right_slot: usize,
+    ) -> Result<Self, ReadError> {
         let (left, right, separator) = read_node(store, parent, BRANCH, |node| {
-            Ok((node.child(right_slot - 1)?, node.child(right_slot)?, node.key(right_slot)?.to_vec()))
+            Ok((
+                node.child(right_slot - 1)?,
+                node.child(right_slot)?,
+                node.key(right_slot)?.to_vec(),
+            ))
         })?;
-        let copy =
-            |number: PageNumber| -> Result<_, ReadError> { Ok((number, Box::new((*store.page(number)?).clone()))) };
-        Ok(Self { parent, left: copy(left)?, right: copy(right)?, right_slot, separator })
+        let copy = |number: PageNumber| -> Result<_, ReadError> {
+            Ok((number, Box::new((*store.page(number)?).clone())))
+        };
+        Ok(Self {
+            parent,
+            left: copy(left)?,
+            right: copy(right)?,
+            right_slot,
+            separator,
+        })
     }
 
     /// Replaces the separator in the parent. Returns `false` and changes nothing if the key does not fit.
-    fn set_separator<S: PageStore + ?Sized>(&self, store: &mut S, key: &[u8]) -> Result<bool, ReadError> {
-        change(store, self.parent, |page| node::replace(page, self.right_slot, &Cell::branch(key, self.right.0)))
+    fn set_separator<S: PageStore + ?Sized>(
+        &self,
+        store: &mut S,
+        key: &[u8],
+    ) -> Result<bool, ReadError> {
+        change(store, self.parent, |page| {
+            node::replace(page, self.right_slot, &Cell::branch(key, self.right.0))
+        })
     }
 
     /// Copies the cells from slot `start` of the left page to the front of the right page.
-    fn copy_to_right<S: PageStore + ?Sized>(&self, store: &mut S, level: u8, start: usize) -> Result<(), ReadError> {
+    fn copy_to_right<S: PageStore + ?Sized>(
+        &self,
+        store: &mut S,
+        level: u8,
+        start: usize,
+    ) -> Result<(), ReadError> {
         change(store, self.right.0, |page| {
             if level > LEAF {
                 // The first child is about to lose slot 0, so it needs a key.
@@ -105,13 +139,19 @@ impl Siblings {
                 }
             }
             let from = Node::at_level(&self.left.1, level)?;
-            (start..from.count())
-                .try_for_each(|slot| node::insert_fitting(page, slot - start, &moved(&from, slot, start, &[])?))
+            (start..from.count()).try_for_each(|slot| {
+                node::insert_fitting(page, slot - start, &moved(&from, slot, start, &[])?)
+            })
         })
     }
 
     /// Copies up to `count` cells from the front of the right page to the end of the left page.
-    fn copy_to_left<S: PageStore + ?Sized>(&self, store: &mut S, level: u8, count: usize) -> Result<(), ReadError> {
+    fn copy_to_left<S: PageStore + ?Sized>(
+        &self,
+        store: &mut S,
+        level: u8,
+        count: usize,
+    ) -> Result<(), ReadError> {
         change(store, self.left.0, |page| {
             let from = Node::at_level(&self.right.1, level)?;
             (0..from.count().min(count))
@@ -130,16 +170,26 @@ struct Neighbours {
 }
 
 impl Neighbours {
-    fn read<S: PageStore + ?Sized>(store: &S, parent: PageNumber, slot: usize, level: u8) -> Result<Self, ReadError> {
+    fn read<S: PageStore + ?Sized>(
+        store: &S,
+        parent: PageNumber,
+        slot: usize,
+        level: u8,
+    ) -> Result<Self, ReadError> {
         let page = store.page(parent)?;
         let branch = Node::branch(&page).map_err(|damage| damaged(store, parent, damage))?;
         let used = |slot: usize| -> Result<usize, ReadError> {
-            let number = branch.child(slot).map_err(|damage| damaged(store, parent, damage))?;
+            let number = branch
+                .child(slot)
+                .map_err(|damage| damaged(store, parent, damage))?;
             read_node(store, number, level, |node| Ok(node.used_bytes()))
         };
         let lifted = |slot: usize| match level {
             0 => Ok(0),
-            _ => branch.key(slot).map(<[u8]>::len).map_err(|damage| damaged(store, parent, damage)),
+            _ => branch
+                .key(slot)
+                .map(<[u8]>::len)
+                .map_err(|damage| damaged(store, parent, damage)),
         };
         let has_right = slot + 1 < branch.count();
         Ok(Self {
@@ -160,11 +210,17 @@ fn join<S: PageStore + ?Sized>(
     level: u8,
 ) -> Result<(), ReadError> {
     let around = Neighbours::read(store, parent, slot, level)?;
-    if let Some(left) = around.left.filter(|left| left + around.own + around.lifted.0 <= BODY_BYTES) {
+    if let Some(left) = around
+        .left
+        .filter(|left| left + around.own + around.lifted.0 <= BODY_BYTES)
+    {
         let pair = Siblings::read(store, parent, slot)?;
         return merge(store, tree, &pair, level, left >= around.own);
     }
-    if let Some(right) = around.right.filter(|right| right + around.own + around.lifted.1 <= BODY_BYTES) {
+    if let Some(right) = around
+        .right
+        .filter(|right| right + around.own + around.lifted.1 <= BODY_BYTES)
+    {
         let pair = Siblings::read(store, parent, slot + 1)?;
         return merge(store, tree, &pair, level, around.own >= right);
     }
@@ -206,7 +262,9 @@ fn divide<S: PageStore + ?Sized>(
 ) -> Result<bool, ReadError> {
     let pair = Siblings::read(store, parent, slot)?;
     let (number, page) = &pair.right;
-    let sizes = Node::leaf(page).and_then(|node| sizes(&node)).map_err(|damage| damaged(store, *number, damage))?;
+    let sizes = Node::leaf(page)
+        .and_then(|node| sizes(&node))
+        .map_err(|damage| damaged(store, *number, damage))?;
     let total: usize = sizes.iter().sum();
     let mut best: Option<(usize, usize)> = None;
     let mut bytes = 0;
@@ -214,11 +272,16 @@ fn divide<S: PageStore + ?Sized>(
         bytes += size;
         let (to_left, to_right) = (left + bytes, right + total - bytes);
         let distance = to_left.abs_diff(to_right);
-        if to_left <= BODY_BYTES && to_right <= BODY_BYTES && best.is_none_or(|(_, least)| distance < least) {
+        if to_left <= BODY_BYTES
+            && to_right <= BODY_BYTES
+            && best.is_none_or(|(_, least)| distance < least)
+        {
             best = Some((index + 1, distance));
         }
     }
-    let Some((count, _)) = best else { return Ok(false) };
+    let Some((count, _)) = best else {
+        return Ok(false);
+    };
     if !take_from_right(store, &pair, 0, Some(count))? {
         return Ok(false);
     }
@@ -229,9 +292,14 @@ fn divide<S: PageStore + ?Sized>(
 
 /// Evens out a full leaf with its emptier sibling, if that sibling is at most three quarters full. This writes fewer
 /// bytes than the new page of a split. Returns `false` if no cell moved.
-pub(super) fn spill_to_sibling<S: PageStore + ?Sized>(store: &mut S, path: &[Step]) -> Result<bool, ReadError> {
+pub(super) fn spill_to_sibling<S: PageStore + ?Sized>(
+    store: &mut S,
+    path: &[Step],
+) -> Result<bool, ReadError> {
     const MAX_SIBLING_BYTES: usize = BODY_BYTES / 4 * 3;
-    let [.., parent, _] = path else { return Ok(false) };
+    let [.., parent, _] = path else {
+        return Ok(false);
+    };
     let slot = usize::from(parent.slot);
     let around = Neighbours::read(store, parent.page, slot, 0)?;
     let left = around.left.filter(|used| *used <= MAX_SIBLING_BYTES);
@@ -250,7 +318,12 @@ pub(super) fn spill_to_sibling<S: PageStore + ?Sized>(store: &mut S, path: &[Ste
 }
 
 /// A cell to be moved to a sibling. In a branch, the first moved cell gets `first_key` as its key.
-fn moved<'p>(node: &Node<'p>, slot: usize, first: usize, first_key: &'p [u8]) -> Result<Cell<'p>, PageDefect> {
+fn moved<'p>(
+    node: &Node<'p>,
+    slot: usize,
+    first: usize,
+    first_key: &'p [u8],
+) -> Result<Cell<'p>, PageDefect> {
     if slot == first && !node.is_leaf() {
         return Ok(Cell::branch(first_key, node.child(slot)?));
     }
@@ -269,7 +342,11 @@ fn merge<S: PageStore + ?Sized>(
     } else {
         pair.copy_to_right(store, level, 0)?;
     }
-    let (kept, freed) = if into_left { (pair.left.0, pair.right.0) } else { (pair.right.0, pair.left.0) };
+    let (kept, freed) = if into_left {
+        (pair.left.0, pair.right.0)
+    } else {
+        (pair.right.0, pair.left.0)
+    };
     change(store, pair.parent, |page| {
         node::set_child(page, pair.right_slot - 1, kept)?;
         node::remove_children(page, pair.right_slot..pair.right_slot + 1)
@@ -295,15 +372,24 @@ fn count_to_take(from_bytes: usize, to_bytes: usize, keep: usize, sizes: &[usize
 
 /// The sizes of all cells with their slots, in bytes.
 fn sizes(node: &Node<'_>) -> Result<Vec<usize>, PageDefect> {
-    (0..node.count()).map(|slot| Ok(node.cell_bytes(slot)? + SLOT_BYTES)).collect()
+    (0..node.count())
+        .map(|slot| Ok(node.cell_bytes(slot)? + SLOT_BYTES))
+        .collect()
 }
 
 /// Moves cells from the left page to the right until both are about equally full. Returns `false` if no cell moved.
-fn take_from_left<S: PageStore + ?Sized>(store: &mut S, pair: &Siblings, level: u8) -> Result<bool, ReadError> {
+fn take_from_left<S: PageStore + ?Sized>(
+    store: &mut S,
+    pair: &Siblings,
+    level: u8,
+) -> Result<bool, ReadError> {
     let ((left, left_page), (_, right_page)) = (&pair.left, &pair.right);
     let lifted = if level == 0 { 0 } else { pair.separator.len() };
     let plan = || {
-        let (from, to) = (Node::at_level(left_page, level)?, Node::at_level(right_page, level)?);
+        let (from, to) = (
+            Node::at_level(left_page, level)?,
+            Node::at_level(right_page, level)?,
+        );
         let mut sizes = sizes(&from)?;
         sizes.reverse();
         let keep = if level == 0 { 1 } else { 2 };
@@ -336,11 +422,19 @@ fn take_from_right<S: PageStore + ?Sized>(
     let ((_, left_page), (right, right_page)) = (&pair.left, &pair.right);
     let lifted = if level == 0 { 0 } else { pair.separator.len() };
     let plan = || {
-        let (to, from) = (Node::at_level(left_page, level)?, Node::at_level(right_page, level)?);
+        let (to, from) = (
+            Node::at_level(left_page, level)?,
+            Node::at_level(right_page, level)?,
+        );
         let keep = if level == 0 { 1 } else { 2 };
         let taken = match count {
             Some(count) => count,
-            None => count_to_take(from.used_bytes(), to.used_bytes() + lifted, keep, &sizes(&from)?),
+            None => count_to_take(
+                from.used_bytes(),
+                to.used_bytes() + lifted,
+                keep,
+                &sizes(&from)?,
+            ),
         };
         let key = match level {
             _ if taken == 0 => &[],
@@ -355,7 +449,11 @@ fn take_from_right<S: PageStore + ?Sized>(
     }
     pair.copy_to_left(store, level, taken)?;
     change(store, *right, |page| {
-        if level == 0 { node::remove(page, 0..taken) } else { node::remove_children(page, 0..taken) }
+        if level == 0 {
+            node::remove(page, 0..taken)
+        } else {
+            node::remove_children(page, 0..taken)
+        }
     })?;
     Ok(true)
 }

@@ -30,8 +30,12 @@ pub(super) fn remove_entry<S: PageStore + ?Sized>(
     tree: &mut TreeState,
     key: &[u8],
 ) -> Result<Option<TxnId>, ReadError> {
-    let Some(root) = tree.root else { return Ok(None) };
-    let (path, true) = descend(store, root, tree, key)? else { return Ok(None) };
+    let Some(root) = tree.root else {
+        return Ok(None);
+    };
+    let (path, true) = descend(store, root, tree, key)? else {
+        return Ok(None);
+    };
     let leaf = path.leaf();
     let (version, holding) = read_holding(store, tree.kind, leaf)?;
     holding.release(store, tree, leaf.page)?;
@@ -83,7 +87,9 @@ pub(super) fn remove_entries<S: PageStore + ?Sized>(
     if before > tree.entries {
         // An unbounded side has no entries left to rebalance.
         for bound in [start, end] {
-            let (Bound::Included(key) | Bound::Excluded(key)) = bound else { continue };
+            let (Bound::Included(key) | Bound::Excluded(key)) = bound else {
+                continue;
+            };
             let Some(root) = tree.root else { break };
             let (path, _) = descend(store, root, tree, key)?;
             rebalance(store, tree, path.steps(), Reach::Root)?;
@@ -94,18 +100,28 @@ pub(super) fn remove_entries<S: PageStore + ?Sized>(
 }
 
 /// Frees all pages of a tree. The empty tree keeps its kind.
-pub fn destroy<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState) -> Result<(), ReadError> {
+pub fn destroy<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+) -> Result<(), ReadError> {
     store.note_mutation();
     free_tree(store, tree)
 }
 
 /// Like [`destroy`], but does not count as a separate mutation.
-pub(super) fn free_tree<S: PageStore + ?Sized>(store: &mut S, tree: &mut TreeState) -> Result<(), ReadError> {
+pub(super) fn free_tree<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+) -> Result<(), ReadError> {
     if let Some(root) = tree.root {
         let level = checked_height(store, root, tree)? - 1;
         prune(store, tree, root, level, Bound::Unbounded, Bound::Unbounded)?;
         if (tree.entries, tree.pages, tree.values) != (0, 0, 0) {
-            return Err(damaged(store, root, PageDefect("the tree's counts are too high")));
+            return Err(damaged(
+                store,
+                root,
+                PageDefect("the tree's counts are too high"),
+            ));
         }
         *tree = TreeState::empty(tree.kind);
     }
@@ -117,7 +133,10 @@ pub(crate) fn is_empty_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     match (start, end) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(start), Bound::Included(end)) => start > end,
-        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start >= end,
+        (
+            Bound::Included(start) | Bound::Excluded(start),
+            Bound::Included(end) | Bound::Excluded(end),
+        ) => start >= end,
     }
 }
 
@@ -130,7 +149,9 @@ fn prune<S: PageStore + ?Sized>(
     start: Bound<&[u8]>,
     end: Bound<&[u8]>,
 ) -> Result<bool, ReadError> {
-    let (mut slots, count) = read_node(store, number, level, |node| Ok((node.slots_in(start, end)?, node.count())))?;
+    let (mut slots, count) = read_node(store, number, level, |node| {
+        Ok((node.slots_in(start, end)?, node.count()))
+    })?;
     if level == LEAF {
         free_held(store, tree, number, slots.clone())?;
     } else if slots.is_empty() {
@@ -140,7 +161,11 @@ fn prune<S: PageStore + ?Sized>(
         let (first, last) = (slots.start, slots.end - 1);
         for slot in first..=last {
             let child = read_node(store, number, level, |node| node.child(slot))?;
-            let start = if slot == first { start } else { Bound::Unbounded };
+            let start = if slot == first {
+                start
+            } else {
+                Bound::Unbounded
+            };
             let end = if slot == last { end } else { Bound::Unbounded };
             match prune(store, tree, child, level - 1, start, end)? {
                 true => {}
@@ -155,13 +180,13 @@ fn prune<S: PageStore + ?Sized>(
         return Ok(true);
     }
     if !slots.is_empty() {
-        change(
-            store,
-            number,
-            |page| {
-                if level == 0 { node::remove(page, slots) } else { node::remove_children(page, slots) }
-            },
-        )?;
+        change(store, number, |page| {
+            if level == 0 {
+                node::remove(page, slots)
+            } else {
+                node::remove_children(page, slots)
+            }
+        })?;
     }
     Ok(false)
 }
@@ -186,7 +211,10 @@ fn free_held<S: PageStore + ?Sized>(
                     return Ok(Holding { values, ..holding });
                 }
             }
-            Ok(Holding { owned: Owned::Nothing, values })
+            Ok(Holding {
+                owned: Owned::Nothing,
+                values,
+            })
         })?;
         holding.release(store, tree, number)?;
     }
@@ -200,7 +228,8 @@ pub(super) fn subtract<S: PageStore + ?Sized>(
     count: &mut u64,
     by: u64,
 ) -> Result<(), ReadError> {
-    *count =
-        count.checked_sub(by).ok_or_else(|| damaged(store, number, PageDefect("the tree's counts are too low")))?;
+    *count = count
+        .checked_sub(by)
+        .ok_or_else(|| damaged(store, number, PageDefect("the tree's counts are too low")))?;
     Ok(())
 }

@@ -16,7 +16,13 @@ pub(crate) struct Pages(HashMap<PageNumber, Box<Page>>);
 
 impl Pages {
     fn get(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
-        let missing = || StorageError::corrupted("data", u64::from(number.0) * 8192, format!("no page {number}"));
+        let missing = || {
+            StorageError::corrupted(
+                "data",
+                u64::from(number.0) * 8192,
+                format!("no page {number}"),
+            )
+        };
         Ok(PageRef::Mapped(self.0.get(&number).ok_or_else(missing)?))
     }
 
@@ -61,12 +67,21 @@ impl TestStore {
         pages.0.insert(PageNumber(0), Page::zeroed());
         let mut page_count = 0;
         let allocator = Allocator::create(&mut pages, &mut page_count).unwrap();
-        Self { pages, allocator, page_count, policy, mutations: 0 }
+        Self {
+            pages,
+            allocator,
+            page_count,
+            policy,
+            mutations: 0,
+        }
     }
 
     /// Truncates the free tail of the file, as the end of a batch does.
     pub(crate) fn trim(&mut self) -> u32 {
-        let trimmed = self.allocator.trim_tail(&mut self.pages, &mut self.page_count).unwrap();
+        let trimmed = self
+            .allocator
+            .trim_tail(&mut self.pages, &mut self.page_count)
+            .unwrap();
         let page_count = self.page_count;
         self.pages.0.retain(|number, _| number.0 < page_count);
         trimmed
@@ -77,7 +92,14 @@ impl TestStore {
         let mut sealed = self.clone();
         let mut of_trees = TreeState::default();
         for (name, state) in trees {
-            insert(&mut sealed, &mut of_trees, name.as_bytes(), &state.encode(), TxnId(1)).unwrap();
+            insert(
+                &mut sealed,
+                &mut of_trees,
+                name.as_bytes(),
+                &state.encode(),
+                TxnId(1),
+            )
+            .unwrap();
         }
         let superblock = Superblock {
             txn_id: TxnId(u64::MAX),
@@ -90,7 +112,11 @@ impl TestStore {
         superblock.encode(sealed.page_mut(PageNumber(0)).unwrap());
         for number in (0..sealed.page_count).map(PageNumber) {
             sealed.pages.0.entry(number).or_insert_with(Page::zeroed);
-            if sealed.allocator.is_allocated(&sealed.pages, number).unwrap() {
+            if sealed
+                .allocator
+                .is_allocated(&sealed.pages, number)
+                .unwrap()
+            {
                 checksum::seal(number, sealed.page_mut(number).unwrap());
             }
         }
@@ -107,14 +133,19 @@ impl TestStore {
         let report = self.sealed(trees).report();
         assert!(report.is_clean(), "{:#?}", report.problems);
         assert_eq!(report.trees, trees.len() as u64);
-        assert_eq!(report.entries, trees.iter().map(|(_, tree)| tree.entries).sum::<u64>());
+        assert_eq!(
+            report.entries,
+            trees.iter().map(|(_, tree)| tree.entries).sum::<u64>()
+        );
         let loaded = Allocator::load(self, self.page_count).unwrap();
         assert_eq!(loaded.free_pages(), self.allocator.free_pages());
     }
 
     /// The number of allocated pages, without the superblock and the bitmaps.
     pub(crate) fn allocated(&self) -> u64 {
-        let groups = self.page_count.div_ceil(crate::tree::alloc::PAGES_PER_GROUP);
+        let groups = self
+            .page_count
+            .div_ceil(crate::tree::alloc::PAGES_PER_GROUP);
         u64::from(self.page_count - self.allocator.free_pages() - 1 - groups)
     }
 
@@ -125,7 +156,12 @@ impl TestStore {
         for number in (2..self.page_count.max(before.page_count)).map(PageNumber) {
             let old = before.pages.0.get(&number).unwrap_or(&zeros);
             let new = self.pages.0.get(&number).unwrap_or(&zeros);
-            let bytes = old.bytes().iter().zip(new.bytes()).filter(|(old, new)| old != new).count();
+            let bytes = old
+                .bytes()
+                .iter()
+                .zip(new.bytes())
+                .filter(|(old, new)| old != new)
+                .count();
             changed = (changed.0 + bytes, changed.1 + usize::from(bytes > 0));
         }
         changed
@@ -144,7 +180,9 @@ impl PageStore for TestStore {
     }
 
     fn allocate(&mut self, count: u32) -> Result<PageNumber, ReadError> {
-        let first = self.allocator.allocate(&mut self.pages, &mut self.page_count, count)?;
+        let first = self
+            .allocator
+            .allocate(&mut self.pages, &mut self.page_count, count)?;
         for number in (first.0..first.0 + count).map(PageNumber) {
             let page = self.pages.0.entry(number).or_insert_with(Page::zeroed);
             assert!(page.is_zero(), "a free page that is not zero");
@@ -153,7 +191,8 @@ impl PageStore for TestStore {
     }
 
     fn free(&mut self, first: PageNumber, count: u32) -> Result<(), ReadError> {
-        self.allocator.free(&mut self.pages, &mut self.page_count, first, count)?;
+        self.allocator
+            .free(&mut self.pages, &mut self.page_count, first, count)?;
         for number in (first.0..first.0 + count).map(PageNumber) {
             self.pages.0.insert(number, Page::zeroed());
         }

@@ -5,7 +5,10 @@ use std::cmp::Ordering;
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{BRANCH, CellPayload, LEAF, LeafCell, Node, PageDefect};
-use super::{Entry, MAX_HEIGHT, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged, read_node};
+use super::{
+    Entry, MAX_HEIGHT, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged,
+    read_node,
+};
 
 /// The location of a value's bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,7 +57,11 @@ impl Path {
     }
 
     /// Moves the last step to `key` or its insertion point. Returns whether the key exists.
-    pub(super) fn search_leaf<S: PageSource + ?Sized>(&mut self, source: &S, key: &[u8]) -> Result<bool, ReadError> {
+    pub(super) fn search_leaf<S: PageSource + ?Sized>(
+        &mut self,
+        source: &S,
+        key: &[u8],
+    ) -> Result<bool, ReadError> {
         let found = read_node(source, self.leaf().page, LEAF, |node| node.find(key))?;
         let (Ok(slot) | Err(slot)) = found;
         self.steps[self.height - 1].slot = slot as u16;
@@ -65,7 +72,9 @@ impl Path {
 /// Compares keys a word at a time. For short keys, calling `memcmp` costs more than the comparison.
 #[inline]
 pub(super) fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
-    while let (Some((a, left_rest)), Some((b, right_rest))) = (left.split_first_chunk(), right.split_first_chunk()) {
+    while let (Some((a, left_rest)), Some((b, right_rest))) =
+        (left.split_first_chunk(), right.split_first_chunk())
+    {
         if a != b {
             return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
         }
@@ -83,7 +92,11 @@ pub(super) fn checked_height<S: PageSource + ?Sized>(
     if (1..=MAX_HEIGHT).contains(&usize::from(tree.height)) {
         return Ok(tree.height);
     }
-    Err(damaged(source, root, PageDefect("a tree of impossible height")))
+    Err(damaged(
+        source,
+        root,
+        PageDefect("a tree of impossible height"),
+    ))
 }
 
 /// Returns the path to the leaf for `key`, and whether the key exists.
@@ -107,14 +120,21 @@ pub(super) fn descend_branches<S: PageSource + ?Sized>(
     key: &[u8],
 ) -> Result<Path, ReadError> {
     let height = checked_height(source, root, tree)?;
-    let mut path = Path { steps: [Step::default(); MAX_HEIGHT], height: usize::from(height), rightmost: true };
+    let mut path = Path {
+        steps: [Step::default(); MAX_HEIGHT],
+        height: usize::from(height),
+        rightmost: true,
+    };
     let mut number = root;
     for index in 0..path.height - 1 {
         let (slot, last, child) = read_node(source, number, BRANCH, |node| {
             let slot = node.child_slot(key)?;
             Ok((slot, slot + 1 == node.count(), node.child(slot)?))
         })?;
-        path.steps[index] = Step { page: number, slot: slot as u16 };
+        path.steps[index] = Step {
+            page: number,
+            slot: slot as u16,
+        };
         path.rightmost &= last;
         number = child;
     }
@@ -130,9 +150,13 @@ pub(super) fn find<'a, S: PageSource + ?Sized, T>(
     key: &[u8],
     take: impl FnOnce(Step, &PageRef<'a>, &LeafCell<'_>) -> T,
 ) -> Result<Option<T>, ReadError> {
-    let Some(mut number) = tree.root else { return Ok(None) };
+    let Some(mut number) = tree.root else {
+        return Ok(None);
+    };
     for _ in 1..checked_height(source, number, tree)? {
-        number = read_node(source, number, BRANCH, |node| node.child(node.child_slot(key)?))?;
+        number = read_node(source, number, BRANCH, |node| {
+            node.child(node.child_slot(key)?)
+        })?;
     }
     let page = source.page(number)?;
     let cell = Node::leaf(&page).and_then(|node| match node.find(key)? {
@@ -140,7 +164,16 @@ pub(super) fn find<'a, S: PageSource + ?Sized, T>(
         Err(_) => Ok(None),
     });
     let cell = cell.map_err(|damage| damaged(source, number, damage))?;
-    Ok(cell.map(|(cell, slot)| take(Step { page: number, slot: slot as u16 }, &page, &cell)))
+    Ok(cell.map(|(cell, slot)| {
+        take(
+            Step {
+                page: number,
+                slot: slot as u16,
+            },
+            &page,
+            &cell,
+        )
+    }))
 }
 
 /// The entry under `key`.
@@ -152,10 +185,15 @@ pub fn get<'a, S: PageSource + ?Sized>(
     tree.kind.require(TreeKind::Plain)?;
     find(source, tree, key, |_, page, cell| {
         let value = match cell.payload {
-            CellPayload::Inline(bytes) => Value::in_page(page.clone(), cell.payload_offset, bytes.len()),
+            CellPayload::Inline(bytes) => {
+                Value::in_page(page.clone(), cell.payload_offset, bytes.len())
+            }
             CellPayload::Overflow(first, length) => Value::in_run(source, first, length),
         };
-        Entry { version: cell.version, value }
+        Entry {
+            version: cell.version,
+            value,
+        }
     })
 }
 
@@ -166,14 +204,18 @@ pub fn locate<S: PageSource + ?Sized>(
     key: &[u8],
 ) -> Result<Option<(TxnId, ValueLocation)>, ReadError> {
     tree.kind.require(TreeKind::Plain)?;
-    find(source, tree, key, |place, _, cell| (cell.version, location_of(place.page, cell)))
+    find(source, tree, key, |place, _, cell| {
+        (cell.version, location_of(place.page, cell))
+    })
 }
 
 fn location_of(page: PageNumber, cell: &LeafCell<'_>) -> ValueLocation {
     match cell.payload {
-        CellPayload::Inline(bytes) => {
-            ValueLocation::Inline { page, offset: cell.payload_offset as u16, length: bytes.len() as u16 }
-        }
+        CellPayload::Inline(bytes) => ValueLocation::Inline {
+            page,
+            offset: cell.payload_offset as u16,
+            length: bytes.len() as u16,
+        },
         CellPayload::Overflow(first, length) => ValueLocation::Overflow { first, length },
     }
 }
@@ -190,11 +232,19 @@ pub fn locate_at<S: PageSource + ?Sized>(
     let found = read_node(source, put.page, LEAF, |node| {
         let slot = usize::from(put.slot);
         // Later inserts may have shifted the entry, and a split may have moved it to another page.
-        let found = if slot < node.count() && node.key(slot)? == key { Ok(slot) } else { node.find(key)? };
+        let found = if slot < node.count() && node.key(slot)? == key {
+            Ok(slot)
+        } else {
+            node.find(key)?
+        };
         let cell = found.ok().map(|slot| node.leaf_cell(slot)).transpose()?;
         Ok(cell.map(|cell| (cell.version, location_of(put.page, &cell))))
     })?;
-    if found.is_some() { Ok(found) } else { locate(source, tree, key) }
+    if found.is_some() {
+        Ok(found)
+    } else {
+        locate(source, tree, key)
+    }
 }
 
 #[cfg(test)]

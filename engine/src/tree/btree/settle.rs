@@ -60,7 +60,13 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
     place: &SettlePlace,
     limits: &SettleLimits,
 ) -> Result<Settled, ReadError> {
-    let Some(root) = tree.root else { return Ok(Settled { moved: 0, done: true, next: None }) };
+    let Some(root) = tree.root else {
+        return Ok(Settled {
+            moved: 0,
+            done: true,
+            next: None,
+        });
+    };
     let (path, found) = descend(store, root, tree, &place.key)?;
     if let Some(value) = &place.value {
         return settle_values(store, tree, &path, found, value, limits);
@@ -73,12 +79,20 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
             continue;
         }
         if moved == limits.pages {
-            return Ok(Settled { moved, done: false, next: next_leaf });
+            return Ok(Settled {
+                moved,
+                done: false,
+                next: next_leaf,
+            });
         }
-        let Some(to) = move_run(store, steps[index].page, 1)? else { continue };
+        let Some(to) = move_run(store, steps[index].page, 1)? else {
+            continue;
+        };
         match index.checked_sub(1).map(|above| steps[above]) {
             Some(above) => {
-                change(store, above.page, |page| node::set_child(page, usize::from(above.slot), to))?;
+                change(store, above.page, |page| {
+                    node::set_child(page, usize::from(above.slot), to)
+                })?;
             }
             None => tree.root = Some(to),
         }
@@ -88,10 +102,18 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
     let leaf = steps.last().expect("a tree with a root has a leaf").page;
     if tree.kind == TreeKind::Multi {
         let next = values_from(store, leaf, 0)?.or(next_leaf);
-        return Ok(Settled { moved, done: true, next });
+        return Ok(Settled {
+            moved,
+            done: true,
+            next,
+        });
     }
     let (runs_moved, done) = settle_runs(store, leaf, limits, limits.pages - moved)?;
-    Ok(Settled { moved: moved + runs_moved, done, next: next_leaf })
+    Ok(Settled {
+        moved: moved + runs_moved,
+        done,
+        next: next_leaf,
+    })
 }
 
 /// Settles a leaf in the tree of values at the end of `path`. If that tree no longer exists, only advances.
@@ -104,21 +126,47 @@ fn settle_values<S: PageStore + ?Sized>(
     limits: &SettleLimits,
 ) -> Result<Settled, ReadError> {
     let (leaf, mut slot) = (path.leaf(), usize::from(path.leaf().slot));
-    let mut settled = Settled { moved: 0, done: true, next: None };
+    let mut settled = Settled {
+        moved: 0,
+        done: true,
+        next: None,
+    };
     if found {
-        if let (_, Holding { owned: Owned::Values(mut values), .. }) = read_holding(store, tree.kind, leaf)? {
+        if let (
+            _,
+            Holding {
+                owned: Owned::Values(mut values),
+                ..
+            },
+        ) = read_holding(store, tree.kind, leaf)?
+        {
             let before = values.root;
-            settled = settle_leaf(store, &mut values, &SettlePlace::leaf(value.to_vec()), limits)?;
+            settled = settle_leaf(
+                store,
+                &mut values,
+                &SettlePlace::leaf(value.to_vec()),
+                limits,
+            )?;
             if values.root != before {
-                replace_reference(store, leaf.page, slot, CellPayload::Inline(&encode_tree(&values)))?;
+                replace_reference(
+                    store,
+                    leaf.page,
+                    slot,
+                    CellPayload::Inline(&encode_tree(&values)),
+                )?;
             }
         }
         slot += 1;
     }
     settled.next = match settled.next {
         Some(SettlePlace { key: value, .. }) => {
-            let key = read_node(store, leaf.page, LEAF, |node| Ok(node.key(slot - 1)?.to_vec()))?;
-            Some(SettlePlace { key, value: Some(value) })
+            let key = read_node(store, leaf.page, LEAF, |node| {
+                Ok(node.key(slot - 1)?.to_vec())
+            })?;
+            Some(SettlePlace {
+                key,
+                value: Some(value),
+            })
         }
         None => match values_from(store, leaf.page, slot)? {
             Some(next) => Some(next),
@@ -138,7 +186,10 @@ fn values_from<S: PageSource + ?Sized>(
         for slot in from..node.count() {
             let cell = node.leaf_cell(slot)?;
             if let Owned::Values(_) = Holding::of(TreeKind::Multi, &cell)?.owned {
-                return Ok(Some(SettlePlace { key: cell.key.to_vec(), value: Some(Vec::new()) }));
+                return Ok(Some(SettlePlace {
+                    key: cell.key.to_vec(),
+                    value: Some(Vec::new()),
+                }));
             }
         }
         Ok(None)
@@ -152,9 +203,13 @@ fn replace_reference<S: PageStore + ?Sized>(
     slot: usize,
     payload: CellPayload<'_>,
 ) -> Result<(), ReadError> {
-    let (key, version) =
-        read_node(store, leaf, LEAF, |node| node.leaf_cell(slot).map(|cell| (cell.key.to_vec(), cell.version)))?;
-    let fits = change(store, leaf, |page| node::replace(page, slot, &Cell::leaf(&key, version, payload)))?;
+    let (key, version) = read_node(store, leaf, LEAF, |node| {
+        node.leaf_cell(slot)
+            .map(|cell| (cell.key.to_vec(), cell.version))
+    })?;
+    let fits = change(store, leaf, |page| {
+        node::replace(page, slot, &Cell::leaf(&key, version, payload))
+    })?;
     assert!(fits, "references have a fixed size");
     Ok(())
 }
@@ -180,7 +235,9 @@ fn settle_runs<S: PageStore + ?Sized>(
             }
             Ok(None)
         })?;
-        let Some((first, length)) = found else { return Ok((moved, true)) };
+        let Some((first, length)) = found else {
+            return Ok((moved, true));
+        };
         let count = run_pages(length as usize);
         if count > limits.longest_run {
             continue;
@@ -223,16 +280,25 @@ pub fn key_after_leaf<S: PageSource + ?Sized>(
     tree: &TreeState,
     key: &[u8],
 ) -> Result<Option<Vec<u8>>, ReadError> {
-    let Some(root) = tree.root else { return Ok(None) };
+    let Some(root) = tree.root else {
+        return Ok(None);
+    };
     let (path, _) = descend(source, root, tree, key)?;
     next_key(source, path.steps())
 }
 
 /// The lower bound of the leaf after the one at the end of `path`.
-fn next_key<S: PageSource + ?Sized>(store: &S, path: &[Step]) -> Result<Option<Vec<u8>>, ReadError> {
+fn next_key<S: PageSource + ?Sized>(
+    store: &S,
+    path: &[Step],
+) -> Result<Option<Vec<u8>>, ReadError> {
     for step in path.iter().rev().skip(1) {
         let slot = usize::from(step.slot) + 1;
-        let key = |node: Node<'_>| (slot < node.count()).then(|| Ok(node.key(slot)?.to_vec())).transpose();
+        let key = |node: Node<'_>| {
+            (slot < node.count())
+                .then(|| Ok(node.key(slot)?.to_vec()))
+                .transpose()
+        };
         if let Some(key) = read_node(store, step.page, BRANCH, key)? {
             return Ok(Some(key));
         }

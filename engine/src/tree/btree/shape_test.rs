@@ -10,15 +10,22 @@ use rand::{Rng, SeedableRng};
 use super::node::{BODY_BYTES, LEAF_CELL_HEADER_BYTES, SLOT_BYTES};
 use super::rig_test::TestStore;
 use super::{
-    Cursor, MAX_KEY_BYTES, MAX_VALUE_BYTES, PageStore, SplitPolicy, TreeState, ValueLocation, destroy, get, insert,
-    locate, remove, remove_range,
+    Cursor, MAX_KEY_BYTES, MAX_VALUE_BYTES, PageStore, SplitPolicy, TreeState, ValueLocation,
+    destroy, get, insert, locate, remove, remove_range,
 };
 
 /// A tree whose keys are the big-endian numbers of `order`, inserted in that order.
 fn loaded(order: impl Iterator<Item = u32>, value_bytes: usize) -> (TestStore, TreeState) {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     for key in order {
-        insert(&mut store, &mut tree, &key.to_be_bytes(), &vec![key as u8; value_bytes], TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key.to_be_bytes(),
+            &vec![key as u8; value_bytes],
+            TxnId(1),
+        )
+        .unwrap();
     }
     (store, tree)
 }
@@ -53,9 +60,19 @@ fn loading_in_any_order_fills_pages_by_three_quarters() {
 #[test]
 fn another_split_point_gives_other_pages_and_the_same_entries() {
     let (_, even) = loaded(shuffled(5_000, 2).into_iter(), 50);
-    let (mut store, mut tree) = (TestStore::with_policy(SplitPolicy { percent: 80 }), TreeState::default());
+    let (mut store, mut tree) = (
+        TestStore::with_policy(SplitPolicy { percent: 80 }),
+        TreeState::default(),
+    );
     for key in shuffled(5_000, 2) {
-        insert(&mut store, &mut tree, &key.to_be_bytes(), &[key as u8; 50], TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key.to_be_bytes(),
+            &[key as u8; 50],
+            TxnId(1),
+        )
+        .unwrap();
     }
     assert_ne!(tree.pages, even.pages);
     store.assert_sound(&[("t", tree)]);
@@ -66,10 +83,17 @@ fn removing_all_entries_frees_every_page() {
     for (seed, value_bytes) in [(3, 20), (4, 1_000), (5, 9_000)] {
         let (mut store, mut tree) = loaded(shuffled(3_000, seed).into_iter(), value_bytes);
         for (done, key) in shuffled(3_000, seed + 100).into_iter().enumerate() {
-            assert!(remove(&mut store, &mut tree, &key.to_be_bytes()).unwrap().is_some());
+            assert!(
+                remove(&mut store, &mut tree, &key.to_be_bytes())
+                    .unwrap()
+                    .is_some()
+            );
             if done % 500 == 0 {
                 store.assert_sound(&[("t", tree)]);
-                assert!(value_bytes > 2_000 || fill(&tree, value_bytes) > 0.24, "{tree:?} after {done}, seed {seed}");
+                assert!(
+                    value_bytes > 2_000 || fill(&tree, value_bytes) > 0.24,
+                    "{tree:?} after {done}, seed {seed}"
+                );
             }
         }
         assert_eq!(tree, TreeState::default());
@@ -82,14 +106,21 @@ fn removing_all_entries_frees_every_page() {
 #[test]
 fn deep_trees_shrink_from_any_side() {
     let key = |number: u32| {
-        [vec![b'd'; 900 + 1000 * usize::from(number.is_multiple_of(3))], number.to_be_bytes().to_vec()].concat()
+        [
+            vec![b'd'; 900 + 1000 * usize::from(number.is_multiple_of(3))],
+            number.to_be_bytes().to_vec(),
+        ]
+        .concat()
     };
     let count = 1_500;
     let orders: [(&str, Vec<u32>); 4] = [
         ("ascending", (0..count).collect()),
         ("descending", (0..count).rev().collect()),
         ("shuffled", shuffled(count, 8)),
-        ("from the middle", (count / 2..count).chain((0..count / 2).rev()).collect()),
+        (
+            "from the middle",
+            (count / 2..count).chain((0..count / 2).rev()).collect(),
+        ),
     ];
     for (name, order) in orders {
         let (mut store, mut tree) = (TestStore::new(), TreeState::default());
@@ -98,12 +129,21 @@ fn deep_trees_shrink_from_any_side() {
         }
         assert!(tree.height >= 5, "{tree:?}");
         for (done, number) in order.into_iter().enumerate() {
-            assert!(remove(&mut store, &mut tree, &key(number)).unwrap().is_some(), "{name}, {number}");
+            assert!(
+                remove(&mut store, &mut tree, &key(number))
+                    .unwrap()
+                    .is_some(),
+                "{name}, {number}"
+            );
             if done % 25 == 0 {
                 store.assert_sound(&[("t", tree)]);
             }
         }
-        assert_eq!((tree, store.allocated()), (TreeState::default(), 0), "{name}");
+        assert_eq!(
+            (tree, store.allocated()),
+            (TreeState::default(), 0),
+            "{name}"
+        );
     }
 }
 
@@ -112,7 +152,13 @@ fn a_range_frees_whole_subtrees_without_writing_them() {
     let (mut store, mut tree) = loaded(0..100_000, 60);
     let before = store.clone();
     let (start, end) = (1_000_u32.to_be_bytes(), 98_000_u32.to_be_bytes());
-    let removed = remove_range(&mut store, &mut tree, Bound::Included(&start), Bound::Excluded(&end)).unwrap();
+    let removed = remove_range(
+        &mut store,
+        &mut tree,
+        Bound::Included(&start),
+        Bound::Excluded(&end),
+    )
+    .unwrap();
     assert_eq!((removed, tree.entries), (97_000, 3_000));
     assert_eq!(store.mutations, before.mutations + 1);
     store.assert_sound(&[("t", tree)]);
@@ -131,21 +177,46 @@ fn small_changes_touch_few_bytes() {
     for _ in 0..rounds {
         let key = random.random_range(0..2_000_u32).to_be_bytes();
         let before = store.clone();
-        insert(&mut store, &mut tree, &key, &[random.random(); 100], TxnId(2)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key,
+            &[random.random(); 100],
+            TxnId(2),
+        )
+        .unwrap();
         let (bytes, pages) = store.changed_since(&before);
-        assert!(bytes <= 108 && pages <= 1, "replacing 100 bytes changed {bytes} in {pages} pages");
+        assert!(
+            bytes <= 108 && pages <= 1,
+            "replacing 100 bytes changed {bytes} in {pages} pages"
+        );
         replaced += bytes;
         let before = store.clone();
         remove(&mut store, &mut tree, &key).unwrap();
         removed += store.changed_since(&before).0;
         let before = store.clone();
-        insert(&mut store, &mut tree, &key, &[random.random(); 100], TxnId(3)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key,
+            &[random.random(); 100],
+            TxnId(3),
+        )
+        .unwrap();
         put += store.changed_since(&before).0;
     }
     assert!(replaced / rounds <= 108);
     // This includes merges, where the test store zeroes the freed page. A record would not contain those bytes.
-    assert!(removed / rounds <= 700, "{} bytes for removing an entry", removed / rounds);
-    assert!(put / rounds <= 400, "{} bytes for putting 118", put / rounds);
+    assert!(
+        removed / rounds <= 700,
+        "{} bytes for removing an entry",
+        removed / rounds
+    );
+    assert!(
+        put / rounds <= 400,
+        "{} bytes for putting 118",
+        put / rounds
+    );
     store.assert_sound(&[("t", tree)]);
 }
 
@@ -160,37 +231,80 @@ fn a_long_value_is_rewritten_in_place() {
     insert(&mut store, &mut tree, b"document", &value, TxnId(2)).unwrap();
     let (bytes, pages) = store.changed_since(&before);
     // The bytes after the value are zero now.
-    assert!(bytes < 1_010 && pages == 3, "{bytes} bytes in {pages} pages");
-    assert_eq!(get(&store, &tree, b"document").unwrap().unwrap().value.to_vec().unwrap(), value);
+    assert!(
+        bytes < 1_010 && pages == 3,
+        "{bytes} bytes in {pages} pages"
+    );
+    assert_eq!(
+        get(&store, &tree, b"document")
+            .unwrap()
+            .unwrap()
+            .value
+            .to_vec()
+            .unwrap(),
+        value
+    );
     store.assert_sound(&[("t", tree)]);
 
     // A shorter value stays in place, and the surplus pages are freed.
     let place = locate(&store, &tree, b"document").unwrap().unwrap().1;
-    let ValueLocation::Overflow { first, length: 99_000 } = place else { panic!("{place:?}") };
+    let ValueLocation::Overflow {
+        first,
+        length: 99_000,
+    } = place
+    else {
+        panic!("{place:?}")
+    };
     value.truncate(20_000);
     insert(&mut store, &mut tree, b"document", &value, TxnId(3)).unwrap();
     let place = locate(&store, &tree, b"document").unwrap().unwrap().1;
-    assert_eq!(place, ValueLocation::Overflow { first, length: 20_000 });
+    assert_eq!(
+        place,
+        ValueLocation::Overflow {
+            first,
+            length: 20_000
+        }
+    );
     assert_eq!((tree.pages, store.allocated()), (4, 4));
-    assert_eq!(get(&store, &tree, b"document").unwrap().unwrap().value.to_vec().unwrap(), value);
+    assert_eq!(
+        get(&store, &tree, b"document")
+            .unwrap()
+            .unwrap()
+            .value
+            .to_vec()
+            .unwrap(),
+        value
+    );
     store.assert_sound(&[("t", tree)]);
 }
 
 #[test]
 fn the_largest_key_and_value() {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
-    let value: Vec<u8> = (0..MAX_VALUE_BYTES).map(|index| (index / 1000) as u8).collect();
+    let value: Vec<u8> = (0..MAX_VALUE_BYTES)
+        .map(|index| (index / 1000) as u8)
+        .collect();
     for first in 0..40 {
         let mut key = vec![first; MAX_KEY_BYTES];
         key[0] = 0;
-        insert(&mut store, &mut tree, &key, if first == 9 { &value } else { &[] }, TxnId(1)).unwrap();
+        insert(
+            &mut store,
+            &mut tree,
+            &key,
+            if first == 9 { &value } else { &[] },
+            TxnId(1),
+        )
+        .unwrap();
     }
     let mut key = [9; MAX_KEY_BYTES];
     key[0] = 0;
     let entry = get(&store, &tree, &key).unwrap().unwrap();
     assert_eq!(entry.value.len(), MAX_VALUE_BYTES);
     assert!(entry.value.to_vec().unwrap() == value);
-    assert_eq!(entry.value.chunks().count(), MAX_VALUE_BYTES.div_ceil(BODY_BYTES));
+    assert_eq!(
+        entry.value.chunks().count(),
+        MAX_VALUE_BYTES.div_ceil(BODY_BYTES)
+    );
     let mut cursor = Cursor::new(&store, tree);
     assert!(cursor.last().unwrap() && cursor.key()[1] == 39);
     store.assert_sound(&[("t", tree)]);
@@ -202,7 +316,15 @@ fn a_store_can_be_a_trait_object() {
     let (mut store, mut tree) = (TestStore::new(), TreeState::default());
     let any: &mut dyn PageStore = &mut store;
     insert(any, &mut tree, b"key", &[7; 5_000], TxnId(1)).unwrap();
-    assert_eq!(get(any, &tree, b"key").unwrap().unwrap().value.to_vec().unwrap(), [7; 5_000]);
+    assert_eq!(
+        get(any, &tree, b"key")
+            .unwrap()
+            .unwrap()
+            .value
+            .to_vec()
+            .unwrap(),
+        [7; 5_000]
+    );
     remove(any, &mut tree, b"key").unwrap();
     assert_eq!(tree, TreeState::default());
 }

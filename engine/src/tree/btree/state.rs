@@ -32,7 +32,11 @@ impl TreeKind {
     /// Returns an error unless this is the `expected` kind.
     #[inline]
     pub(crate) fn require(self, expected: Self) -> Result<(), ReadError> {
-        if self == expected { Ok(()) } else { Err(ReadError::OtherKind(self)) }
+        if self == expected {
+            Ok(())
+        } else {
+            Err(ReadError::OtherKind(self))
+        }
     }
 }
 
@@ -60,7 +64,10 @@ impl TreeState {
     /// An empty tree.
     #[must_use]
     pub fn empty(kind: TreeKind) -> Self {
-        Self { kind, ..Self::default() }
+        Self {
+            kind,
+            ..Self::default()
+        }
     }
 
     /// The state as bytes.
@@ -132,7 +139,11 @@ mod tests {
         (bytes[8], bytes[9], bytes[16]) = (0x22, 0x11, 0x33);
         assert_eq!(plain.encode(), bytes);
         assert_eq!(TreeState::decode(&bytes), Some(plain));
-        let multi = TreeState { kind: TreeKind::Multi, values: 0x4455, ..plain };
+        let multi = TreeState {
+            kind: TreeKind::Multi,
+            values: 0x4455,
+            ..plain
+        };
         (bytes[5], bytes[24], bytes[25]) = (1, 0x55, 0x44);
         assert_eq!(multi.encode(), bytes);
         assert_eq!(TreeState::decode(&bytes), Some(multi));
@@ -151,7 +162,13 @@ mod tests {
 
     #[test]
     fn impossible_states_are_rejected() {
-        let state = TreeState { root: Some(PageNumber(9)), height: 1, entries: 1, pages: 1, ..Default::default() };
+        let state = TreeState {
+            root: Some(PageNumber(9)),
+            height: 1,
+            entries: 1,
+            pages: 1,
+            ..Default::default()
+        };
         let good = state.encode();
         assert!(TreeState::decode(&good).is_some());
         assert_eq!(TreeState::decode(&good[..31]), None);
@@ -160,10 +177,27 @@ mod tests {
             bad[offset] = value;
             assert_eq!(TreeState::decode(&bad), None, "byte {offset} = {value}");
         };
-        for (offset, value) in [(0, 0), (4, 0), (4, 33), (5, 2), (5, 1), (6, 1), (7, 1), (8, 0), (16, 0), (24, 1)] {
+        for (offset, value) in [
+            (0, 0),
+            (4, 0),
+            (4, 33),
+            (5, 2),
+            (5, 1),
+            (6, 1),
+            (7, 1),
+            (8, 0),
+            (16, 0),
+            (24, 1),
+        ] {
             refused(&good, offset, value);
         }
-        let multi = TreeState { kind: TreeKind::Multi, entries: 2, values: 3, ..state }.encode();
+        let multi = TreeState {
+            kind: TreeKind::Multi,
+            entries: 2,
+            values: 3,
+            ..state
+        }
+        .encode();
         assert!(TreeState::decode(&multi).is_some());
         for (offset, value) in [(5, 0), (24, 1)] {
             refused(&multi, offset, value);

@@ -27,9 +27,17 @@ enum ValueBytes<'a> {
     /// Part of a page that a cursor holds.
     Borrowed(&'a [u8]),
     /// A part of a page.
-    Page { page: PageRef<'a>, start: usize, length: usize },
+    Page {
+        page: PageRef<'a>,
+        start: usize,
+        length: usize,
+    },
     /// A run of pages, not read yet.
-    Run { source: &'a dyn PageSource, first: PageNumber, length: usize },
+    Run {
+        source: &'a dyn PageSource,
+        first: PageNumber,
+        length: usize,
+    },
 }
 
 impl<'a> Value<'a> {
@@ -40,11 +48,23 @@ impl<'a> Value<'a> {
 
     #[inline]
     pub(super) fn in_page(page: PageRef<'a>, start: usize, length: usize) -> Self {
-        Self(ValueBytes::Page { page, start, length })
+        Self(ValueBytes::Page {
+            page,
+            start,
+            length,
+        })
     }
 
-    pub(super) fn in_run<S: PageSource + ?Sized>(source: &'a S, first: PageNumber, length: u32) -> Self {
-        Self(ValueBytes::Run { source: AsPageSource::as_page_source(source), first, length: length as usize })
+    pub(super) fn in_run<S: PageSource + ?Sized>(
+        source: &'a S,
+        first: PageNumber,
+        length: u32,
+    ) -> Self {
+        Self(ValueBytes::Run {
+            source: AsPageSource::as_page_source(source),
+            first,
+            length: length as usize,
+        })
     }
 
     /// The value's length, in bytes.
@@ -69,7 +89,11 @@ impl<'a> Value<'a> {
     pub fn as_slice(&self) -> Option<&[u8]> {
         match &self.0 {
             ValueBytes::Borrowed(bytes) => Some(bytes),
-            ValueBytes::Page { page, start, length } => Some(&page.bytes()[*start..start + length]),
+            ValueBytes::Page {
+                page,
+                start,
+                length,
+            } => Some(&page.bytes()[*start..start + length]),
             ValueBytes::Run { .. } => None,
         }
     }
@@ -78,7 +102,11 @@ impl<'a> Value<'a> {
     /// unchanged.
     pub fn load(self) -> Result<Self, ReadError> {
         match self.0 {
-            ValueBytes::Run { source, first, length } if length <= OVERFLOW_CAPACITY_BYTES => {
+            ValueBytes::Run {
+                source,
+                first,
+                length,
+            } if length <= OVERFLOW_CAPACITY_BYTES => {
                 let page = run_page(source, first, 0)?;
                 Ok(Self::in_page(page, PAGE_HEADER_BYTES, length))
             }
@@ -89,7 +117,10 @@ impl<'a> Value<'a> {
     /// Iterates over the value, one chunk per page. An empty value has no chunks.
     #[must_use]
     pub fn chunks(&self) -> Chunks<'a> {
-        Chunks { place: self.0.clone(), next: 0 }
+        Chunks {
+            place: self.0.clone(),
+            next: 0,
+        }
     }
 
     /// A copy of the value.
@@ -144,13 +175,24 @@ impl<'a> Iterator for Chunks<'a> {
         self.next = number + 1;
         Some(Ok(match &self.place {
             ValueBytes::Borrowed(bytes) => ValueChunk(ChunkBytes::Borrowed(bytes)),
-            ValueBytes::Page { page, start, length } => {
-                ValueChunk(ChunkBytes::Page(page.clone(), *start, start + length))
-            }
-            ValueBytes::Run { source, first, length } => match run_page(*source, *first, number) {
+            ValueBytes::Page {
+                page,
+                start,
+                length,
+            } => ValueChunk(ChunkBytes::Page(page.clone(), *start, start + length)),
+            ValueBytes::Run {
+                source,
+                first,
+                length,
+            } => match run_page(*source, *first, number) {
                 Ok(page) => {
-                    let bytes = (length - number as usize * OVERFLOW_CAPACITY_BYTES).min(OVERFLOW_CAPACITY_BYTES);
-                    ValueChunk(ChunkBytes::Page(page, PAGE_HEADER_BYTES, PAGE_HEADER_BYTES + bytes))
+                    let bytes = (length - number as usize * OVERFLOW_CAPACITY_BYTES)
+                        .min(OVERFLOW_CAPACITY_BYTES);
+                    ValueChunk(ChunkBytes::Page(
+                        page,
+                        PAGE_HEADER_BYTES,
+                        PAGE_HEADER_BYTES + bytes,
+                    ))
                 }
                 Err(error) => {
                     self.next = total;

@@ -28,8 +28,18 @@ const PRIME32_1: u64 = 0x9e3779b1;
 const PRIME64_1: u64 = 0x9e3779b185ebca87;
 const PRIME_MX1: u64 = 0x165667919e3779f9;
 const INITIAL_SUMS: [[u64; 4]; 2] = [
-    [0xc2b2ae3d, PRIME64_1, 0xc2b2ae3d27d4eb4f, 0x165667b19e3779f9],
-    [0x85ebca77c2b2ae63, 0x85ebca77, 0x27d4eb2f165667c5, PRIME32_1],
+    [
+        0xc2b2ae3d,
+        PRIME64_1,
+        0xc2b2ae3d27d4eb4f,
+        0x165667b19e3779f9,
+    ],
+    [
+        0x85ebca77c2b2ae63,
+        0x85ebca77,
+        0x27d4eb2f165667c5,
+        PRIME32_1,
+    ],
 ];
 /// Where in the secret each step takes its key.
 const SCRAMBLE_KEY: usize = 128;
@@ -44,7 +54,10 @@ type Sums = [__m256i; 2];
 pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
     let (input, secret) = (&page.bytes()[8..], secret(seed));
     let mut sums = [vector(INITIAL_SUMS[0]), vector(INITIAL_SUMS[1])];
-    let (blocks, rest) = input.as_chunks::<STRIPE_BYTES>().0.as_chunks::<STRIPES_PER_BLOCK>();
+    let (blocks, rest) = input
+        .as_chunks::<STRIPE_BYTES>()
+        .0
+        .as_chunks::<STRIPES_PER_BLOCK>();
     for (number, block) in blocks.iter().enumerate() {
         for (index, stripe) in block.iter().enumerate() {
             prefetch_line(next, number * STRIPES_PER_BLOCK + index);
@@ -56,7 +69,11 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
         prefetch_line(next, blocks.len() * STRIPES_PER_BLOCK + index);
         accumulate(&mut sums, stripe, &secret[index * 8..]);
     }
-    accumulate(&mut sums, &input[input.len() - STRIPE_BYTES..], &secret[LAST_STRIPE_KEY..]);
+    accumulate(
+        &mut sums,
+        &input[input.len() - STRIPE_BYTES..],
+        &secret[LAST_STRIPE_KEY..],
+    );
     merge(sums, &secret[MERGE_KEY..], input.len() as u64)
 }
 
@@ -64,7 +81,9 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
 fn secret(seed: u64) -> [u8; SECRET_BYTES] {
     let mut secret = [0; SECRET_BYTES];
     for (index, word) in secret.as_chunks_mut().0.iter_mut().enumerate() {
-        *word = DEFAULT_SECRET[index].wrapping_add([seed, seed.wrapping_neg()][index % 2]).to_le_bytes();
+        *word = DEFAULT_SECRET[index]
+            .wrapping_add([seed, seed.wrapping_neg()][index % 2])
+            .to_le_bytes();
     }
     secret
 }
@@ -86,9 +105,15 @@ fn accumulate(sums: &mut Sums, stripe: &[u8], key: &[u8]) {
 fn scramble(sums: &mut Sums, key: &[u8]) {
     let prime = vector([PRIME32_1; 4]);
     for (half, sum) in sums.iter_mut().enumerate() {
-        let keyed = _mm256_xor_si256(_mm256_xor_si256(*sum, _mm256_srli_epi64::<47>(*sum)), load(key, half));
+        let keyed = _mm256_xor_si256(
+            _mm256_xor_si256(*sum, _mm256_srli_epi64::<47>(*sum)),
+            load(key, half),
+        );
         let high = _mm256_mul_epu32(_mm256_srli_epi64::<32>(keyed), prime);
-        *sum = _mm256_add_epi64(_mm256_mul_epu32(keyed, prime), _mm256_slli_epi64::<32>(high));
+        *sum = _mm256_add_epi64(
+            _mm256_mul_epu32(keyed, prime),
+            _mm256_slli_epi64::<32>(high),
+        );
     }
 }
 
@@ -102,8 +127,14 @@ fn merge(sums: Sums, key: &[u8], length: u64) -> u64 {
     let mut hash = length.wrapping_mul(PRIME64_1);
     for (half, sum) in sums.iter().enumerate() {
         let keyed = _mm256_xor_si256(*sum, load(key, half));
-        hash = hash.wrapping_add(fold(_mm256_extract_epi64::<0>(keyed), _mm256_extract_epi64::<1>(keyed)));
-        hash = hash.wrapping_add(fold(_mm256_extract_epi64::<2>(keyed), _mm256_extract_epi64::<3>(keyed)));
+        hash = hash.wrapping_add(fold(
+            _mm256_extract_epi64::<0>(keyed),
+            _mm256_extract_epi64::<1>(keyed),
+        ));
+        hash = hash.wrapping_add(fold(
+            _mm256_extract_epi64::<2>(keyed),
+            _mm256_extract_epi64::<3>(keyed),
+        ));
     }
     hash = (hash ^ hash >> 37).wrapping_mul(PRIME_MX1);
     hash ^ hash >> 32
@@ -114,7 +145,12 @@ fn merge(sums: Sums, key: &[u8], length: u64) -> u64 {
 #[target_feature(enable = "avx2")]
 fn load(bytes: &[u8], half: usize) -> __m256i {
     let bytes = &bytes[half * 32..][..32];
-    vector([u64_at(bytes, 0), u64_at(bytes, 8), u64_at(bytes, 16), u64_at(bytes, 24)])
+    vector([
+        u64_at(bytes, 0),
+        u64_at(bytes, 8),
+        u64_at(bytes, 16),
+        u64_at(bytes, 24),
+    ])
 }
 
 #[inline]

@@ -113,6 +113,11 @@ impl Page {
 
 impl std::fmt::Debug for Page {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Page({:?}, checksum {:016x})", self.kind(), self.checksum())
+        write!(
+            f,
+            "Page({:?}, checksum {:016x})",
+            self.kind(),
+            self.checksum()
+        )
     }
 }

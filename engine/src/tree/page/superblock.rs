@@ -51,7 +51,9 @@ impl Superblock {
     /// Decodes page 0, or describes its defect. The caller verifies the checksum.
     pub fn decode(page: &Page) -> Result<Self, &'static str> {
         let bytes = page.bytes();
-        if page.kind() != Some(PageKind::Superblock) || bytes[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0) {
+        if page.kind() != Some(PageKind::Superblock)
+            || bytes[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0)
+        {
             return Err("page 0 is not a superblock");
         }
         if bytes[16..24] != MAGIC {
@@ -85,7 +87,11 @@ impl Superblock {
 
     /// Encodes page 0. Does not update the checksum.
     pub fn encode(&self, page: &mut Page) {
-        assert!(self.page_count >= MIN_PAGE_COUNT, "a page count of {}", self.page_count);
+        assert!(
+            self.page_count >= MIN_PAGE_COUNT,
+            "a page count of {}",
+            self.page_count
+        );
         page.set_kind(PageKind::Superblock);
         let bytes: &mut [u8; PAGE_BYTES] = page.bytes_mut();
         bytes[16..24].copy_from_slice(&MAGIC);
@@ -108,7 +114,13 @@ mod tests {
         Superblock {
             txn_id: TxnId(0x1112_1314_1516_1718),
             page_count: 0x2122_2324,
-            trees: TreeState { root: Some(PageNumber(7)), height: 1, entries: 2, pages: 3, ..TreeState::default() },
+            trees: TreeState {
+                root: Some(PageNumber(7)),
+                height: 1,
+                entries: 2,
+                pages: 3,
+                ..TreeState::default()
+            },
             database_id: DatabaseId(0x3132_3334_3536_3738_393a_3b3c_3d3e_3f30),
             timeline: Timeline(5),
             wall_time_micros: 6,
@@ -138,7 +150,10 @@ mod tests {
             let mut page = Page::zeroed();
             example().encode(&mut page);
             page.bytes_mut()[24] = version;
-            assert_eq!(Superblock::decode(&page), Err("the superblock has an unknown format version"));
+            assert_eq!(
+                Superblock::decode(&page),
+                Err("the superblock has an unknown format version")
+            );
         }
     }
 
@@ -147,12 +162,18 @@ mod tests {
         let mut page = Page::zeroed();
         assert!(Superblock::decode(&page).is_err(), "a page of zeros");
         example().encode(&mut page);
-        for offset in (8..32).chain(72..PAGE_BYTES).filter(|offset| !(28..32).contains(offset)) {
+        for offset in (8..32)
+            .chain(72..PAGE_BYTES)
+            .filter(|offset| !(28..32).contains(offset))
+        {
             let mut bad = page.clone();
             bad.bytes_mut()[offset] ^= 0x80;
             let decoded = Superblock::decode(&bad);
             // Counts of the tree can be any number but zero.
-            assert!(decoded.is_err() || (72..76).contains(&offset) || (80..96).contains(&offset), "byte {offset}");
+            assert!(
+                decoded.is_err() || (72..76).contains(&offset) || (80..96).contains(&offset),
+                "byte {offset}"
+            );
             assert_ne!(decoded, Ok(example()), "byte {offset}");
         }
     }

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use calamus_disk::ids::RaftId;
 use calamus_proto::v1::AddRequest;
 
-use super::{Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal, unstarted};
+use super::{
+    Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal,
+    unstarted,
+};
 use crate::error::NodeError;
 use crate::raft::addresses::check_address;
 use crate::raft::core::Core;
@@ -19,7 +22,10 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
     let aim = aim_from_wire(request.aim)?;
     // Lock before the check, so that two nodes cannot join concurrently under one name.
     let _lock = core.membership_lock.lock().await;
-    let membership = core.effective_membership().await.map_err(NodeError::Stopped)?;
+    let membership = core
+        .effective_membership()
+        .await
+        .map_err(NodeError::Stopped)?;
     let membership = membership.membership();
     if let Some(known) = membership.get_node(&request.raft_id) {
         return set_node(core, membership, request, known, aim).await;
@@ -27,7 +33,10 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
     unstarted::check_new(membership, request)?;
     let mut inherited = None;
     let mut lost_learners = BTreeSet::new();
-    for (id, node) in membership.nodes().filter(|(_, node)| node.name == request.name) {
+    for (id, node) in membership
+        .nodes()
+        .filter(|(_, node)| node.name == request.name)
+    {
         if !request.replace {
             return Err(NodeError::Refused(format!(
                 "{} is a member already, as raft id {id:016x}: choose another name, or say that this node replaces it",
@@ -53,7 +62,10 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
     };
     tracing::info!(name = %info.name, raft_id = request.raft_id, address = %info.address, aim = ?info.aim, "a node joins");
     // A voter stays until its successor is promoted. A member without a vote goes now, as no promotion may follow.
-    let changes = vec![Change::RemoveNodes(lost_learners), Change::AddNodes(BTreeMap::from([(request.raft_id, info)]))];
+    let changes = vec![
+        Change::RemoveNodes(lost_learners),
+        Change::AddNodes(BTreeMap::from([(request.raft_id, info)])),
+    ];
     change_locked(core, Change::Batch(changes), FormerVoters::Leave).await
 }
 
@@ -70,14 +82,21 @@ async fn set_node(
 ) -> Result<(), NodeError> {
     let id = request.raft_id;
     if known.name != request.name {
-        return Err(NodeError::Refused(format!("raft id {id:016x} is {} already", known.name)));
+        return Err(NodeError::Refused(format!(
+            "raft id {id:016x} is {} already",
+            known.name
+        )));
     }
     let moved = known.address != request.address;
-    let aim = aim.filter(|_| !moved && !request.replace).unwrap_or(known.aim);
+    let aim = aim
+        .filter(|_| !moved && !request.replace)
+        .unwrap_or(known.aim);
     if moved {
         // A leader that has moved is alive by definition, so the liveness check does not apply to it.
         let moved_itself = id == core.peers.this().0 && request.address == *core.own_address;
-        if !moved_itself && removal::is_alive_except_at(&core.peers, RaftId(id), known, &request.address).await {
+        if !moved_itself
+            && removal::is_alive_except_at(&core.peers, RaftId(id), known, &request.address).await
+        {
             return Err(NodeError::Refused(format!(
                 "{} still answers at {}, as raft id {id:016x}: two nodes of one directory must not run",
                 known.name, known.address
@@ -90,11 +109,20 @@ async fn set_node(
             known.name, known.name
         )));
     }
-    let wanted = NodeInfo { address: request.address.clone(), aim, ..known.clone() };
+    let wanted = NodeInfo {
+        address: request.address.clone(),
+        aim,
+        ..known.clone()
+    };
     if *known == wanted {
         return Ok(());
     }
-    change_locked(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), FormerVoters::Leave).await
+    change_locked(
+        core,
+        Change::SetNodes(BTreeMap::from([(id, wanted)])),
+        FormerVoters::Leave,
+    )
+    .await
 }
 
 /// The maximum length of a node name. The server's flag has the same limit.
@@ -112,7 +140,11 @@ pub(super) fn check_request(request: &AddRequest) -> Result<(), NodeError> {
 
 fn check_name(name: &str) -> Result<(), String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with('.') || !name.chars().all(allowed) {
+    if name.is_empty()
+        || name.len() > MAX_NAME_BYTES
+        || name.starts_with('.')
+        || !name.chars().all(allowed)
+    {
         return Err(format!(
             "a node name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, and no dot in front; `{}` is not \
              one",
@@ -138,7 +170,18 @@ mod tests {
         for valid in ["127.0.0.1:7001", "host.example:1", "[::1]:7001"] {
             assert_eq!(check_address(valid), Ok(()));
         }
-        for bad in ["", "host", ":1", "host:", "host:x", "host:0", "host:70000", "::1:7", "http://host:1", "a@b:1"] {
+        for bad in [
+            "",
+            "host",
+            ":1",
+            "host:",
+            "host:x",
+            "host:0",
+            "host:70000",
+            "::1:7",
+            "http://host:1",
+            "a@b:1",
+        ] {
             assert!(check_address(bad).is_err(), "{bad:?}");
         }
     }

@@ -19,7 +19,9 @@ use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_proto::v1::{ObserveRequest, RemoveRequest};
 use futures::future::join_all;
 
-use super::{Change, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named, removal};
+use super::{
+    Change, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named, removal,
+};
 use crate::error::NodeError;
 use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
@@ -54,7 +56,10 @@ pub(super) fn removal_of(membership: &Membership, out: &BTreeSet<u64>) -> Change
 }
 
 /// Demotes a member to observer. A leader must transfer leadership before it is demoted.
-pub(crate) async fn observe(core: &Core, request: &ObserveRequest) -> Result<ChangeProgress, NodeError> {
+pub(crate) async fn observe(
+    core: &Core,
+    request: &ObserveRequest,
+) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
     let forced = is_forced(core.peers.cluster(), &request.force_cluster_id)?;
     let _lock = core.membership_lock.lock().await;
@@ -62,12 +67,30 @@ pub(crate) async fn observe(core: &Core, request: &ObserveRequest) -> Result<Cha
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;
     let done = Ok(ChangeProgress { done: true, lag: 0 });
-    let observed =
-        |(id, node): (&u64, &NodeInfo)| (*id, NodeInfo { aim: Aim::Observer, replaces: None, ..node.clone() });
-    let set: BTreeMap<u64, NodeInfo> = membership.nodes().filter(|(id, _)| ids.contains(id)).map(observed).collect();
-    let voters: BTreeSet<u64> = membership.voter_ids().filter(|id| ids.contains(id)).collect();
+    let observed = |(id, node): (&u64, &NodeInfo)| {
+        (
+            *id,
+            NodeInfo {
+                aim: Aim::Observer,
+                replaces: None,
+                ..node.clone()
+            },
+        )
+    };
+    let set: BTreeMap<u64, NodeInfo> = membership
+        .nodes()
+        .filter(|(id, _)| ids.contains(id))
+        .map(observed)
+        .collect();
+    let voters: BTreeSet<u64> = membership
+        .voter_ids()
+        .filter(|id| ids.contains(id))
+        .collect();
     if voters.is_empty() {
-        if set.iter().all(|(id, node)| membership.get_node(id) == Some(node)) {
+        if set
+            .iter()
+            .all(|(id, node)| membership.get_node(id) == Some(node))
+        {
             return done;
         }
         change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
@@ -76,8 +99,16 @@ pub(crate) async fn observe(core: &Core, request: &ObserveRequest) -> Result<Cha
     // Removals and demotions need separate changes: a leader that finishes a change treats all former voters alike.
     let dead = dead_voters_to_remove(core, membership, &request.name, &voters, forced).await?;
     if !dead.is_empty() {
-        tracing::warn!(?dead, "removing unresponsive voters, because the change is forced");
-        change_locked(core, Change::RemoveVoters(dead.clone()), FormerVoters::Leave).await?;
+        tracing::warn!(
+            ?dead,
+            "removing unresponsive voters, because the change is forced"
+        );
+        change_locked(
+            core,
+            Change::RemoveVoters(dead.clone()),
+            FormerVoters::Leave,
+        )
+        .await?;
     }
     tracing::info!(name = %request.name, "a voter becomes an observer");
     let changes = vec![Change::SetNodes(set), Change::RemoveVoters(voters)];
@@ -118,11 +149,22 @@ pub(super) async fn dead_voters_to_remove(
     forced: bool,
 ) -> Result<BTreeSet<u64>, NodeError> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let asked = voters.iter().map(|id| async { answers(core, *id) && answers_now(core, membership, *id).await });
+    let asked = voters
+        .iter()
+        .map(|id| async { answers(core, *id) && answers_now(core, membership, *id).await });
     let asked = join_all(asked).await;
-    let live: BTreeSet<u64> = voters.iter().zip(asked).filter(|(_, live)| *live).map(|(id, _)| *id).collect();
+    let live: BTreeSet<u64> = voters
+        .iter()
+        .zip(asked)
+        .filter(|(_, live)| *live)
+        .map(|(id, _)| *id)
+        .collect();
     let named = |ids: &BTreeSet<u64>| {
-        let name = |id: &u64| membership.get_node(id).map_or_else(|| format!("{id:016x}"), |node| node.name.clone());
+        let name = |id: &u64| {
+            membership
+                .get_node(id)
+                .map_or_else(|| format!("{id:016x}"), |node| node.name.clone())
+        };
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     };
     let left = voters.difference(out).count();
@@ -136,7 +178,9 @@ pub(super) async fn dead_voters_to_remove(
             named(&dead),
             named(&dead),
         ),
-        RemovalCheck::NoVoterLeft => format!("{name} is the last voter: no node could lead without it"),
+        RemovalCheck::NoVoterLeft => {
+            format!("{name} is the last voter: no node could lead without it")
+        }
         RemovalCheck::NoLiveVoterLeft => format!(
             "without {name} none of the {left} voters that are left answers: {name} may be the only one with all that was \
              acknowledged; bring another back first; this cannot be forced"
@@ -159,7 +203,11 @@ async fn answers_now(core: &Core, membership: &Membership, id: u64) -> bool {
 /// Whether a voter is this node or has responded recently.
 pub(super) fn answers(core: &Core, id: u64) -> bool {
     let limit = core.config.election_timeout.end * 2;
-    id == core.metrics().id || core.progress(id).last_answer.is_some_and(|age| age <= limit)
+    id == core.metrics().id
+        || core
+            .progress(id)
+            .last_answer
+            .is_some_and(|age| age <= limit)
 }
 
 /// Whether a set of voters can be removed.
@@ -190,7 +238,11 @@ fn decide(voters: &BTreeSet<u64>, live: &BTreeSet<u64>, out: &BTreeSet<u64>) -> 
         return RemovalCheck::Allowed;
     }
     let dead: BTreeSet<u64> = left.difference(live).copied().collect();
-    if dead.len() == left.len() { RemovalCheck::NoLiveVoterLeft } else { RemovalCheck::NeedsForce(dead) }
+    if dead.len() == left.len() {
+        RemovalCheck::NoLiveVoterLeft
+    } else {
+        RemovalCheck::NeedsForce(dead)
+    }
 }
 
 #[cfg(test)]
@@ -206,10 +258,13 @@ mod tests {
     #[test]
     fn a_change_is_allowed_exactly_if_it_can_be_committed() {
         let mut seen = [0; 5];
-        for (voters, live, out) in (1..32).flat_map(|v| (0..32).flat_map(move |l| (0..32).map(move |o| (v, l, o)))) {
+        for (voters, live, out) in
+            (1..32).flat_map(|v| (0..32).flat_map(move |l| (0..32).map(move |o| (v, l, o))))
+        {
             let (voters, live, out) = (set(voters), set(live), set(out));
             let left: BTreeSet<u64> = voters.difference(&out).copied().collect();
-            let committed = |left: &BTreeSet<u64>| is_quorum(&voters, &live) && is_quorum(left, &live);
+            let committed =
+                |left: &BTreeSet<u64>| is_quorum(&voters, &live) && is_quorum(left, &live);
             let case = format!("voters {voters:?}, live {live:?}, removing {out:?}");
             match decide(&voters, &live, &out) {
                 RemovalCheck::Allowed => {
@@ -218,8 +273,14 @@ mod tests {
                 }
                 RemovalCheck::NeedsForce(dead) => {
                     let rest: BTreeSet<u64> = left.difference(&dead).copied().collect();
-                    assert!(!committed(&left) && committed(&rest) && rest.is_subset(&live), "{case}");
-                    assert!(!dead.is_empty() && dead.is_disjoint(&live) && dead.is_subset(&left), "{case}");
+                    assert!(
+                        !committed(&left) && committed(&rest) && rest.is_subset(&live),
+                        "{case}"
+                    );
+                    assert!(
+                        !dead.is_empty() && dead.is_disjoint(&live) && dead.is_subset(&left),
+                        "{case}"
+                    );
                     seen[1] += 1;
                 }
                 RemovalCheck::NoVoterLeft => {
@@ -236,6 +297,9 @@ mod tests {
                 }
             }
         }
-        assert!(seen.iter().all(|count| *count > 0), "a case never occurred: {seen:?}");
+        assert!(
+            seen.iter().all(|count| *count > 0),
+            "a case never occurred: {seen:?}"
+        );
     }
 }

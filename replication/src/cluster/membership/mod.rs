@@ -70,7 +70,8 @@ pub(crate) struct ChangeProgress {
 pub fn members(membership: &Membership) -> Vec<Member> {
     let mut sets = membership.get_joint_config().iter();
     let first = sets.next().cloned().unwrap_or_default();
-    let voters: BTreeSet<u64> = sets.fold(first, |both, set| both.intersection(set).copied().collect());
+    let voters: BTreeSet<u64> =
+        sets.fold(first, |both, set| both.intersection(set).copied().collect());
     let mut members: Vec<Member> = membership
         .nodes()
         .map(|(id, node)| Member {
@@ -105,9 +106,9 @@ fn aim_from_wire(number: i32) -> Result<Option<Aim>, NodeError> {
         Ok(proto::Aim::Voter) => Ok(Some(Aim::Voter)),
         Ok(proto::Aim::Learner) => Ok(Some(Aim::Learner)),
         Ok(proto::Aim::Observer) => Ok(Some(Aim::Observer)),
-        Err(_) => {
-            Err(NodeError::Invalid(format!("there is no aim number {number}: 1 is voter, 2 learner, 3 observer")))
-        }
+        Err(_) => Err(NodeError::Invalid(format!(
+            "there is no aim number {number}: 1 is voter, 2 learner, 3 observer"
+        ))),
     }
 }
 
@@ -124,30 +125,47 @@ fn check_cluster(cluster: ClusterId, request: &AddRequest) -> Result<(), NodeErr
 
 /// The raft ids with this name: one, or two during a replacement.
 fn ids_named(membership: &Membership, name: &str) -> Result<BTreeSet<u64>, NodeError> {
-    let ids: BTreeSet<u64> = membership.nodes().filter(|(_, node)| node.name == name).map(|(id, _)| *id).collect();
+    let ids: BTreeSet<u64> = membership
+        .nodes()
+        .filter(|(_, node)| node.name == name)
+        .map(|(id, _)| *id)
+        .collect();
     if !ids.is_empty() {
         return Ok(ids);
     }
-    let names: Vec<&str> = membership.nodes().map(|(_, node)| node.name.as_str()).collect();
-    Err(NodeError::Refused(format!("no member is called {name:?}; there are {}", names.join(", "))))
+    let names: Vec<&str> = membership
+        .nodes()
+        .map(|(_, node)| node.name.as_str())
+        .collect();
+    Err(NodeError::Refused(format!(
+        "no member is called {name:?}; there are {}",
+        names.join(", ")
+    )))
 }
 
 /// Whether the membership lists this node under `name`.
 pub(crate) fn is_called(core: &Core, name: &str) -> bool {
     let membership = core.membership();
-    membership.get_node(&core.peers.this().0).is_some_and(|node| node.name == name)
+    membership
+        .get_node(&core.peers.this().0)
+        .is_some_and(|node| node.name == name)
 }
 
 /// The membership of a new single-node cluster.
 #[must_use]
 pub fn of_one(id: RaftId, info: NodeInfo) -> Membership {
-    Membership::new(vec![BTreeSet::from([id.0])], BTreeMap::from([(id.0, info)])).expect("one voter, which is a node")
+    Membership::new(vec![BTreeSet::from([id.0])], BTreeMap::from([(id.0, info)]))
+        .expect("one voter, which is a node")
 }
 
 /// The encoded membership of a new cluster with only this node. A restore writes it instead of bootstrapping.
 #[must_use]
 pub fn of_node_alone(identity: &NodeIdentity) -> Bytes {
-    let info = NodeInfo { name: identity.name.clone(), address: identity.advertise.clone(), ..NodeInfo::default() };
+    let info = NodeInfo {
+        name: identity.name.clone(),
+        address: identity.advertise.clone(),
+        ..NodeInfo::default()
+    };
     codec::encode(&of_one(identity.raft_id, info))
 }
 
@@ -169,9 +187,9 @@ enum FormerVoters {
 fn ensure_leader(core: &Core) -> Result<Term, NodeError> {
     match core.role() {
         RaftRole::Elected { term } => Ok(term),
-        RaftRole::Following { term, leader } => {
-            Err(NodeError::NotLeader { leader: leader.and_then(|id| core.leader_info(term, id)) })
-        }
+        RaftRole::Following { term, leader } => Err(NodeError::NotLeader {
+            leader: leader.and_then(|id| core.leader_info(term, id)),
+        }),
         RaftRole::Stopped { why } => Err(NodeError::Stopped(why)),
     }
 }
@@ -185,31 +203,47 @@ async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(),
 
 /// Runs a change. The caller holds the membership lock.
 async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
-    let before = core.effective_membership().await.map_err(NodeError::Stopped)?;
-    let changing = core.raft.change_membership(change, former == FormerVoters::Stay);
-    let result = tokio::time::timeout(CHANGE_LIMIT, changing).await.map_err(|_| NodeError::Timeout {
-        waited: CHANGE_LIMIT,
-        what: "the change of the membership is not committed; a quorum may be missing".to_owned(),
-    })?;
+    let before = core
+        .effective_membership()
+        .await
+        .map_err(NodeError::Stopped)?;
+    let changing = core
+        .raft
+        .change_membership(change, former == FormerVoters::Stay);
+    let result = tokio::time::timeout(CHANGE_LIMIT, changing)
+        .await
+        .map_err(|_| NodeError::Timeout {
+            waited: CHANGE_LIMIT,
+            what: "the change of the membership is not committed; a quorum may be missing"
+                .to_owned(),
+        })?;
     let Err(error) = result else { return Ok(()) };
-    let unknown = |why: String| NodeError::Unknown(format!("{why}; `cluster status` shows what became of the change"));
+    let unknown = |why: String| {
+        NodeError::Unknown(format!(
+            "{why}; `cluster status` shows what became of the change"
+        ))
+    };
     match error {
-        RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            Err(unknown("leadership was lost while the membership changed".to_owned()))
-        }
-        RaftError::Fatal(fatal) => Err(unknown(format!("the consensus ended while the membership changed: {fatal}"))),
+        RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Err(unknown(
+            "leadership was lost while the membership changed".to_owned(),
+        )),
+        RaftError::Fatal(fatal) => Err(unknown(format!(
+            "the consensus ended while the membership changed: {fatal}"
+        ))),
         RaftError::APIError(refusal) => {
             let after = core.effective_membership().await.map_err(unknown)?;
             if after != before {
-                return Err(unknown(format!("the membership changed in part: {refusal}")));
+                return Err(unknown(format!(
+                    "the membership changed in part: {refusal}"
+                )));
             }
             Err(match refusal {
-                ClientWriteError::ForwardToLeader(_) => {
-                    ensure_leader(core).err().unwrap_or(NodeError::NotLeader { leader: None })
-                }
-                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(busy)) => {
-                    NodeError::Busy(busy.to_string())
-                }
+                ClientWriteError::ForwardToLeader(_) => ensure_leader(core)
+                    .err()
+                    .unwrap_or(NodeError::NotLeader { leader: None }),
+                ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(
+                    busy,
+                )) => NodeError::Busy(busy.to_string()),
                 other => NodeError::Refused(other.to_string()),
             })
         }

@@ -10,8 +10,8 @@ use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
 
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
-    Change, ChangeProgress, FormerVoters, change, change_locked, check_cluster, ensure_leader, ids_named, removal,
-    unstarted,
+    Change, ChangeProgress, FormerVoters, change, change_locked, check_cluster, ensure_leader,
+    ids_named, removal, unstarted,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -21,26 +21,49 @@ use crate::types::{Aim, Membership, NodeInfo};
 pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(50);
 
 /// Sets a member's aim to voter. The promotion follows once it has caught up.
-pub(crate) async fn promote(core: &Core, request: &PromoteRequest) -> Result<ChangeProgress, NodeError> {
+pub(crate) async fn promote(
+    core: &Core,
+    request: &PromoteRequest,
+) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
     let membership = core.membership();
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;
     // During a replacement two members share the name. Pick the learner.
     let Some(id) = membership.learner_ids().find(|id| ids.contains(id)) else {
-        return Ok(ChangeProgress { done: is_settled(core, membership), lag: 0 });
+        return Ok(ChangeProgress {
+            done: is_settled(core, membership),
+            lag: 0,
+        });
     };
     aim_to_vote(core, membership, id, None).await?;
-    Ok(ChangeProgress { done: false, lag: lag(core, id) })
+    Ok(ChangeProgress {
+        done: false,
+        lag: lag(core, id),
+    })
 }
 
-async fn aim_to_vote(core: &Core, membership: &Membership, id: u64, replaces: Option<u64>) -> Result<(), NodeError> {
+async fn aim_to_vote(
+    core: &Core,
+    membership: &Membership,
+    id: u64,
+    replaces: Option<u64>,
+) -> Result<(), NodeError> {
     let node = membership.get_node(&id).expect("it is a member");
-    let wanted = NodeInfo { aim: Aim::Voter, replaces: replaces.or(node.replaces), ..node.clone() };
+    let wanted = NodeInfo {
+        aim: Aim::Voter,
+        replaces: replaces.or(node.replaces),
+        ..node.clone()
+    };
     if *node == wanted {
         return Ok(());
     }
-    change(core, Change::SetNodes(BTreeMap::from([(id, wanted)])), FormerVoters::Leave).await
+    change(
+        core,
+        Change::SetNodes(BTreeMap::from([(id, wanted)])),
+        FormerVoters::Leave,
+    )
+    .await
 }
 
 /// Whether `seen` is the newest membership, committed and not joint.
@@ -50,21 +73,32 @@ async fn aim_to_vote(core: &Core, membership: &Membership, id: u64, replaces: Op
 fn is_settled(core: &Core, seen: &Membership) -> bool {
     let metrics = core.metrics();
     let newest = &metrics.membership_config;
-    newest == &metrics.committed_membership_config && newest.membership() == seen && seen.get_joint_config().len() == 1
+    newest == &metrics.committed_membership_config
+        && newest.membership() == seen
+        && seen.get_joint_config().len() == 1
 }
 
 /// How many entries a member lacks, as far as this leader knows.
 fn lag(core: &Core, id: u64) -> u64 {
     let last = core.last_log_index().map_or(0, |last| last.0);
-    last - core.progress(id).matched.map_or(0, |matched| matched.0).min(last)
+    last - core
+        .progress(id)
+        .matched
+        .map_or(0, |matched| matched.0)
+        .min(last)
 }
 
 /// Replaces a member with a node of another name. The new node joins as a learner, and its promotion removes the old
 /// member in the same change, so the number of voters never grows.
-pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<ChangeProgress, NodeError> {
+pub(crate) async fn replace(
+    core: &Core,
+    request: &ReplaceRequest,
+) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
-    let new =
-        request.new.as_ref().ok_or_else(|| NodeError::Invalid("the request names no replacement node".to_owned()))?;
+    let new = request
+        .new
+        .as_ref()
+        .ok_or_else(|| NodeError::Invalid("the request names no replacement node".to_owned()))?;
     super::joining::check_request(new)?;
     check_cluster(core.peers.cluster(), new)?;
     if unstarted::keeps_raft_id(core.membership().membership(), request, new) {
@@ -83,14 +117,28 @@ pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<Cha
     let old: BTreeSet<u64> = match ids_named(membership, &request.old) {
         Ok(old) => old,
         // A retry of a replacement that has completed.
-        Err(_) if votes => return Ok(ChangeProgress { done: is_settled(core, membership), lag: 0 }),
+        Err(_) if votes => {
+            return Ok(ChangeProgress {
+                done: is_settled(core, membership),
+                lag: 0,
+            });
+        }
         Err(error) => return Err(error),
     };
     let (Some(old_id), 1) = (old.first().copied(), old.len()) else {
-        return Err(NodeError::Busy(format!("{} is being replaced already", request.old)));
+        return Err(NodeError::Busy(format!(
+            "{} is being replaced already",
+            request.old
+        )));
     };
-    if membership.nodes().any(|(id, node)| node.replaces == Some(old_id) && *id != new.raft_id) {
-        return Err(NodeError::Busy(format!("{} is being replaced by another node already", request.old)));
+    if membership
+        .nodes()
+        .any(|(id, node)| node.replaces == Some(old_id) && *id != new.raft_id)
+    {
+        return Err(NodeError::Busy(format!(
+            "{} is being replaced by another node already",
+            request.old
+        )));
     }
     if !membership.voter_ids().any(|id| id == old_id) {
         return Err(NodeError::Refused(format!(
@@ -106,15 +154,29 @@ pub(crate) async fn replace(core: &Core, request: &ReplaceRequest) -> Result<Cha
         return Ok(ChangeProgress { done: true, lag: 0 });
     }
     add_replacement(core, membership, new, old_id).await?;
-    Ok(ChangeProgress { done: false, lag: lag(core, new.raft_id) })
+    Ok(ChangeProgress {
+        done: false,
+        lag: lag(core, new.raft_id),
+    })
 }
 
 /// Rejects the replacement of a live node, unless the request allows it.
-async fn check_old(core: &Core, membership: &Membership, request: &ReplaceRequest, old: u64) -> Result<(), NodeError> {
+async fn check_old(
+    core: &Core,
+    membership: &Membership,
+    request: &ReplaceRequest,
+    old: u64,
+) -> Result<(), NodeError> {
     let node = membership.get_node(&old).expect("it is a member");
-    let new = request.new.as_ref().and_then(|new| membership.get_node(&new.raft_id));
+    let new = request
+        .new
+        .as_ref()
+        .and_then(|new| membership.get_node(&new.raft_id));
     let in_flight = new.is_some_and(|new| new.replaces == Some(old));
-    if request.old_may_be_alive || in_flight || !removal::is_alive(&core.peers, RaftId(old), node).await {
+    if request.old_may_be_alive
+        || in_flight
+        || !removal::is_alive(&core.peers, RaftId(old), node).await
+    {
         return Ok(());
     }
     Err(NodeError::Refused(format!(
@@ -123,7 +185,12 @@ async fn check_old(core: &Core, membership: &Membership, request: &ReplaceReques
     )))
 }
 
-async fn add_replacement(core: &Core, membership: &Membership, new: &AddRequest, old: u64) -> Result<(), NodeError> {
+async fn add_replacement(
+    core: &Core,
+    membership: &Membership,
+    new: &AddRequest,
+    old: u64,
+) -> Result<(), NodeError> {
     if let Some(known) = membership.get_node(&new.raft_id) {
         if known.name != new.name || known.address != new.address {
             return Err(NodeError::Refused(format!(
@@ -134,12 +201,25 @@ async fn add_replacement(core: &Core, membership: &Membership, new: &AddRequest,
         return aim_to_vote(core, membership, new.raft_id, Some(old)).await;
     }
     if ids_named(membership, &new.name).is_ok() {
-        return Err(NodeError::Refused(format!("another node is called {} already: choose another name", new.name)));
+        return Err(NodeError::Refused(format!(
+            "another node is called {} already: choose another name",
+            new.name
+        )));
     }
     let (name, address) = (new.name.clone(), new.address.clone());
-    let info = NodeInfo { name, address, aim: Aim::Voter, replaces: Some(old) };
+    let info = NodeInfo {
+        name,
+        address,
+        aim: Aim::Voter,
+        replaces: Some(old),
+    };
     tracing::info!(name = %info.name, raft_id = new.raft_id, replaces = old, "a node joins to replace another");
-    change(core, Change::AddNodes(BTreeMap::from([(new.raft_id, info)])), FormerVoters::Leave).await
+    change(
+        core,
+        Change::AddNodes(BTreeMap::from([(new.raft_id, info)])),
+        FormerVoters::Leave,
+    )
+    .await
 }
 
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core stops.
@@ -169,9 +249,19 @@ pub(crate) async fn promote_learners(core: Core) {
 /// Derives the fate of the former voters in a joint membership that an earlier leader did not finish.
 fn former(membership: &Membership) -> FormerVoters {
     let sets = membership.get_joint_config();
-    let (Some(old), Some(new)) = (sets.first(), sets.last()) else { return FormerVoters::Leave };
-    let stays = |id: &u64| membership.get_node(id).is_some_and(|node| node.aim != Aim::Voter);
-    if old.difference(new).any(stays) { FormerVoters::Stay } else { FormerVoters::Leave }
+    let (Some(old), Some(new)) = (sets.first(), sets.last()) else {
+        return FormerVoters::Leave;
+    };
+    let stays = |id: &u64| {
+        membership
+            .get_node(id)
+            .is_some_and(|node| node.aim != Aim::Voter)
+    };
+    if old.difference(new).any(stays) {
+        FormerVoters::Stay
+    } else {
+        FormerVoters::Leave
+    }
 }
 
 async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, FormerVoters)> {
@@ -183,11 +273,20 @@ async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Fo
         let matched = core.progress(*id).matched;
         matched.is_some_and(|matched| matched.0 + core.config.promotion_lag_entries >= last)
     };
-    let wants = |id: &u64| membership.get_node(id).is_some_and(|node| node.aim == Aim::Voter);
-    let ready = membership.learner_ids().filter(|id| wants(id) && caught_up(id) && answers(core, *id));
+    let wants = |id: &u64| {
+        membership
+            .get_node(id)
+            .is_some_and(|node| node.aim == Aim::Voter)
+    };
+    let ready = membership
+        .learner_ids()
+        .filter(|id| wants(id) && caught_up(id) && answers(core, *id));
     for learner in ready {
         if has_live_namesake(core, membership, learner).await {
-            tracing::debug!(raft_id = learner, "a learner waits until the node that it replaces is gone");
+            tracing::debug!(
+                raft_id = learner,
+                "a learner waits until the node that it replaces is gone"
+            );
         } else {
             return Some((promotion(membership, learner), FormerVoters::Leave));
         }
@@ -197,7 +296,10 @@ async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Fo
 
 async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -> bool {
     let name = membership.get_node(&learner).map(|node| node.name.as_str());
-    for (id, node) in membership.nodes().filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner) {
+    for (id, node) in membership
+        .nodes()
+        .filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner)
+    {
         if removal::is_alive(&core.peers, RaftId(*id), node).await {
             return true;
         }
@@ -208,13 +310,17 @@ async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -
 /// The single change that promotes `learner` and removes the members that it replaces.
 fn promotion(membership: &Membership, learner: u64) -> Change {
     let node = membership.get_node(&learner).expect("it is a member");
-    let goes =
-        |(id, other): &(&u64, &NodeInfo)| **id != learner && (other.name == node.name || node.replaces == Some(**id));
+    let goes = |(id, other): &(&u64, &NodeInfo)| {
+        **id != learner && (other.name == node.name || node.replaces == Some(**id))
+    };
     let old: BTreeSet<u64> = membership.nodes().filter(goes).map(|(id, _)| *id).collect();
     tracing::info!(raft_id = learner, name = %node.name, replaces = ?old, "a learner becomes a voter");
     let mut changes = vec![Change::AddVoterIds(BTreeSet::from([learner]))];
     if node.replaces.is_some() {
-        let info = NodeInfo { replaces: None, ..node.clone() };
+        let info = NodeInfo {
+            replaces: None,
+            ..node.clone()
+        };
         changes.push(Change::SetNodes(BTreeMap::from([(learner, info)])));
     }
     if !old.is_empty() {

@@ -32,15 +32,27 @@ pub(super) async fn is_alive(peers: &Peers, id: RaftId, node: &NodeInfo) -> bool
 }
 
 /// Like [`is_alive`], but ignores the process that advertises `address`. The old address may be an alias of that one.
-pub(super) async fn is_alive_except_at(peers: &Peers, id: RaftId, node: &NodeInfo, address: &str) -> bool {
+pub(super) async fn is_alive_except_at(
+    peers: &Peers,
+    id: RaftId,
+    node: &NodeInfo,
+    address: &str,
+) -> bool {
     if id == peers.this() {
         return true;
     }
     let mut places = vec![peers.address_of(node).to_owned()];
-    places.extend(peers.address_book.of(id).filter(|found| found != address && *found != places[0]));
+    places.extend(
+        peers
+            .address_book
+            .of(id)
+            .filter(|found| found != address && *found != places[0]),
+    );
     for place in places {
         if is_there(peers, id, &place).await
-            && discovery::own_address(peers, &place).await.is_none_or(|own| own != address)
+            && discovery::own_address(peers, &place)
+                .await
+                .is_none_or(|own| own != address)
         {
             return true;
         }
@@ -49,10 +61,18 @@ pub(super) async fn is_alive_except_at(peers: &Peers, id: RaftId, node: &NodeInf
 }
 
 async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
-    let Ok(mut client) = peers.client_at(address, PROBE_LIMIT) else { return false };
+    let Ok(mut client) = peers.client_at(address, PROBE_LIMIT) else {
+        return false;
+    };
     // Any other node rejects the envelope. The content of the response is irrelevant.
-    let request = wire::LeaderLostRequest { envelope: peers.envelope(id), vote: Some(wire::Vote::default()) };
-    matches!(tokio::time::timeout(PROBE_LIMIT, client.leader_lost(request)).await, Ok(Ok(_)))
+    let request = wire::LeaderLostRequest {
+        envelope: peers.envelope(id),
+        vote: Some(wire::Vote::default()),
+    };
+    matches!(
+        tokio::time::timeout(PROBE_LIMIT, client.leader_lost(request)).await,
+        Ok(Ok(_))
+    )
 }
 
 /// The message for a node that is no longer a member.
@@ -66,7 +86,9 @@ pub(crate) fn text(id: RaftId) -> String {
 
 /// Rejects `id` if this node leads a live quorum and its committed membership does not contain `id`.
 pub(crate) fn check_member(core: &Core, id: RaftId) -> Result<(), Status> {
-    let Some(as_of) = core.missing_in_committed(id.0) else { return Ok(()) };
+    let Some(as_of) = core.missing_in_committed(id.0) else {
+        return Ok(());
+    };
     if !core.leads_a_quorum() {
         return Ok(());
     }
@@ -86,7 +108,8 @@ pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
             }
             let is_member = core.is_committed_member();
             let as_of: Option<LogId> = *notice.borrow_and_update();
-            let removed = (was_member && !is_member) || as_of.is_some_and(|as_of| core.believes_removal(as_of));
+            let removed = (was_member && !is_member)
+                || as_of.is_some_and(|as_of| core.believes_removal(as_of));
             if removed && core.leave() {
                 tracing::error!("{}", text(core.peers.this()));
             }

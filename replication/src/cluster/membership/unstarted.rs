@@ -46,15 +46,24 @@ pub(super) fn check_new(membership: &Membership, request: &AddRequest) -> Result
 fn check_address_is_free(membership: &Membership, request: &AddRequest) -> Result<(), NodeError> {
     let mut others = membership.nodes().filter(|(id, _)| **id != request.raft_id);
     match others.find(|(_, node)| node.address.eq_ignore_ascii_case(&request.address)) {
-        Some((_, node)) => Err(NodeError::Refused(format!("{} has the address {} already", node.name, node.address))),
+        Some((_, node)) => Err(NodeError::Refused(format!(
+            "{} has the address {} already",
+            node.name, node.address
+        ))),
         None => Ok(()),
     }
 }
 
 /// Whether a replacement keeps the raft id: it claims an unstarted member, or gives a member another address.
-pub(super) fn keeps_raft_id(membership: &Membership, request: &ReplaceRequest, new: &AddRequest) -> bool {
+pub(super) fn keeps_raft_id(
+    membership: &Membership,
+    request: &ReplaceRequest,
+    new: &AddRequest,
+) -> bool {
     let is_claim = request.old == unstarted_name(new.raft_id);
-    let is_listed = membership.get_node(&new.raft_id).is_some_and(|node| node.name == request.old);
+    let is_listed = membership
+        .get_node(&new.raft_id)
+        .is_some_and(|node| node.name == request.old);
     let is_move = is_listed && new.name == request.old && request.old_may_be_alive;
     is_claim || is_move
 }
@@ -63,10 +72,18 @@ pub(super) fn keeps_raft_id(membership: &Membership, request: &ReplaceRequest, n
 pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<(), NodeError> {
     let _lock = core.membership_lock.lock().await;
     // The metrics could still show an entry that the previous change has claimed.
-    let newest = core.effective_membership().await.map_err(NodeError::Stopped)?;
+    let newest = core
+        .effective_membership()
+        .await
+        .map_err(NodeError::Stopped)?;
     let membership = newest.membership();
-    let Some(known) = membership.get_node(&new.raft_id).filter(|node| node.name == old) else {
-        return Err(NodeError::Refused(format!("no member is called {old} any more: it has started, or was removed")));
+    let Some(known) = membership
+        .get_node(&new.raft_id)
+        .filter(|node| node.name == old)
+    else {
+        return Err(NodeError::Refused(format!(
+            "no member is called {old} any more: it has started, or was removed"
+        )));
     };
     if new.name != old && membership.nodes().any(|(_, node)| node.name == new.name) {
         return Err(NodeError::Refused(format!(
@@ -78,20 +95,49 @@ pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<()
         check_address_is_free(membership, new)?;
     }
     tracing::info!(old, name = %new.name, address = %new.address, "the entry of a member changes");
-    let wanted = NodeInfo { name: new.name.clone(), address: new.address.clone(), ..known.clone() };
-    change_locked(core, Change::SetNodes(BTreeMap::from([(new.raft_id, wanted)])), FormerVoters::Leave).await
+    let wanted = NodeInfo {
+        name: new.name.clone(),
+        address: new.address.clone(),
+        ..known.clone()
+    };
+    change_locked(
+        core,
+        Change::SetNodes(BTreeMap::from([(new.raft_id, wanted)])),
+        FormerVoters::Leave,
+    )
+    .await
 }
 
 /// The first membership of a cluster in which all of `voters` vote.
 pub(crate) fn of_voters(voters: &[Member]) -> Result<Membership, NodeError> {
     let mut nodes = BTreeMap::new();
-    for Member { name, raft_id, address, .. } in voters.iter().cloned() {
-        let request = AddRequest { name, raft_id, address, ..AddRequest::default() };
+    for Member {
+        name,
+        raft_id,
+        address,
+        ..
+    } in voters.iter().cloned()
+    {
+        let request = AddRequest {
+            name,
+            raft_id,
+            address,
+            ..AddRequest::default()
+        };
         super::joining::check_request(&request)?;
-        nodes.insert(raft_id, NodeInfo { name: request.name, address: request.address, ..NodeInfo::default() });
+        nodes.insert(
+            raft_id,
+            NodeInfo {
+                name: request.name,
+                address: request.address,
+                ..NodeInfo::default()
+            },
+        );
     }
     if nodes.len() != voters.len() {
-        return Err(NodeError::Invalid("two members have the same raft id".to_owned()));
+        return Err(NodeError::Invalid(
+            "two members have the same raft id".to_owned(),
+        ));
     }
     let ids: BTreeSet<u64> = nodes.keys().copied().collect();
     Membership::new(vec![ids], nodes).map_err(|error| NodeError::Invalid(error.to_string()))

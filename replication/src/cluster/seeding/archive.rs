@@ -21,7 +21,12 @@ impl SeedArchive {
     #[must_use]
     pub fn new(name: impl Into<String>, backups: Backups, node: &Engine) -> Self {
         let (database_id, cluster_id) = (node.database_id(), node.identity().cluster_id);
-        Self { name: name.into(), backups, database_id, cluster_id }
+        Self {
+            name: name.into(),
+            backups,
+            database_id,
+            cluster_id,
+        }
     }
 
     /// The display name.
@@ -39,6 +44,7 @@ impl SeedArchive {
         received: Option<&SeedResume>,
         on_piece: &mut dyn FnMut(SeedChunk) -> ControlFlow<()>,
     ) -> Result<(), RestoreError> {
-        self.backups.seed(self.database_id, self.cluster_id, received, on_piece)
+        self.backups
+            .seed(self.database_id, self.cluster_id, received, on_piece)
     }
 }

@@ -57,7 +57,9 @@ fn unusable(error: impl std::fmt::Display) -> SeedingError {
     SeedingError::Unusable(error.to_string())
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, SeedingError> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, SeedingError> {
     tokio::task::spawn_blocking(work).await.map_err(unusable)
 }
 
@@ -73,12 +75,22 @@ impl Filling {
             SeedError::Busy => SeedingError::Busy,
             error => unusable(error),
         })?;
-        Ok(Self { content: Content::Receiver(Box::new(receiver)), received: 0, total: 0, fed_by: BTreeSet::new() })
+        Ok(Self {
+            content: Content::Receiver(Box::new(receiver)),
+            received: 0,
+            total: 0,
+            fed_by: BTreeSet::new(),
+        })
     }
 
     /// A value that holds no received data.
     pub(crate) fn gone() -> Self {
-        Self { content: Content::Gone, received: 0, total: 0, fed_by: BTreeSet::new() }
+        Self {
+            content: Content::Gone,
+            received: 0,
+            total: 0,
+            fed_by: BTreeSet::new(),
+        }
     }
 
     /// Whether the data was dropped.
@@ -112,13 +124,16 @@ impl Filling {
     }
 
     fn verified_end(&self) -> Option<LogId> {
-        let Content::Verified(verified) = &self.content else { return None };
+        let Content::Verified(verified) = &self.content else {
+            return None;
+        };
         verified.applied().log_id
     }
 
     /// Whether the generation is verified and includes `at_least`.
     pub(crate) fn reaches(&self, at_least: LogId) -> bool {
-        self.verified_end().is_some_and(|reached| reached.index >= at_least.index)
+        self.verified_end()
+            .is_some_and(|reached| reached.index >= at_least.index)
     }
 
     /// The position at which the next stream resumes, or `None` to start from the beginning.
@@ -129,10 +144,14 @@ impl Filling {
         let content = std::mem::replace(&mut self.content, Content::Gone);
         let receiver = blocking(move || match content {
             Content::Receiver(receiver) => Ok(Some(receiver)),
-            Content::Verified(verified) => verified.reopen().map(|receiver| Some(Box::new(receiver))),
+            Content::Verified(verified) => {
+                verified.reopen().map(|receiver| Some(Box::new(receiver)))
+            }
             Content::Gone => Ok(None),
         });
-        let Some(mut receiver) = receiver.await?.map_err(unusable)? else { return Ok(None) };
+        let Some(mut receiver) = receiver.await?.map_err(unusable)? else {
+            return Ok(None);
+        };
         let resume = receiver.resume();
         self.content = Content::Receiver(receiver);
         Ok(resume)
@@ -148,8 +167,11 @@ impl Filling {
         watch: &SeedMonitor<'_>,
         interrupted: impl Future<Output = SeedingError>,
     ) -> Result<bool, SeedingError> {
-        let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone) else {
-            return Err(SeedingError::Unusable("the received data was dropped".to_owned()));
+        let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone)
+        else {
+            return Err(SeedingError::Unusable(
+                "the received data was dropped".to_owned(),
+            ));
         };
         let (sender, mut chunks) = mpsc::channel::<SeedChunk>(CHUNKS_WAITING);
         let feeding = tokio::task::spawn_blocking(move || {
@@ -193,7 +215,10 @@ impl Filling {
                 SeedChunk::Done { last, .. } => {
                     let reached = last.filter(|last| last.index >= watch.at_least.index);
                     // Withhold the final chunk, so that another source can resume.
-                    reached.ok_or(SeedingError::TooOld { got: *last, wanted: watch.at_least })?;
+                    reached.ok_or(SeedingError::TooOld {
+                        got: *last,
+                        wanted: watch.at_least,
+                    })?;
                     true
                 }
                 _ => false,
@@ -210,13 +235,19 @@ impl Filling {
     /// # Errors
     /// If the data is unusable. It is then dropped.
     pub(crate) async fn verify(&mut self, watch: &SeedMonitor<'_>) -> Result<(), SeedingError> {
-        let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone) else {
-            return Err(SeedingError::Unusable("the received data was dropped".to_owned()));
+        let Content::Receiver(receiver) = std::mem::replace(&mut self.content, Content::Gone)
+        else {
+            return Err(SeedingError::Unusable(
+                "the received data was dropped".to_owned(),
+            ));
         };
         let steps = receiver.progress();
         let verifying = tokio::task::spawn_blocking(move || receiver.verify());
         let (received, total) = (self.received, self.total);
-        let verified = watched(verifying, &steps, watch.stall_limit, || (watch.progress)(received, total)).await?;
+        let verified = watched(verifying, &steps, watch.stall_limit, || {
+            (watch.progress)(received, total)
+        })
+        .await?;
         self.content = Content::Verified(Box::new(verified));
         Ok(())
     }
@@ -230,7 +261,11 @@ impl Filling {
             return Err(SeedingError::Unusable("it is not verified".to_owned()));
         };
         let meta = meta_of(&verified.applied()).map_err(unusable)?;
-        Ok(Seeded { verified: *verified, meta, bytes: self.received })
+        Ok(Seeded {
+            verified: *verified,
+            meta,
+            bytes: self.received,
+        })
     }
 }
 
@@ -271,9 +306,16 @@ mod tests {
     async fn only_one_seeding_can_hold_the_receiver() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let identity = support::identity(1, "n", "h:1");
-        let engine = support::create(Arc::new(RealDisk::new()), &directory.path().join("n"), &identity);
+        let engine = support::create(
+            Arc::new(RealDisk::new()),
+            &directory.path().join("n"),
+            &identity,
+        );
         let held = Filling::begin(&engine).await.expect("the receiver is free");
-        assert!(matches!(Filling::begin(&engine).await, Err(SeedingError::Busy)));
+        assert!(matches!(
+            Filling::begin(&engine).await,
+            Err(SeedingError::Busy)
+        ));
         drop(held);
         assert!(Filling::begin(&engine).await.is_ok());
     }

@@ -57,19 +57,40 @@ pub(crate) fn start(
     vote: RaftVote,
     message: &wire::InstallSnapshotRequest,
 ) -> Result<BoxStream<'static, Result<wire::InstallSnapshotResponse, Status>>, Status> {
-    let at_least = message.at_least.ok_or_else(|| Status::invalid_argument("the instruction has no log id"))?;
+    let at_least = message
+        .at_least
+        .ok_or_else(|| Status::invalid_argument("the instruction has no log id"))?;
     let at_least = types::plain_log_id_from_wire(at_least);
     if message.sources.is_empty() {
         return Err(Status::invalid_argument("the instruction has no sources"));
     }
-    let running = Running::begin(seeding).ok_or_else(|| Status::unavailable("this node is being seeded already"))?;
+    let running = Running::begin(seeding)
+        .ok_or_else(|| Status::unavailable("this node is being seeded already"))?;
     let (sender, receiver) = mpsc::channel(4);
     // The lost member that this node replaces may be listed with this node's address.
     let own = engine.identity().advertise;
-    let sources = message.sources.iter().filter(|source| source.address != own).cloned().collect();
+    let sources = message
+        .sources
+        .iter()
+        .filter(|source| source.address != own)
+        .cloned()
+        .collect();
     let (engine, core, seeding) = (engine.clone(), core.clone(), Arc::clone(seeding));
-    let report = Report { sender, last: Mutex::new((0, Instant::now())) };
-    let job = Job { engine, core, seeding, from, vote, at_least, sources, running, report };
+    let report = Report {
+        sender,
+        last: Mutex::new((0, Instant::now())),
+    };
+    let job = Job {
+        engine,
+        core,
+        seeding,
+        from,
+        vote,
+        at_least,
+        sources,
+        running,
+        report,
+    };
     // A separate task, so that a disconnecting leader cannot cancel it in a critical step.
     tokio::spawn(job.carry_out());
     Ok(ReceiverStream::new(receiver).boxed())
@@ -85,7 +106,11 @@ impl Report {
     /// Reports progress. If the leader reads slowly, the report is dropped.
     fn progress(&self, bytes_done: u64) {
         *self.last.lock() = (bytes_done, Instant::now());
-        drop(self.sender.try_send(Ok(wire::InstallSnapshotResponse { vote: None, installed: None, bytes_done })));
+        drop(self.sender.try_send(Ok(wire::InstallSnapshotResponse {
+            vote: None,
+            installed: None,
+            bytes_done,
+        })));
     }
 
     /// Reports progress if enough bytes or time have passed.
@@ -113,7 +138,9 @@ impl Job {
     async fn carry_out(self) {
         let result = self.run().await;
         // Release the slot first, because the leader may send the next instruction at once.
-        let Self { running, report, .. } = self;
+        let Self {
+            running, report, ..
+        } = self;
         drop(running);
         // The leader may have gone.
         let _ = report.sender.send(result).await;
@@ -123,7 +150,8 @@ impl Job {
         let outvoted = self.outvoted();
         let applied = self.engine.applied().log_id;
         // There is nothing to do if the leader is outdated or this node has caught up.
-        if outvoted.is_some() || applied.is_some_and(|applied| applied.index >= self.at_least.index) {
+        if outvoted.is_some() || applied.is_some_and(|applied| applied.index >= self.at_least.index)
+        {
             return Ok(answer(&outvoted.unwrap_or(self.vote), applied, 0));
         }
         let mut filling = self.filling().await.map_err(types::unavailable)?;
@@ -141,11 +169,15 @@ impl Job {
             self.core.shutdown(&why).await;
             return Err(Status::unavailable(why));
         }
-        let later = filling.term().is_some_and(|term| term > self.vote.leader_id.term);
+        let later = filling
+            .term()
+            .is_some_and(|term| term > self.vote.leader_id.term);
         if filled.is_err() || later || self.outvoted().is_some() || self.report.sender.is_closed() {
             self.running.keep(filling, self.core.config.seed_keep);
             let why = filled.err().unwrap_or(SeedingError::Unwanted);
-            return Err(Status::unavailable(format!("the seeding is not complete: {why}")));
+            return Err(Status::unavailable(format!(
+                "the seeding is not complete: {why}"
+            )));
         }
         let seeded = filling.finish().map_err(types::unavailable)?;
         self.install(seeded).await
@@ -153,10 +185,17 @@ impl Job {
 
     async fn install(&self, seeded: Seeded) -> Result<wire::InstallSnapshotResponse, Status> {
         let (bytes, last) = (seeded.bytes, seeded.meta.last_log_id);
-        let snapshot: SnapshotOf<TypeConfig, Ticket> =
-            openraft::Snapshot { meta: seeded.meta.clone(), snapshot: Ticket::Seeded(Box::new(seeded)) };
-        let installed = self.core.raft.install_full_snapshot(self.vote, snapshot).await;
-        let response = installed.map_err(|error| Status::unavailable(format!("the consensus stopped: {error}")))?;
+        let snapshot: SnapshotOf<TypeConfig, Ticket> = openraft::Snapshot {
+            meta: seeded.meta.clone(),
+            snapshot: Ticket::Seeded(Box::new(seeded)),
+        };
+        let installed = self
+            .core
+            .raft
+            .install_full_snapshot(self.vote, snapshot)
+            .await;
+        let response = installed
+            .map_err(|error| Status::unavailable(format!("the consensus stopped: {error}")))?;
         let applied = self.engine.applied().log_id;
         // A later leader's vote may have come first: then nothing was switched in.
         let wanted = last.map(|last| last.index());
@@ -183,7 +222,11 @@ impl Job {
             self.report.sometimes(bytes, limit);
         };
         // Time out before the leader does, whose timer started earlier.
-        let watch = SeedMonitor { at_least: self.at_least, stall_limit: limit / 2, progress: &progress };
+        let watch = SeedMonitor {
+            at_least: self.at_least,
+            stall_limit: limit / 2,
+            progress: &progress,
+        };
         let mut restarted = false;
         while !filling.reaches(self.at_least) {
             let error = match self.ask_all(filling, &watch, !restarted).await {
@@ -191,7 +234,9 @@ impl Job {
                     Ok(()) => continue,
                     Err(error) => {
                         // Any of the sources may have sent the bad data.
-                        filling.sources().for_each(|source| self.running.mark_failed(source));
+                        filling
+                            .sources()
+                            .for_each(|source| self.running.mark_failed(source));
                         error
                     }
                 },
@@ -202,7 +247,9 @@ impl Job {
                 return Err(error);
             }
             tracing::warn!(why = %error, "the received data is unusable; restarting the seeding");
-            *filling = self.restart(std::mem::replace(filling, Filling::gone())).await?;
+            *filling = self
+                .restart(std::mem::replace(filling, Filling::gone()))
+                .await?;
         }
         Ok(())
     }
@@ -214,18 +261,33 @@ impl Job {
     }
 
     /// Tries the sources until one completes the stream. `backups` is `false` after a restart.
-    async fn ask_all(&self, filling: &mut Filling, watch: &SeedMonitor<'_>, backups: bool) -> Result<(), SeedingError> {
+    async fn ask_all(
+        &self,
+        filling: &mut Filling,
+        watch: &SeedMonitor<'_>,
+        backups: bool,
+    ) -> Result<(), SeedingError> {
         let mut preferred = self.seeding.preferred();
         loop {
             let (mut last, mut refused, mut again) = (None, None, false);
             let preference = preferred.borrow_and_update().clone();
             let mut origins = origins(&self.sources, self.from, &preference);
-            origins.sort_by_key(|origin| origin.raft_id().is_some_and(|source| self.running.has_failed(source)));
-            for origin in origins.iter().filter(|origin| backups || matches!(origin, Origin::Node(_))) {
+            origins.sort_by_key(|origin| {
+                origin
+                    .raft_id()
+                    .is_some_and(|source| self.running.has_failed(source))
+            });
+            for origin in origins
+                .iter()
+                .filter(|origin| backups || matches!(origin, Origin::Node(_)))
+            {
                 let before = filling.received();
                 // Reset the leader's timer, because connecting may be slow.
                 self.report.progress(before);
-                let error = match self.ask(filling, origin, watch, self.interrupted(&mut preferred)).await {
+                let error = match self
+                    .ask(filling, origin, watch, self.interrupted(&mut preferred))
+                    .await
+                {
                     Ok(true) => return Ok(()),
                     // The backups are exhausted. A node supplies the rest.
                     Ok(false) => continue,
@@ -285,7 +347,11 @@ impl Job {
                 let ended = Status::aborted("the stream ended before it was done");
                 Err(SeedingError::Source(Box::new(ended)))
             }
-            Origin::Archive(archive) => filling.feed(pieces_of(Arc::clone(archive), resume), watch, interrupted).await,
+            Origin::Archive(archive) => {
+                filling
+                    .feed(pieces_of(Arc::clone(archive), resume), watch, interrupted)
+                    .await
+            }
         }
     }
 
@@ -318,7 +384,11 @@ impl Job {
     ) -> Result<impl Stream<Item = Result<SeedChunk, SeedingError>> + use<>, SeedingError> {
         let config = &self.core.config;
         let address = config.reach.address(&source.name, &source.address);
-        let mut client = self.core.peers.client_at(address, config.connect_limit).map_err(SeedingError::Unusable)?;
+        let mut client = self
+            .core
+            .peers
+            .client_at(address, config.connect_limit)
+            .map_err(SeedingError::Unusable)?;
         let request = wire::SeedRequest {
             envelope: self.core.peers.envelope(RaftId(source.raft_id)),
             chunk_bytes: 0,
@@ -326,7 +396,9 @@ impl Job {
             at_least: Some(types::plain_log_id_to_wire(self.at_least)),
         };
         let opened = tokio::time::timeout(config.seed_stall_limit / 2, client.seed(request)).await;
-        let stream = opened.map_err(|_| SeedingError::Stalled(config.seed_stall_limit / 2))??.into_inner();
+        let stream = opened
+            .map_err(|_| SeedingError::Stalled(config.seed_stall_limit / 2))??
+            .into_inner();
         let peers = Arc::clone(&self.core.peers);
         let from = RaftId(source.raft_id);
         Ok(stream.map(move |chunk| {
@@ -356,7 +428,11 @@ fn pieces_of(
     ReceiverStream::new(receiver)
 }
 
-fn answer(vote: &RaftVote, installed: Option<LogId>, bytes_done: u64) -> wire::InstallSnapshotResponse {
+fn answer(
+    vote: &RaftVote,
+    installed: Option<LogId>,
+    bytes_done: u64,
+) -> wire::InstallSnapshotResponse {
     wire::InstallSnapshotResponse {
         vote: Some(types::vote_to_wire(vote)),
         installed: installed.map(types::plain_log_id_to_wire),

@@ -59,7 +59,11 @@ impl Origin {
 }
 
 /// Orders the sources that the leader has named, with the preferred source first.
-pub(crate) fn origins(named: &[wire::SeedSource], leader: RaftId, preferred: &SeedFrom) -> Vec<Origin> {
+pub(crate) fn origins(
+    named: &[wire::SeedSource],
+    leader: RaftId,
+    preferred: &SeedFrom,
+) -> Vec<Origin> {
     let first = |source: &wire::SeedSource| match preferred {
         SeedFrom::Leader => source.raft_id == leader.0,
         SeedFrom::Node(name) => source.name == *name,
@@ -67,13 +71,19 @@ pub(crate) fn origins(named: &[wire::SeedSource], leader: RaftId, preferred: &Se
     };
     let (wanted, others): (Vec<_>, Vec<_>) = named.iter().cloned().partition(first);
     if let (SeedFrom::Node(name), true) = (preferred, wanted.is_empty()) {
-        tracing::warn!(name, "the preferred seed source is not a peer of this node; using another source");
+        tracing::warn!(
+            name,
+            "the preferred seed source is not a peer of this node; using another source"
+        );
     }
     let archive = match preferred {
         SeedFrom::Archive(archive) => Some(Origin::Archive(Arc::clone(archive))),
         _ => None,
     };
-    archive.into_iter().chain(wanted.into_iter().chain(others).map(Origin::Node)).collect()
+    archive
+        .into_iter()
+        .chain(wanted.into_iter().chain(others).map(Origin::Node))
+        .collect()
 }
 
 #[cfg(test)]
@@ -84,14 +94,21 @@ mod tests {
     #[test]
     fn the_preferred_source_comes_first_and_the_others_remain() {
         let named: Vec<_> = [(1, "n1"), (2, "n2"), (3, "n3")]
-            .map(|(raft_id, name)| wire::SeedSource { raft_id, name: name.to_owned(), address: String::new() })
+            .map(|(raft_id, name)| wire::SeedSource {
+                raft_id,
+                name: name.to_owned(),
+                address: String::new(),
+            })
             .into();
         let order = |preferred: &SeedFrom| {
             let name = |origin| match origin {
                 Origin::Node(source) => source.name,
                 Origin::Archive(archive) => archive.name().to_owned(),
             };
-            origins(&named, RaftId(3), preferred).into_iter().map(name).collect::<Vec<_>>()
+            origins(&named, RaftId(3), preferred)
+                .into_iter()
+                .map(name)
+                .collect::<Vec<_>>()
         };
         assert_eq!(order(&SeedFrom::Any), ["n1", "n2", "n3"]);
         assert_eq!(order(&SeedFrom::Leader), ["n3", "n1", "n2"]);

@@ -18,7 +18,11 @@ impl Pace {
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         let limiter = Mutex::new(RateLimiter::new(bytes_per_second));
-        Self { limiter, created: Instant::now(), streams: AtomicU64::new(0) }
+        Self {
+            limiter,
+            created: Instant::now(),
+            streams: AtomicU64::new(0),
+        }
     }
 
     /// Counts a new or resumed stream.
@@ -34,7 +38,9 @@ impl Pace {
     /// Reserves `bytes` and returns how long to wait before sending them. Unused capacity does not accumulate.
     #[must_use]
     pub fn wait(&self, bytes: u64, now: Instant) -> Duration {
-        self.limiter.lock().reserve(bytes, now.saturating_duration_since(self.created))
+        self.limiter
+            .lock()
+            .reserve(bytes, now.saturating_duration_since(self.created))
     }
 }
 
@@ -52,7 +58,11 @@ mod tests {
         assert_eq!(pace.wait(1_000, now), seconds(2), "after the first");
         assert_eq!(pace.wait(1_000, now + seconds(1)), seconds(2), "after both");
         assert_eq!(pace.wait(1_000, now + seconds(100)), seconds(0));
-        assert_eq!(pace.wait(1_000, now + seconds(100)), seconds(1), "the pause before was not saved up");
+        assert_eq!(
+            pace.wait(1_000, now + seconds(100)),
+            seconds(1),
+            "the pause before was not saved up"
+        );
         assert_eq!(Pace::new(0).wait(u64::MAX, now), seconds(0));
     }
 }

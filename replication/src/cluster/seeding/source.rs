@@ -41,8 +41,17 @@ pub(crate) async fn stream(
     request: wire::SeedRequest,
 ) -> Result<ReceiverStream<Result<wire::SeedChunk, Status>>, Status> {
     let resume = request.resume.as_ref();
-    let needed = [request.at_least, resume.and_then(|resume| resume.target), resume.and_then(|resume| resume.last)];
-    if let Some(needed) = needed.into_iter().flatten().map(plain_log_id_from_wire).max_by_key(|at| at.index) {
+    let needed = [
+        request.at_least,
+        resume.and_then(|resume| resume.target),
+        resume.and_then(|resume| resume.last),
+    ];
+    if let Some(needed) = needed
+        .into_iter()
+        .flatten()
+        .map(plain_log_id_from_wire)
+        .max_by_key(|at| at.index)
+    {
         reach(core, needed).await?;
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
@@ -62,9 +71,13 @@ pub(crate) async fn stream(
 
 /// Waits until this node has applied an entry.
 async fn reach(core: &Core, needed: LogId) -> Result<(), Status> {
-    core.wait_applied_within(needed, CATCH_UP_LIMIT).await.map_err(|error| {
-        Status::unavailable(format!("this node has not applied {needed}, which the seeding needs: {error}"))
-    })
+    core.wait_applied_within(needed, CATCH_UP_LIMIT)
+        .await
+        .map_err(|error| {
+            Status::unavailable(format!(
+                "this node has not applied {needed}, which the seeding needs: {error}"
+            ))
+        })
 }
 
 /// Converts an error for the receiver.
@@ -85,19 +98,33 @@ fn shorten_the_log(engine: &Engine) {
     }
 }
 
-fn begin(engine: &Engine, hold_bytes: u64, request: &wire::SeedRequest) -> Result<SeedSource, Status> {
+fn begin(
+    engine: &Engine,
+    hold_bytes: u64,
+    request: &wire::SeedRequest,
+) -> Result<SeedSource, Status> {
     let Some(resume) = &request.resume else {
         shorten_the_log(engine);
-        return Ok(engine.seed_source(hold_bytes).map_err(|error| refusal(&error))?.frames_beside());
+        return Ok(engine
+            .seed_source(hold_bytes)
+            .map_err(|error| refusal(&error))?
+            .frames_beside());
     };
     let resume = resume_from_wire(engine, resume).map_err(Status::invalid_argument)?;
     // The remaining pages must not be older than those already copied. Checkpoint if that helps; otherwise the engine
     // rejects the request.
     let old = engine.checkpointed().log_id < resume.checkpoint.log_id;
-    if old && resume.next_page.0 < resume.page_count && engine.applied().log_id >= resume.checkpoint.log_id {
-        engine.checkpoint().map_err(|error| Status::internal(error.to_string()))?;
+    if old
+        && resume.next_page.0 < resume.page_count
+        && engine.applied().log_id >= resume.checkpoint.log_id
+    {
+        engine
+            .checkpoint()
+            .map_err(|error| Status::internal(error.to_string()))?;
     }
-    let source = engine.resume_seed_source(resume, hold_bytes).map_err(|error| refusal(&error))?;
+    let source = engine
+        .resume_seed_source(resume, hold_bytes)
+        .map_err(|error| refusal(&error))?;
     Ok(source.frames_beside())
 }
 
@@ -112,7 +139,12 @@ fn pump(
         0 => CHUNK_BYTES,
         preferred => preferred.clamp(64 << 10, 4 << 20),
     };
-    let receiver = RaftId(request.envelope.as_ref().map_or(0, |envelope| envelope.from));
+    let receiver = RaftId(
+        request
+            .envelope
+            .as_ref()
+            .map_or(0, |envelope| envelope.from),
+    );
     pace.begins();
     while let Some(chunk) = source.next(chunk_bytes).map_err(|error| refusal(&error))? {
         let until = Instant::now() + pace.wait(chunk.carried_bytes(), Instant::now());

@@ -116,10 +116,16 @@ impl Running {
         let seeding = Arc::downgrade(&self.0);
         tokio::spawn(async move {
             tokio::time::sleep(keep).await;
-            let Some(seeding) = seeding.upgrade() else { return };
+            let Some(seeding) = seeding.upgrade() else {
+                return;
+            };
             let dropped = {
                 let mut kept = seeding.kept.lock();
-                if kept.count == count { kept.filling.take() } else { None }
+                if kept.count == count {
+                    kept.filling.take()
+                } else {
+                    None
+                }
             };
             if dropped.is_some() {
                 tracing::info!("an interrupted seeding was not resumed; dropping its data");
@@ -142,7 +148,9 @@ impl Seeding {
     #[must_use]
     pub fn progress(&self) -> Option<(u64, u64)> {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        self.running.load(Ordering::Acquire).then(|| (read(&self.received), read(&self.total)))
+        self.running
+            .load(Ordering::Acquire)
+            .then(|| (read(&self.received), read(&self.total)))
     }
 
     /// The name of the current source.

@@ -7,9 +7,9 @@ use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::{
-    AddResult, CreateTree, DeleteRange, DeleteRangeResult, DeleteResult, DropTree, Entry, GetResult, Guard, Operation,
-    OperationResult, Put, PutNext, PutNextResult, PutResult, Range, RenameTree, ScanResult, TreeResult, TxnRequest,
-    TxnResponse,
+    AddResult, CreateTree, DeleteRange, DeleteRangeResult, DeleteResult, DropTree, Entry,
+    GetResult, Guard, Operation, OperationResult, Put, PutNext, PutNextResult, PutResult, Range,
+    RenameTree, ScanResult, TreeResult, TxnRequest, TxnResponse,
 };
 use prost::Message;
 
@@ -37,20 +37,30 @@ impl BatchRig {
 
     fn of(consensus: Arc<TestConsensus>) -> Self {
         let batch = consensus.engine.begin_batch().unwrap();
-        Self { _consensus: consensus, batch }
+        Self {
+            _consensus: consensus,
+            batch,
+        }
     }
 
     /// A batch on top of this one.
     fn next_batch(self) -> Self {
-        let Self { _consensus: consensus, batch } = self;
+        let Self {
+            _consensus: consensus,
+            batch,
+        } = self;
         batch.seal(1).unwrap();
         let batch = consensus.engine.begin_batch().unwrap();
-        Self { _consensus: consensus, batch }
+        Self {
+            _consensus: consensus,
+            batch,
+        }
     }
 
     fn run(&mut self, request: &TxnRequest) -> Result<Executed, TxnError> {
         super::validate(request, &Limits::default()).unwrap();
-        let executed = run(&mut self.batch, request, &Limits::default()).map_err(RunError::into_error);
+        let executed =
+            run(&mut self.batch, request, &Limits::default()).map_err(RunError::into_error);
         if executed.is_ok() {
             self.batch.commit_txn();
         }
@@ -59,27 +69,46 @@ impl BatchRig {
 
     fn ok(&mut self, operations: Vec<Operation>) -> Vec<ResultKind> {
         let executed = self.run(&txn(operations)).unwrap();
-        executed.results.into_iter().map(|result| result.kind.unwrap()).collect()
+        executed
+            .results
+            .into_iter()
+            .map(|result| result.kind.unwrap())
+            .collect()
     }
 
     fn fails(&mut self, operations: Vec<Operation>) -> TxnError {
         let before = (self.contents(), self.batch.txns());
         let error = self.run(&txn(operations)).unwrap_err();
-        assert_eq!((self.contents(), self.batch.txns()), before, "a failed transaction changes nothing");
+        assert_eq!(
+            (self.contents(), self.batch.txns()),
+            before,
+            "a failed transaction changes nothing"
+        );
         assert_eq!(error.outcome, Outcome::NotCommitted);
         assert!(error.message.ends_with("nothing was changed"), "{error}");
         error
     }
 
     fn contents(&mut self) -> Vec<(String, Vec<u8>, Vec<u8>, u64)> {
-        let names: Vec<String> = self.batch.list_trees().unwrap().into_iter().map(|tree| tree.name).collect();
+        let names: Vec<String> = self
+            .batch
+            .list_trees()
+            .unwrap()
+            .into_iter()
+            .map(|tree| tree.name)
+            .collect();
         let mut found = Vec::new();
         for name in names {
             let mut cursor = self.batch.cursor(&name).unwrap().unwrap();
             let mut there = cursor.first().unwrap();
             while there {
                 let value = cursor.value().to_vec().unwrap();
-                found.push((name.clone(), cursor.key().to_vec(), value, cursor.version().0));
+                found.push((
+                    name.clone(),
+                    cursor.key().to_vec(),
+                    value,
+                    cursor.version().0,
+                ));
                 there = cursor.next().unwrap();
             }
         }
@@ -87,7 +116,12 @@ impl BatchRig {
     }
 
     fn holds(&mut self, guard: Guard) -> bool {
-        self.run(&TxnRequest { guards: vec![guard], ..TxnRequest::default() }).unwrap().guards_held
+        self.run(&TxnRequest {
+            guards: vec![guard],
+            ..TxnRequest::default()
+        })
+        .unwrap()
+        .guards_held
     }
 }
 
@@ -100,51 +134,118 @@ fn previous(result: &ResultKind) -> u64 {
 }
 
 fn value(result: &ResultKind) -> Option<(&[u8], u64)> {
-    let ResultKind::Get(get) = result else { panic!("not a get: {result:?}") };
-    get.entry.as_ref().map(|entry| (&entry.value[..], entry.version))
+    let ResultKind::Get(get) = result else {
+        panic!("not a get: {result:?}")
+    };
+    get.entry
+        .as_ref()
+        .map(|entry| (&entry.value[..], entry.version))
 }
 
 fn keys(result: &ResultKind) -> (Vec<&str>, bool) {
-    let ResultKind::Scan(scan) = result else { panic!("not a scan: {result:?}") };
-    (scan.entries.iter().map(|entry| std::str::from_utf8(&entry.key).unwrap()).collect(), scan.more)
+    let ResultKind::Scan(scan) = result else {
+        panic!("not a scan: {result:?}")
+    };
+    (
+        scan.entries
+            .iter()
+            .map(|entry| std::str::from_utf8(&entry.key).unwrap())
+            .collect(),
+        scan.more,
+    )
 }
 
 fn put_next(prefix: &[u8], value: &str) -> Operation {
-    op(Kind::PutNext(PutNext { tree: "n".to_owned(), prefix: Bytes::copy_from_slice(prefix), value: bytes(value) }))
+    op(Kind::PutNext(PutNext {
+        tree: "n".to_owned(),
+        prefix: Bytes::copy_from_slice(prefix),
+        value: bytes(value),
+    }))
 }
 
 fn raw_put(tree: &str, key: &[u8]) -> Operation {
     let (key, value) = (Bytes::copy_from_slice(key), bytes("v"));
-    op(Kind::Put(Put { tree: tree.to_owned(), key, value, tree_must_exist: false }))
+    op(Kind::Put(Put {
+        tree: tree.to_owned(),
+        key,
+        value,
+        tree_must_exist: false,
+    }))
 }
 
 #[test]
 fn put_get_and_delete_see_earlier_operations() {
     let mut rig = BatchRig::new();
-    let results = rig.ok(vec![put("t", "k", "1"), put("t", "k", "2"), get("t", "k"), get("t", "none")]);
+    let results = rig.ok(vec![
+        put("t", "k", "1"),
+        put("t", "k", "2"),
+        get("t", "k"),
+        get("t", "none"),
+    ]);
     assert_eq!((previous(&results[0]), previous(&results[1])), (0, 1));
-    assert_eq!((value(&results[2]), value(&results[3])), (Some((&b"2"[..], 1)), None));
-    let results = rig.ok(vec![delete("t", "k"), delete("t", "k"), get("t", "k"), put("t", "k", "3")]);
-    assert_eq!((previous(&results[0]), previous(&results[1]), previous(&results[3])), (1, 0, 0));
+    assert_eq!(
+        (value(&results[2]), value(&results[3])),
+        (Some((&b"2"[..], 1)), None)
+    );
+    let results = rig.ok(vec![
+        delete("t", "k"),
+        delete("t", "k"),
+        get("t", "k"),
+        put("t", "k", "3"),
+    ]);
+    assert_eq!(
+        (
+            previous(&results[0]),
+            previous(&results[1]),
+            previous(&results[3])
+        ),
+        (1, 0, 0)
+    );
     assert_eq!(value(&results[2]), None);
-    assert_eq!(rig.contents(), [("t".to_owned(), b"k".to_vec(), b"3".to_vec(), 2)]);
+    assert_eq!(
+        rig.contents(),
+        [("t".to_owned(), b"k".to_vec(), b"3".to_vec(), 2)]
+    );
 }
 
 #[test]
 fn a_transaction_without_effect_takes_no_txn_id() {
     let mut rig = BatchRig::new();
     rig.ok(vec![put("t", "k", "1")]);
-    rig.ok(vec![get("t", "k"), delete("t", "none"), op(Kind::CreateTree(CreateTree { tree: "t".to_owned() }))]);
-    rig.run(&TxnRequest { guards: vec![exists("t", "k", false)], ..txn(vec![put("t", "k", "2")]) }).unwrap();
+    rig.ok(vec![
+        get("t", "k"),
+        delete("t", "none"),
+        op(Kind::CreateTree(CreateTree {
+            tree: "t".to_owned(),
+        })),
+    ]);
+    rig.run(&TxnRequest {
+        guards: vec![exists("t", "k", false)],
+        ..txn(vec![put("t", "k", "2")])
+    })
+    .unwrap();
     assert_eq!(rig.batch.txns(), 1);
 }
 
 #[test]
 fn scans_walk_ranges_both_ways_up_to_a_limit() {
     let mut rig = BatchRig::new();
-    rig.ok(["a", "ab", "b", "ba", "c"].map(|key| put("t", key, key)).to_vec());
-    let range = |start: &str, end: &str| Some(Range { start: bytes(start), end: bytes(end), prefix: Bytes::new() });
-    let prefix = |prefix: &str| Some(Range { prefix: bytes(prefix), ..Range::default() });
+    rig.ok(["a", "ab", "b", "ba", "c"]
+        .map(|key| put("t", key, key))
+        .to_vec());
+    let range = |start: &str, end: &str| {
+        Some(Range {
+            start: bytes(start),
+            end: bytes(end),
+            prefix: Bytes::new(),
+        })
+    };
+    let prefix = |prefix: &str| {
+        Some(Range {
+            prefix: bytes(prefix),
+            ..Range::default()
+        })
+    };
     for (range, limit, reverse, expected, more) in [
         (None, 0, false, vec!["a", "ab", "b", "ba", "c"], false),
         (None, 0, true, vec!["c", "ba", "b", "ab", "a"], false),
@@ -162,28 +263,67 @@ fn scans_walk_ranges_both_ways_up_to_a_limit() {
         (prefix("x"), 0, true, vec![], false),
     ] {
         let results = rig.ok(vec![scan("t", range.clone(), limit, reverse)]);
-        assert_eq!(keys(&results[0]), (expected, more), "{range:?} {limit} {reverse}");
+        assert_eq!(
+            keys(&results[0]),
+            (expected, more),
+            "{range:?} {limit} {reverse}"
+        );
     }
-    let many: Vec<_> = (0..1001).map(|number| put("many", &format!("{number:04}"), "")).collect();
+    let many: Vec<_> = (0..1001)
+        .map(|number| put("many", &format!("{number:04}"), ""))
+        .collect();
     rig.ok(many);
-    let results = rig.ok(vec![scan("many", None, 0, false), scan("many", None, 1000, true)]);
-    assert_eq!((keys(&results[0]).0.len(), keys(&results[0]).1), (1000, true));
-    assert_eq!((keys(&results[1]).0.len(), keys(&results[1]).0[0]), (1000, "1000"));
+    let results = rig.ok(vec![
+        scan("many", None, 0, false),
+        scan("many", None, 1000, true),
+    ]);
+    assert_eq!(
+        (keys(&results[0]).0.len(), keys(&results[0]).1),
+        (1000, true)
+    );
+    assert_eq!(
+        (keys(&results[1]).0.len(), keys(&results[1]).0[0]),
+        (1000, "1000")
+    );
 }
 
 #[test]
 fn delete_range_deletes_what_a_scan_of_it_shows() {
     let mut rig = BatchRig::new();
-    rig.ok(["a", "ab", "b", "ba", "c"].map(|key| put("t", key, key)).to_vec());
-    let deletes = |range: Option<Range>| op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range }));
+    rig.ok(["a", "ab", "b", "ba", "c"]
+        .map(|key| put("t", key, key))
+        .to_vec());
+    let deletes = |range: Option<Range>| {
+        op(Kind::DeleteRange(DeleteRange {
+            tree: "t".to_owned(),
+            range,
+        }))
+    };
     let deleted = |result: &ResultKind| {
-        let ResultKind::DeleteRange(delete) = result else { panic!("not a delete of a range: {result:?}") };
+        let ResultKind::DeleteRange(delete) = result else {
+            panic!("not a delete of a range: {result:?}")
+        };
         delete.deleted
     };
-    let empty = Range { start: bytes("b"), end: bytes("b"), prefix: Bytes::new() };
-    let prefix = Range { prefix: bytes("b"), ..Range::default() };
-    let results = rig.ok(vec![deletes(Some(empty)), deletes(Some(prefix)), scan("t", None, 0, false), deletes(None)]);
-    assert_eq!([0, 1, 3].map(|place: usize| deleted(&results[place])), [0, 2, 3]);
+    let empty = Range {
+        start: bytes("b"),
+        end: bytes("b"),
+        prefix: Bytes::new(),
+    };
+    let prefix = Range {
+        prefix: bytes("b"),
+        ..Range::default()
+    };
+    let results = rig.ok(vec![
+        deletes(Some(empty)),
+        deletes(Some(prefix)),
+        scan("t", None, 0, false),
+        deletes(None),
+    ]);
+    assert_eq!(
+        [0, 1, 3].map(|place: usize| deleted(&results[place])),
+        [0, 2, 3]
+    );
     assert_eq!(keys(&results[2]).0, ["a", "ab", "c"]);
     assert!(rig.contents().is_empty());
 }
@@ -192,7 +332,11 @@ fn delete_range_deletes_what_a_scan_of_it_shows() {
 fn add_counts_and_rejects_non_integers() {
     let mut rig = BatchRig::new();
     let sums: Vec<i64> = rig
-        .ok(vec![add("t", "n", 5), add("t", "n", -7), add("t", "n", i64::MAX)])
+        .ok(vec![
+            add("t", "n", 5),
+            add("t", "n", -7),
+            add("t", "n", i64::MAX),
+        ])
         .iter()
         .map(|result| match result {
             ResultKind::Add(add) => add.value,
@@ -204,9 +348,15 @@ fn add_counts_and_rejects_non_integers() {
     let error = rig.fails(vec![put("t", "x", "1"), add("t", "n", 3)]);
     assert_eq!(error.reason, reason::OVERFLOW);
     assert!(error.message.starts_with("operation 1 (add): "), "{error}");
-    rig.ok(vec![put("t", "text", "seven b"), put("t", "long", &"x".repeat(9000))]);
+    rig.ok(vec![
+        put("t", "text", "seven b"),
+        put("t", "long", &"x".repeat(9000)),
+    ]);
     for key in ["text", "long"] {
-        assert_eq!(rig.fails(vec![add("t", key, 1)]).reason, reason::NOT_AN_INTEGER);
+        assert_eq!(
+            rig.fails(vec![add("t", key, 1)]).reason,
+            reason::NOT_AN_INTEGER
+        );
     }
 }
 
@@ -215,11 +365,16 @@ fn put_next_takes_the_number_after_the_highest() {
     let mut rig = BatchRig::new();
     let number = |rig: &mut BatchRig, prefix: &[u8]| {
         let results = rig.ok(vec![put_next(prefix, "v")]);
-        let ResultKind::PutNext(put) = &results[0] else { panic!("not a put under the next number: {results:?}") };
+        let ResultKind::PutNext(put) = &results[0] else {
+            panic!("not a put under the next number: {results:?}")
+        };
         assert_eq!(put.key, [prefix, &put.number.to_be_bytes()[..]].concat());
         put.number
     };
-    assert_eq!([b"a", b"a", b"b", b"a"].map(|prefix| number(&mut rig, prefix)), [1, 2, 1, 3]);
+    assert_eq!(
+        [b"a", b"a", b"b", b"a"].map(|prefix| number(&mut rig, prefix)),
+        [1, 2, 1, 3]
+    );
     // Neighbours with the same prefix that are shorter or longer than numbered keys do not count.
     rig.ok(vec![
         raw_put("n", b"a"),
@@ -228,19 +383,45 @@ fn put_next_takes_the_number_after_the_highest() {
         raw_put("n", &[&b"a"[..], &[0xff; 9]].concat()),
     ]);
     assert_eq!(number(&mut rig, b"a"), 4);
-    rig.ok(vec![raw_put("n", &[&b"z"[..], &u64::MAX.to_be_bytes()].concat())]);
-    assert_eq!(rig.fails(vec![put_next(b"z", "v")]).reason, reason::OVERFLOW);
+    rig.ok(vec![raw_put(
+        "n",
+        &[&b"z"[..], &u64::MAX.to_be_bytes()].concat(),
+    )]);
+    assert_eq!(
+        rig.fails(vec![put_next(b"z", "v")]).reason,
+        reason::OVERFLOW
+    );
 }
 
 #[test]
 fn trees_are_created_dropped_and_renamed() {
     let mut rig = BatchRig::new();
-    let create = |tree: &str| op(Kind::CreateTree(CreateTree { tree: tree.to_owned() }));
-    let drop = |tree: &str| op(Kind::DropTree(DropTree { tree: tree.to_owned() }));
-    let rename =
-        |tree: &str, new: &str| op(Kind::RenameTree(RenameTree { tree: tree.to_owned(), new_name: new.to_owned() }));
+    let create = |tree: &str| {
+        op(Kind::CreateTree(CreateTree {
+            tree: tree.to_owned(),
+        }))
+    };
+    let drop = |tree: &str| {
+        op(Kind::DropTree(DropTree {
+            tree: tree.to_owned(),
+        }))
+    };
+    let rename = |tree: &str, new: &str| {
+        op(Kind::RenameTree(RenameTree {
+            tree: tree.to_owned(),
+            new_name: new.to_owned(),
+        }))
+    };
     let changed: Vec<bool> = rig
-        .ok(vec![create("a"), create("a"), drop("a"), drop("a"), create("b"), rename("b", "c"), create("b")])
+        .ok(vec![
+            create("a"),
+            create("a"),
+            drop("a"),
+            drop("a"),
+            create("b"),
+            rename("b", "c"),
+            create("b"),
+        ])
         .iter()
         .map(|result| match result {
             ResultKind::Tree(tree) => tree.changed,
@@ -248,7 +429,10 @@ fn trees_are_created_dropped_and_renamed() {
         })
         .collect();
     assert_eq!(changed, [true, false, true, false, true, true, true]);
-    assert_eq!(rig.fails(vec![rename("b", "c")]).reason, reason::TREE_EXISTS);
+    assert_eq!(
+        rig.fails(vec![rename("b", "c")]).reason,
+        reason::TREE_EXISTS
+    );
     let error = rig.fails(vec![rename("nowhere", "d")]);
     assert_eq!(error.reason, reason::NO_SUCH_TREE);
     assert!(error.message.contains("\"nowhere\""), "{error}");
@@ -259,13 +443,29 @@ fn trees_are_created_dropped_and_renamed() {
 #[test]
 fn an_unknown_tree_is_named() {
     let mut rig = BatchRig::new();
-    let must_exist =
-        op(Kind::Put(Put { tree: "nowhere".to_owned(), key: bytes("k"), value: bytes("v"), tree_must_exist: true }));
-    let range = op(Kind::DeleteRange(DeleteRange { tree: "nowhere".to_owned(), range: None }));
-    for operation in [must_exist, delete("nowhere", "k"), range, get("nowhere", "k"), scan("nowhere", None, 0, false)] {
+    let must_exist = op(Kind::Put(Put {
+        tree: "nowhere".to_owned(),
+        key: bytes("k"),
+        value: bytes("v"),
+        tree_must_exist: true,
+    }));
+    let range = op(Kind::DeleteRange(DeleteRange {
+        tree: "nowhere".to_owned(),
+        range: None,
+    }));
+    for operation in [
+        must_exist,
+        delete("nowhere", "k"),
+        range,
+        get("nowhere", "k"),
+        scan("nowhere", None, 0, false),
+    ] {
         let error = rig.fails(vec![put("other", "k", "v"), operation]);
         assert_eq!(error.reason, reason::NO_SUCH_TREE);
-        assert!(error.message.contains("no tree named \"nowhere\""), "{error}");
+        assert!(
+            error.message.contains("no tree named \"nowhere\""),
+            "{error}"
+        );
     }
 }
 
@@ -329,13 +529,24 @@ fn read_results_are_bounded() {
     let mut rig = BatchRig::with_large_segments();
     rig.ok(vec![put("t", "big", &"x".repeat(8 << 20))]);
     assert!(rig.run(&txn(vec![get("t", "big")])).is_ok());
-    assert_eq!(rig.fails(vec![get("t", "big"), get("t", "big")]).reason, reason::RESULT_TOO_LARGE);
+    assert_eq!(
+        rig.fails(vec![get("t", "big"), get("t", "big")]).reason,
+        reason::RESULT_TOO_LARGE
+    );
 }
 
 /// The encoded size of the response.
 fn encoded_bytes(results: Vec<OperationResult>) -> usize {
     let (outcome, txn_id, timeline) = (i32::MAX, u64::MAX, u64::MAX);
-    TxnResponse { outcome, guards_held: true, txn_id, results, timeline, results_dropped: true }.encoded_len()
+    TxnResponse {
+        outcome,
+        guards_held: true,
+        txn_id,
+        results,
+        timeline,
+        results_dropped: true,
+    }
+    .encoded_len()
 }
 
 #[test]
@@ -347,22 +558,53 @@ fn no_result_takes_more_than_is_counted() {
     };
     let key = 2048;
     for (kind, counted) in [
-        (ResultKind::Put(PutResult { previous_version: u64::MAX }), 0),
-        (ResultKind::Delete(DeleteResult { previous_version: u64::MAX }), 0),
-        (ResultKind::DeleteRange(DeleteRangeResult { deleted: u64::MAX }), 0),
+        (
+            ResultKind::Put(PutResult {
+                previous_version: u64::MAX,
+            }),
+            0,
+        ),
+        (
+            ResultKind::Delete(DeleteResult {
+                previous_version: u64::MAX,
+            }),
+            0,
+        ),
+        (
+            ResultKind::DeleteRange(DeleteRangeResult { deleted: u64::MAX }),
+            0,
+        ),
         (ResultKind::Add(AddResult { value: -1 }), 0),
         (ResultKind::Tree(TreeResult { changed: true }), 0),
         (ResultKind::Get(GetResult { entry: None }), 0),
-        (ResultKind::Get(GetResult { entry: Some(entry(key, 8 << 20)) }), key + (8 << 20) + ENTRY_OVERHEAD_BYTES),
-        (ResultKind::Scan(ScanResult { entries: vec![entry(key, 10); 1000], more: true }), 1000 * (key + 10 + 32)),
         (
-            ResultKind::PutNext(PutNextResult { key: Bytes::from(vec![0; key]), number: u64::MAX }),
+            ResultKind::Get(GetResult {
+                entry: Some(entry(key, 8 << 20)),
+            }),
+            key + (8 << 20) + ENTRY_OVERHEAD_BYTES,
+        ),
+        (
+            ResultKind::Scan(ScanResult {
+                entries: vec![entry(key, 10); 1000],
+                more: true,
+            }),
+            1000 * (key + 10 + 32),
+        ),
+        (
+            ResultKind::PutNext(PutNextResult {
+                key: Bytes::from(vec![0; key]),
+                number: u64::MAX,
+            }),
             key + ENTRY_OVERHEAD_BYTES,
         ),
     ] {
         let result = OperationResult { kind: Some(kind) };
         let bytes = encoded_bytes(vec![result.clone(); 2]) - encoded_bytes(vec![result.clone()]);
-        assert!(bytes <= RESULT_BYTES + counted, "{bytes} bytes, counted as {}: {result:?}", RESULT_BYTES + counted);
+        assert!(
+            bytes <= RESULT_BYTES + counted,
+            "{bytes} bytes, counted as {}: {result:?}",
+            RESULT_BYTES + counted
+        );
     }
 }
 
@@ -372,19 +614,31 @@ fn the_largest_answer_fits_a_message() {
     rig.ok(vec![put("t", "big", &"x".repeat(8 << 20))]);
     let mut rig = rig.next_batch();
     let next = || put_next(&[b'p'; 2040], "");
-    let read = run_alone(&mut rig, &[get("t", "big")]).unwrap().result_bytes;
-    let fitting = (Limits::default().result_bytes - read) / run_alone(&mut rig, &[next()]).unwrap().result_bytes;
+    let read = run_alone(&mut rig, &[get("t", "big")])
+        .unwrap()
+        .result_bytes;
+    let fitting = (Limits::default().result_bytes - read)
+        / run_alone(&mut rig, &[next()]).unwrap().result_bytes;
     let with = |count: usize| -> Vec<Operation> {
-        std::iter::once(get("t", "big")).chain(std::iter::repeat_with(next).take(count)).collect()
+        std::iter::once(get("t", "big"))
+            .chain(std::iter::repeat_with(next).take(count))
+            .collect()
     };
     let largest = run_alone(&mut rig, &with(fitting)).unwrap();
     assert!((15 << 20..=MAX_MESSAGE_BYTES).contains(&encoded_bytes(largest.results)));
-    assert_eq!(rig.fails(with(fitting + 1)).reason, reason::RESULT_TOO_LARGE);
+    assert_eq!(
+        rig.fails(with(fitting + 1)).reason,
+        reason::RESULT_TOO_LARGE
+    );
 }
 
 /// Runs operations and rolls them back.
 fn run_alone(rig: &mut BatchRig, operations: &[Operation]) -> Result<Executed, RunError> {
-    let executed = run(&mut rig.batch, &txn(operations.to_vec()), &Limits::default());
+    let executed = run(
+        &mut rig.batch,
+        &txn(operations.to_vec()),
+        &Limits::default(),
+    );
     if executed.is_ok() {
         rig.batch.rollback_txn();
     }
@@ -395,7 +649,14 @@ fn run_alone(rig: &mut BatchRig, operations: &[Operation]) -> Result<Executed, R
 fn put_next_skips_a_bounded_number_of_keys() {
     let mut rig = BatchRig::new();
     let foreign = |count: u32| -> Vec<Operation> {
-        (0..count).map(|number| raw_put("n", &[&b"p"[..], &number.to_be_bytes(), &[0xff; 9]].concat())).collect()
+        (0..count)
+            .map(|number| {
+                raw_put(
+                    "n",
+                    &[&b"p"[..], &number.to_be_bytes(), &[0xff; 9]].concat(),
+                )
+            })
+            .collect()
     };
     rig.ok(vec![put_next(b"p", "")]);
     rig.ok(foreign(10_000));
@@ -403,6 +664,9 @@ fn put_next_skips_a_bounded_number_of_keys() {
     rig.ok(vec![put_next(b"p", "")]);
     let error = rig.fails(vec![put_next(b"p", ""), put_next(b"p", "")]);
     assert_eq!(error.reason, reason::BAD_OPERATION);
-    assert!(error.message.contains("operation 1 (put_next)") && error.message.contains("\"p\""), "{error}");
+    assert!(
+        error.message.contains("operation 1 (put_next)") && error.message.contains("\"p\""),
+        "{error}"
+    );
     rig.ok(vec![put_next(b"q", ""), put_next(b"q", "")]);
 }

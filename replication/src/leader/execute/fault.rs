@@ -26,7 +26,13 @@ pub(super) struct Fault {
 
 impl Fault {
     pub(super) fn new(reason: &'static str, text: impl Into<String>) -> Self {
-        Self { reason, text: text.into(), retryable: false, too_large: false, exact: None }
+        Self {
+            reason,
+            text: text.into(),
+            retryable: false,
+            too_large: false,
+            exact: None,
+        }
     }
 
     pub(super) fn at_guard(mut self, at: usize) -> Self {
@@ -41,7 +47,11 @@ impl Fault {
     }
 
     pub(super) fn into_run_error(self) -> RunError {
-        if self.too_large { RunError::TooLarge(self.into_error()) } else { RunError::Failed(self.into_error()) }
+        if self.too_large {
+            RunError::TooLarge(self.into_error())
+        } else {
+            RunError::Failed(self.into_error())
+        }
     }
 
     fn into_error(self) -> TxnError {
@@ -49,7 +59,10 @@ impl Fault {
             return *exact;
         }
         let message = format!("{}; nothing was changed", self.text);
-        TxnError { retryable: self.retryable, ..TxnError::invalid(self.reason, message) }
+        TxnError {
+            retryable: self.retryable,
+            ..TxnError::invalid(self.reason, message)
+        }
     }
 }
 
@@ -69,7 +82,10 @@ impl From<LayerError> for Fault {
             LayerError::Storage(error) => error.into(),
             other => {
                 let exact = TxnError::from(other);
-                Fault { exact: Some(Box::new(exact.clone())), ..Fault::new(exact.reason, exact.message) }
+                Fault {
+                    exact: Some(Box::new(exact.clone())),
+                    ..Fault::new(exact.reason, exact.message)
+                }
             }
         }
     }
@@ -88,21 +104,35 @@ impl From<BatchError> for Fault {
             BatchError::TreeExists(_) => (reason::TREE_EXISTS, false),
             BatchError::KeyLength(0) => (reason::KEY_EMPTY, false),
             BatchError::KeyLength(_) => (reason::KEY_TOO_LONG, false),
-            BatchError::ValueLength(_) | BatchError::SortedValueLength(_) => (reason::VALUE_TOO_LARGE, false),
-            BatchError::ManyValues(_) | BatchError::OneValue(_) | BatchError::Read(ReadError::OtherKind(_)) => {
-                (reason::TREE_KIND, false)
+            BatchError::ValueLength(_) | BatchError::SortedValueLength(_) => {
+                (reason::VALUE_TOO_LARGE, false)
             }
+            BatchError::ManyValues(_)
+            | BatchError::OneValue(_)
+            | BatchError::Read(ReadError::OtherKind(_)) => (reason::TREE_KIND, false),
             BatchError::NameLength(_) => (reason::BAD_TREE_NAME, false),
-            BatchError::TooLarge { .. } | BatchError::TooManyTrees | BatchError::TooManyPages(_) => {
-                (reason::TXN_TOO_LARGE, false)
-            }
+            BatchError::TooLarge { .. }
+            | BatchError::TooManyTrees
+            | BatchError::TooManyPages(_) => (reason::TXN_TOO_LARGE, false),
             BatchError::DiskFull(_) => (reason::DISK_FULL, false),
             BatchError::Read(ReadError::Expired) => (reason::READER_EXPIRED, true),
-            BatchError::ForgottenReader { .. } | BatchError::NoMemory { .. } => (reason::OVERLOADED, true),
+            BatchError::ForgottenReader { .. } | BatchError::NoMemory { .. } => {
+                (reason::OVERLOADED, true)
+            }
             _ => (reason::STORAGE, true),
         };
         // The engine's messages name its own methods.
-        let text = if word == reason::TREE_KIND { OTHER_KIND.to_owned() } else { error.to_string() };
-        Fault { reason: word, text, retryable, too_large: word == reason::TXN_TOO_LARGE, exact: None }
+        let text = if word == reason::TREE_KIND {
+            OTHER_KIND.to_owned()
+        } else {
+            error.to_string()
+        };
+        Fault {
+            reason: word,
+            text,
+            retryable,
+            too_large: word == reason::TXN_TOO_LARGE,
+            exact: None,
+        }
     }
 }

@@ -29,9 +29,9 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::version_compare::Operator;
 use calamus_proto::v1::{
-    Add, AddResult, Delete, DeleteRange, DeleteRangeResult, DeleteResult, Entry, GetOperation, GetResult, Guard,
-    LayerResult, Operation, OperationResult, Put, PutNext, PutNextResult, PutResult, RenameTree, ScanOperation,
-    ScanResult, TreeResult, TxnRequest, VersionCompare,
+    Add, AddResult, Delete, DeleteRange, DeleteRangeResult, DeleteResult, Entry, GetOperation,
+    GetResult, Guard, LayerResult, Operation, OperationResult, Put, PutNext, PutNextResult,
+    PutResult, RenameTree, ScanOperation, ScanResult, TreeResult, TxnRequest, VersionCompare,
 };
 
 use self::fault::Fault;
@@ -70,10 +70,25 @@ pub fn is_short(request: &TxnRequest) -> bool {
         // A layer says so itself if it takes long.
         matches!(
             operation.kind,
-            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Get(_) | Kind::Add(_) | Kind::Layer(_) | Kind::PutLeased(_))
-        ) || matches!(operation.kind, Some(Kind::AddValue(_) | Kind::RemoveValue(_)))
+            Some(
+                Kind::Put(_)
+                    | Kind::Delete(_)
+                    | Kind::Get(_)
+                    | Kind::Add(_)
+                    | Kind::Layer(_)
+                    | Kind::PutLeased(_)
+            )
+        ) || matches!(
+            operation.kind,
+            Some(Kind::AddValue(_) | Kind::RemoveValue(_))
+        )
     };
-    steps(request) <= MOST && request.operations.iter().chain(&request.otherwise).all(touches_one_key)
+    steps(request) <= MOST
+        && request
+            .operations
+            .iter()
+            .chain(&request.otherwise)
+            .all(touches_one_key)
 }
 
 /// Why a transaction was rolled back.
@@ -126,11 +141,18 @@ fn run_open(
     layers: Option<&mut Hosted>,
 ) -> Result<Executed, Fault> {
     let guards_held = all_hold(batch, &request.guards)?;
-    let (list, operations) =
-        if guards_held { ("operation", &request.operations) } else { ("otherwise", &request.otherwise) };
+    let (list, operations) = if guards_held {
+        ("operation", &request.operations)
+    } else {
+        ("otherwise", &request.otherwise)
+    };
     let mut budget = ResultBudget::new(limits.result_bytes);
     let results = run_all(batch, list, operations, &mut budget, layers)?;
-    Ok(Executed { guards_held, results, result_bytes: budget.taken() })
+    Ok(Executed {
+        guards_held,
+        results,
+        result_bytes: budget.taken(),
+    })
 }
 
 /// Whether all guards hold.
@@ -145,7 +167,9 @@ fn all_hold(batch: &Batch, guards: &[Guard]) -> Result<bool, Fault> {
 
 fn holds(batch: &Batch, guard: &Guard) -> Result<bool, Fault> {
     let version = || match batch.get(&guard.tree, &guard.key) {
-        Err(BatchError::Read(ReadError::OtherKind(_))) => values::version(batch, &guard.tree, &guard.key),
+        Err(BatchError::Read(ReadError::OtherKind(_))) => {
+            values::version(batch, &guard.tree, &guard.key)
+        }
         found => Ok(found?.map_or(0, |entry| entry.version.0)),
     };
     match guard.condition.as_ref().expect("validated") {
@@ -207,7 +231,11 @@ struct ResultBudget {
 
 impl ResultBudget {
     fn new(limit: usize) -> Self {
-        Self { left: limit, limit, passed_over: 0 }
+        Self {
+            left: limit,
+            limit,
+            passed_over: 0,
+        }
     }
 
     fn taken(&self) -> usize {
@@ -221,7 +249,10 @@ impl ResultBudget {
 
     fn take(&mut self, bytes: usize) -> Result<(), Fault> {
         self.left = self.left.checked_sub(bytes).ok_or_else(|| {
-            let text = format!("the transaction's results take more than {} bytes; read less, or split it", self.limit);
+            let text = format!(
+                "the transaction's results take more than {} bytes; read less, or split it",
+                self.limit
+            );
             Fault::new(reason::RESULT_TOO_LARGE, text)
         })?;
         Ok(())
@@ -288,11 +319,17 @@ fn run_operation(
         Kind::RemoveValue(operation) => values::remove(batch, operation),
         Kind::RemoveValues(operation) => values::remove_range(batch, operation),
         Kind::GetValues(operation) => values::get(batch, operation, budget),
-        Kind::KeepPrevious(operation) => Ok(tree_result(keepers.set(batch, &operation.tree, operation.keep)?)),
+        Kind::KeepPrevious(operation) => Ok(tree_result(keepers.set(
+            batch,
+            &operation.tree,
+            operation.keep,
+        )?)),
         Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
         Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
         Kind::RenameTree(operation) => rename_tree(batch, operation),
-        Kind::Session(operation) => Ok(ResultKind::Session(hosted(layers)?.run_session(batch, operation)?)),
+        Kind::Session(operation) => Ok(ResultKind::Session(
+            hosted(layers)?.run_session(batch, operation)?,
+        )),
         Kind::Layer(operation) => {
             let response = hosted(layers)?.run(batch, operation)?;
             budget.take(response.len())?;
@@ -307,7 +344,12 @@ fn run_operation(
 }
 
 fn hosted(layers: Option<&mut Hosted>) -> Result<&mut Hosted, Fault> {
-    layers.ok_or_else(|| Fault::new(reason::BAD_OPERATION, "only a node's merger runs this operation"))
+    layers.ok_or_else(|| {
+        Fault::new(
+            reason::BAD_OPERATION,
+            "only a node's merger runs this operation",
+        )
+    })
 }
 
 fn tree_result(changed: bool) -> ResultKind {
@@ -315,11 +357,18 @@ fn tree_result(changed: bool) -> ResultKind {
 }
 
 fn no_such_tree(tree: &str) -> Fault {
-    Fault::new(reason::NO_SUCH_TREE, format!("there is no tree named {tree:?}; create it, or put something into it"))
+    Fault::new(
+        reason::NO_SUCH_TREE,
+        format!("there is no tree named {tree:?}; create it, or put something into it"),
+    )
 }
 
 fn need_tree(batch: &Batch, tree: &str) -> Result<(), Fault> {
-    if batch.tree_exists(tree)? { Ok(()) } else { Err(no_such_tree(tree)) }
+    if batch.tree_exists(tree)? {
+        Ok(())
+    } else {
+        Err(no_such_tree(tree))
+    }
 }
 
 fn put(batch: &mut Batch, keepers: &mut Keepers, put: &Put) -> Result<ResultKind, Fault> {
@@ -329,13 +378,17 @@ fn put(batch: &mut Batch, keepers: &mut Keepers, put: &Put) -> Result<ResultKind
         batch.create_tree(&put.tree)?;
     }
     let previous = keepers.put(batch, &put.tree, &put.key, &put.value)?;
-    Ok(ResultKind::Put(PutResult { previous_version: previous.map_or(0, |version| version.0) }))
+    Ok(ResultKind::Put(PutResult {
+        previous_version: previous.map_or(0, |version| version.0),
+    }))
 }
 
 fn delete(batch: &mut Batch, keepers: &mut Keepers, delete: &Delete) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
     let previous = keepers.delete(batch, &delete.tree, &delete.key)?;
-    Ok(ResultKind::Delete(DeleteResult { previous_version: previous.map_or(0, |version| version.0) }))
+    Ok(ResultKind::Delete(DeleteResult {
+        previous_version: previous.map_or(0, |version| version.0),
+    }))
 }
 
 fn delete_range(batch: &mut Batch, delete: &DeleteRange) -> Result<ResultKind, Fault> {
@@ -360,14 +413,28 @@ fn get(batch: &Batch, get: &GetOperation, budget: &mut ResultBudget) -> Result<R
     };
     budget.take_entry(get.key.len() + entry.value.len())?;
     let value = to_bytes(&entry.value)?;
-    let entry = Entry { key: get.key.clone(), value, version: entry.version.0 };
+    let entry = Entry {
+        key: get.key.clone(),
+        value,
+        version: entry.version.0,
+    };
     Ok(ResultKind::Get(GetResult { entry: Some(entry) }))
 }
 
-fn scan(batch: &Batch, scan: &ScanOperation, budget: &mut ResultBudget) -> Result<ResultKind, Fault> {
+fn scan(
+    batch: &Batch,
+    scan: &ScanOperation,
+    budget: &mut ResultBudget,
+) -> Result<ResultKind, Fault> {
     let range = KeyRange::from_message(scan.range.as_ref()).expect("validated");
-    let limit = if scan.limit == 0 { MAX_SCAN_ENTRIES } else { scan.limit } as usize;
-    let mut cursor = batch.cursor(&scan.tree)?.ok_or_else(|| no_such_tree(&scan.tree))?;
+    let limit = if scan.limit == 0 {
+        MAX_SCAN_ENTRIES
+    } else {
+        scan.limit
+    } as usize;
+    let mut cursor = batch
+        .cursor(&scan.tree)?
+        .ok_or_else(|| no_such_tree(&scan.tree))?;
     let mut entries = Vec::new();
     let mut at_entry = match (scan.reverse, range.end()) {
         (false, _) => cursor.seek(range.start())?,
@@ -375,7 +442,11 @@ fn scan(batch: &Batch, scan: &ScanOperation, budget: &mut ResultBudget) -> Resul
         (true, Some(end)) => {
             // The end is exclusive.
             let found = cursor.seek_back(end)?;
-            if found && cursor.key() == end { cursor.previous()? } else { found }
+            if found && cursor.key() == end {
+                cursor.previous()?
+            } else {
+                found
+            }
         }
     };
     let mut more = false;
@@ -391,7 +462,11 @@ fn scan(batch: &Batch, scan: &ScanOperation, budget: &mut ResultBudget) -> Resul
             value: to_bytes(&value)?,
             version: cursor.version().0,
         });
-        at_entry = if scan.reverse { cursor.previous() } else { cursor.next() }?;
+        at_entry = if scan.reverse {
+            cursor.previous()
+        } else {
+            cursor.next()
+        }?;
     }
     Ok(ResultKind::Scan(ScanResult { entries, more }))
 }
@@ -401,7 +476,11 @@ fn add(batch: &mut Batch, keepers: &mut Keepers, add: &Add) -> Result<ResultKind
     let current = match batch.get(&add.tree, &add.key)? {
         None => 0,
         Some(entry) => {
-            let bytes = if entry.value.len() == 8 { to_bytes(&entry.value)? } else { Bytes::new() };
+            let bytes = if entry.value.len() == 8 {
+                to_bytes(&entry.value)?
+            } else {
+                Bytes::new()
+            };
             let Some(bytes) = bytes.first_chunk::<8>() else {
                 let text = format!(
                     "the value of {} has {} bytes and an integer has 8; add to integers only",
@@ -434,7 +513,10 @@ fn put_next(
     budget.take_entry(put.prefix.len() + NUMBER_BYTES)?;
     batch.create_tree(&put.tree)?;
     let Some(number) = last_number(batch, put, budget)?.checked_add(1) else {
-        let text = format!("the numbers under the prefix {} are used up; take another", key_text(&put.prefix));
+        let text = format!(
+            "the numbers under the prefix {} are used up; take another",
+            key_text(&put.prefix)
+        );
         return Err(Fault::new(reason::OVERFLOW, text));
     };
     let key = numbered(&put.prefix, number);
@@ -453,7 +535,9 @@ fn numbered(prefix: &[u8], number: u64) -> Bytes {
 /// skipped, so the budget limits them. Longer keys are skipped one number at a time.
 fn last_number(batch: &Batch, put: &PutNext, budget: &mut ResultBudget) -> Result<u64, Fault> {
     let length = put.prefix.len() + NUMBER_BYTES;
-    let Some(mut cursor) = batch.cursor(&put.tree)? else { return Ok(0) };
+    let Some(mut cursor) = batch.cursor(&put.tree)? else {
+        return Ok(0);
+    };
     let mut found = cursor.seek_back(&numbered(&put.prefix, u64::MAX))?;
     while found && cursor.key().starts_with(&put.prefix) {
         let key = cursor.key();

@@ -25,13 +25,22 @@ impl KeyRange {
     /// All keys.
     #[must_use]
     pub fn all() -> Self {
-        Self { start: Bytes::new(), end: None }
+        Self {
+            start: Bytes::new(),
+            end: None,
+        }
     }
 
     /// Validates a range message. A missing range means all keys.
     pub fn from_message(range: Option<&Range>) -> Result<Self, RangeFault> {
-        let Some(range) = range else { return Ok(Self::all()) };
-        for (what, bytes) in [("start", &range.start), ("end", &range.end), ("prefix", &range.prefix)] {
+        let Some(range) = range else {
+            return Ok(Self::all());
+        };
+        for (what, bytes) in [
+            ("start", &range.start),
+            ("end", &range.end),
+            ("prefix", &range.prefix),
+        ] {
             if bytes.len() > MAX_KEY_BYTES {
                 let text = format!(
                     "its {what} has {} bytes, and no key has more than {MAX_KEY_BYTES}; shorten it",
@@ -45,13 +54,20 @@ impl KeyRange {
                 let text = "it has a prefix and a start or end too; give either a prefix, or start and end";
                 return Err((reason::BAD_RANGE, text.to_owned()));
             }
-            return Ok(Self { start: range.prefix.clone(), end: after_prefix(&range.prefix) });
+            return Ok(Self {
+                start: range.prefix.clone(),
+                end: after_prefix(&range.prefix),
+            });
         }
         if !range.end.is_empty() && range.start > range.end {
-            let text = "its start is after its end; swap them, and use the reverse flag to walk backwards";
+            let text =
+                "its start is after its end; swap them, and use the reverse flag to walk backwards";
             return Err((reason::BAD_RANGE, text.to_owned()));
         }
-        Ok(Self { start: range.start.clone(), end: (!range.end.is_empty()).then(|| range.end.clone()) })
+        Ok(Self {
+            start: range.start.clone(),
+            end: (!range.end.is_empty()).then(|| range.end.clone()),
+        })
     }
 
     /// The inclusive lower bound.
@@ -69,15 +85,26 @@ impl KeyRange {
     /// The range as bounds.
     #[must_use]
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-        let start = if self.start.is_empty() { Bound::Unbounded } else { Bound::Included(&self.start[..]) };
+        let start = if self.start.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Included(&self.start[..])
+        };
         (start, self.end().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
     /// Splits the range so that the second part starts at `key`, which must be greater than the start.
     #[must_use]
     pub fn split_at(&self, key: Bytes) -> (Range, Range) {
-        let between = |start, end| Range { start, end, prefix: Bytes::new() };
-        (between(self.start.clone(), key.clone()), between(key, self.end.clone().unwrap_or_default()))
+        let between = |start, end| Range {
+            start,
+            end,
+            prefix: Bytes::new(),
+        };
+        (
+            between(self.start.clone(), key.clone()),
+            between(key, self.end.clone().unwrap_or_default()),
+        )
     }
 
     /// Whether the range can contain no key.
@@ -107,13 +134,21 @@ mod tests {
     use super::*;
 
     fn range(start: &'static [u8], end: &'static [u8], prefix: &'static [u8]) -> Range {
-        Range { start: Bytes::from_static(start), end: Bytes::from_static(end), prefix: Bytes::from_static(prefix) }
+        Range {
+            start: Bytes::from_static(start),
+            end: Bytes::from_static(end),
+            prefix: Bytes::from_static(prefix),
+        }
     }
 
     #[test]
     fn a_prefix_ends_before_the_next_one() {
-        let cases: [(&'static [u8], Option<&'static [u8]>); 4] =
-            [(b"a", Some(b"b")), (b"a\xff", Some(b"b")), (b"\xff\xff", None), (b"a\xff\xfe\xff", Some(b"a\xff\xff"))];
+        let cases: [(&'static [u8], Option<&'static [u8]>); 4] = [
+            (b"a", Some(b"b")),
+            (b"a\xff", Some(b"b")),
+            (b"\xff\xff", None),
+            (b"a\xff\xfe\xff", Some(b"a\xff\xff")),
+        ];
         for (prefix, end) in cases {
             let range = KeyRange::from_message(Some(&range(b"", b"", prefix))).unwrap();
             assert_eq!((range.start(), range.end()), (prefix, end));
@@ -142,6 +177,9 @@ mod tests {
         let empty = KeyRange::from_message(Some(&range(b"b", b"b", b""))).unwrap();
         assert!(empty.is_empty() && !empty.contains(b"b"));
         assert!(!KeyRange::all().is_empty());
-        assert_eq!(KeyRange::all().bounds(), (Bound::Unbounded, Bound::Unbounded));
+        assert_eq!(
+            KeyRange::all().bounds(),
+            (Bound::Unbounded, Bound::Unbounded)
+        );
     }
 }

@@ -10,7 +10,9 @@ const SHOWN_BYTES: usize = 48;
 #[must_use]
 pub fn key_text(key: &[u8]) -> String {
     match key.get(..SHOWN_BYTES) {
-        Some(shown) if key.len() > SHOWN_BYTES => format!("\"{}\"... ({} bytes)", shown.escape_ascii(), key.len()),
+        Some(shown) if key.len() > SHOWN_BYTES => {
+            format!("\"{}\"... ({} bytes)", shown.escape_ascii(), key.len())
+        }
         _ => format!("\"{}\"", key.escape_ascii()),
     }
 }
@@ -49,7 +51,13 @@ mod tests {
     #[test]
     fn keys_are_escaped_and_truncated() {
         assert_eq!(key_text(b"a\x00\"b"), r#""a\x00\"b""#);
-        assert_eq!(key_text(&[b'x'; SHOWN_BYTES]), format!("\"{}\"", "x".repeat(SHOWN_BYTES)));
-        assert_eq!(key_text(&[b'x'; 100]), format!("\"{}\"... (100 bytes)", "x".repeat(SHOWN_BYTES)));
+        assert_eq!(
+            key_text(&[b'x'; SHOWN_BYTES]),
+            format!("\"{}\"", "x".repeat(SHOWN_BYTES))
+        );
+        assert_eq!(
+            key_text(&[b'x'; 100]),
+            format!("\"{}\"... (100 bytes)", "x".repeat(SHOWN_BYTES))
+        );
     }
 }

@@ -14,7 +14,8 @@ use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{
-    AddValue, Guard, Operation, PutLeased, Range, RemoveValue, SessionOperation, TxnRequest, guard, version_compare,
+    AddValue, Guard, Operation, PutLeased, Range, RemoveValue, SessionOperation, TxnRequest, guard,
+    version_compare,
 };
 
 use super::range::KeyRange;
@@ -65,14 +66,21 @@ type Rejection = (&'static str, String);
 pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError> {
     let mut bytes = 0;
     for (at, guard) in request.guards.iter().enumerate() {
-        bytes += check_guard(guard, limits)
-            .map_err(|(word, text)| TxnError::invalid(word, format!("guard {at}: {text}; nothing was changed")))?;
+        bytes += check_guard(guard, limits).map_err(|(word, text)| {
+            TxnError::invalid(word, format!("guard {at}: {text}; nothing was changed"))
+        })?;
     }
-    for (list, operations) in [("operation", &request.operations), ("otherwise", &request.otherwise)] {
+    for (list, operations) in [
+        ("operation", &request.operations),
+        ("otherwise", &request.otherwise),
+    ] {
         for (at, operation) in operations.iter().enumerate() {
             bytes += check_operation(operation, limits).map_err(|(word, text)| {
                 let name = kind_name(operation);
-                TxnError::invalid(word, format!("{list} {at} ({name}): {text}; nothing was changed"))
+                TxnError::invalid(
+                    word,
+                    format!("{list} {at} ({name}): {text}; nothing was changed"),
+                )
             })?;
         }
     }
@@ -84,13 +92,16 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
         }
     }
     if let Some(session) = &request.session {
-        sessions::is_valid(session).map_err(|text| TxnError::invalid(reason::BAD_SEQUENCE, text))?;
+        sessions::is_valid(session)
+            .map_err(|text| TxnError::invalid(reason::BAD_SEQUENCE, text))?;
     }
     if bytes > limits.txn_bytes {
         let limit = limits.txn_bytes;
         return Err(TxnError::invalid(
             reason::TXN_TOO_LARGE,
-            format!("the transaction has {bytes} bytes and the limit is {limit}; split it; nothing was changed"),
+            format!(
+                "the transaction has {bytes} bytes and the limit is {limit}; split it; nothing was changed"
+            ),
         ));
     }
     Ok(bytes)
@@ -101,18 +112,28 @@ fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Rejection> {
     check_key(&guard.key, limits)?;
     let value_bytes = match &guard.condition {
         None => {
-            return Err((reason::BAD_GUARD, "it has no condition; give exists, value_equals or version".to_owned()));
+            return Err((
+                reason::BAD_GUARD,
+                "it has no condition; give exists, value_equals or version".to_owned(),
+            ));
         }
         Some(guard::Condition::Exists(_)) => 0,
-        Some(guard::Condition::HasValue(value) | guard::Condition::LacksValue(value)) => check_member(value, limits)?,
+        Some(guard::Condition::HasValue(value) | guard::Condition::LacksValue(value)) => {
+            check_member(value, limits)?
+        }
         Some(guard::Condition::ValueEquals(value)) => check_value(value, limits)?,
-        Some(guard::Condition::Version(compare)) => match version_compare::Operator::try_from(compare.operator) {
-            Ok(version_compare::Operator::Unspecified) | Err(_) => {
-                let text = format!("{} is not a comparison operator; use 1 to 4", compare.operator);
-                return Err((reason::BAD_GUARD, text));
+        Some(guard::Condition::Version(compare)) => {
+            match version_compare::Operator::try_from(compare.operator) {
+                Ok(version_compare::Operator::Unspecified) | Err(_) => {
+                    let text = format!(
+                        "{} is not a comparison operator; use 1 to 4",
+                        compare.operator
+                    );
+                    return Err((reason::BAD_GUARD, text));
+                }
+                Ok(_) => 0,
             }
-            Ok(_) => 0,
-        },
+        }
     };
     Ok(OVERHEAD_BYTES + guard.tree.len() + guard.key.len() + value_bytes)
 }
@@ -120,13 +141,22 @@ fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Rejection> {
 fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Rejection> {
     let bytes = match &operation.kind {
         None => {
-            return Err((reason::BAD_OPERATION, "it has no kind, or one that this version does not know".to_owned()));
+            return Err((
+                reason::BAD_OPERATION,
+                "it has no kind, or one that this version does not know".to_owned(),
+            ));
         }
         Some(Kind::Put(put) | Kind::PutLeased(PutLeased { put: Some(put), .. })) => {
-            check_name(&put.tree, limits)? + check_key(&put.key, limits)? + check_value(&put.value, limits)?
+            check_name(&put.tree, limits)?
+                + check_key(&put.key, limits)?
+                + check_value(&put.value, limits)?
         }
-        Some(Kind::Delete(delete)) => check_name(&delete.tree, limits)? + check_key(&delete.key, limits)?,
-        Some(Kind::DeleteRange(delete)) => check_range(delete.range.as_ref())? + check_name(&delete.tree, limits)?,
+        Some(Kind::Delete(delete)) => {
+            check_name(&delete.tree, limits)? + check_key(&delete.key, limits)?
+        }
+        Some(Kind::DeleteRange(delete)) => {
+            check_range(delete.range.as_ref())? + check_name(&delete.tree, limits)?
+        }
         Some(Kind::Get(get)) => check_name(&get.tree, limits)? + check_key(&get.key, limits)?,
         Some(Kind::Scan(scan)) => {
             check_limit(scan.limit)?;
@@ -134,22 +164,31 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         }
         Some(Kind::Add(add)) => check_name(&add.tree, limits)? + check_key(&add.key, limits)?,
         Some(Kind::PutNext(put)) => {
-            check_name(&put.tree, limits)? + check_prefix(&put.prefix, limits)? + check_value(&put.value, limits)?
+            check_name(&put.tree, limits)?
+                + check_prefix(&put.prefix, limits)?
+                + check_value(&put.value, limits)?
         }
-        Some(Kind::AddValue(AddValue { tree, key, value }) | Kind::RemoveValue(RemoveValue { tree, key, value })) => {
-            check_name(tree, limits)? + check_key(key, limits)? + check_member(value, limits)?
-        }
+        Some(
+            Kind::AddValue(AddValue { tree, key, value })
+            | Kind::RemoveValue(RemoveValue { tree, key, value }),
+        ) => check_name(tree, limits)? + check_key(key, limits)? + check_member(value, limits)?,
         Some(Kind::RemoveValues(remove)) => {
-            check_name(&remove.tree, limits)? + check_key(&remove.key, limits)? + check_range(remove.range.as_ref())?
+            check_name(&remove.tree, limits)?
+                + check_key(&remove.key, limits)?
+                + check_range(remove.range.as_ref())?
         }
         Some(Kind::GetValues(get)) => {
             check_limit(get.limit)?;
-            check_name(&get.tree, limits)? + check_key(&get.key, limits)? + check_range(get.range.as_ref())?
+            check_name(&get.tree, limits)?
+                + check_key(&get.key, limits)?
+                + check_range(get.range.as_ref())?
         }
         Some(Kind::KeepPrevious(keep)) => check_tree(&keep.tree)?,
         Some(Kind::CreateTree(create)) => check_name(&create.tree, limits)?,
         Some(Kind::DropTree(drop)) => check_name(&drop.tree, limits)?,
-        Some(Kind::PutLeased(_)) => return Err((reason::BAD_OPERATION, "it has no put; give one".to_owned())),
+        Some(Kind::PutLeased(_)) => {
+            return Err((reason::BAD_OPERATION, "it has no put; give one".to_owned()));
+        }
         Some(Kind::Layer(operation)) if limits.system_trees => operation.request.len(),
         Some(Kind::Layer(_)) => {
             return Err((
@@ -160,7 +199,10 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         Some(Kind::Session(operation)) => check_session(operation, limits)?,
         Some(Kind::RenameTree(rename)) => {
             if rename.tree == rename.new_name {
-                return Err((reason::BAD_OPERATION, "the new name is the old one; give another".to_owned()));
+                return Err((
+                    reason::BAD_OPERATION,
+                    "the new name is the old one; give another".to_owned(),
+                ));
             }
             check_name(&rename.tree, limits)? + check_name(&rename.new_name, limits)?
         }
@@ -178,7 +220,8 @@ fn check_session(operation: &SessionOperation, limits: &Limits) -> Result<usize,
         }
         Some(SessionKind::Open(_) | SessionKind::Close(_)) if limits.system_trees => Ok(0),
         _ => {
-            let text = "sessions are opened, closed and resolved by calls of their own, not by operations";
+            let text =
+                "sessions are opened, closed and resolved by calls of their own, not by operations";
             Err((reason::BAD_OPERATION, text.to_owned()))
         }
     }
@@ -191,13 +234,21 @@ pub fn check_tree(name: &str) -> Result<usize, Rejection> {
 
 fn check_name(name: &str, limits: &Limits) -> Result<usize, Rejection> {
     if name.is_empty() {
-        return Err((reason::BAD_TREE_NAME, "the tree name is empty; give one".to_owned()));
+        return Err((
+            reason::BAD_TREE_NAME,
+            "the tree name is empty; give one".to_owned(),
+        ));
     }
     if name.len() > MAX_TREE_NAME_BYTES {
-        return Err((reason::BAD_TREE_NAME, too_long("tree name", name.as_bytes(), MAX_TREE_NAME_BYTES, "")));
+        return Err((
+            reason::BAD_TREE_NAME,
+            too_long("tree name", name.as_bytes(), MAX_TREE_NAME_BYTES, ""),
+        ));
     }
     if name.starts_with('$') && !limits.system_trees {
-        let text = format!("the tree {name:?} is the system's, as all names that begin with $; use another name");
+        let text = format!(
+            "the tree {name:?} is the system's, as all names that begin with $; use another name"
+        );
         return Err((reason::SYSTEM_TREE, text));
     }
     Ok(name.len())
@@ -206,10 +257,16 @@ fn check_name(name: &str, limits: &Limits) -> Result<usize, Rejection> {
 /// Checks the length of a key and returns it.
 pub fn check_key(key: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if key.is_empty() {
-        return Err((reason::KEY_EMPTY, "the key is empty; a key has at least 1 byte".to_owned()));
+        return Err((
+            reason::KEY_EMPTY,
+            "the key is empty; a key has at least 1 byte".to_owned(),
+        ));
     }
     if key.len() > limits.key_bytes {
-        return Err((reason::KEY_TOO_LONG, too_long("key", key, limits.key_bytes, "")));
+        return Err((
+            reason::KEY_TOO_LONG,
+            too_long("key", key, limits.key_bytes, ""),
+        ));
     }
     Ok(key.len())
 }
@@ -217,18 +274,27 @@ pub fn check_key(key: &[u8], limits: &Limits) -> Result<usize, Rejection> {
 fn check_prefix(prefix: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if prefix.len() + NUMBER_BYTES > limits.key_bytes {
         let max = limits.key_bytes.saturating_sub(NUMBER_BYTES);
-        return Err((reason::KEY_TOO_LONG, too_long("prefix", prefix, max, " before the number")));
+        return Err((
+            reason::KEY_TOO_LONG,
+            too_long("prefix", prefix, max, " before the number"),
+        ));
     }
     Ok(prefix.len() + NUMBER_BYTES)
 }
 fn too_long(what: &str, bytes: &[u8], max: usize, context: &str) -> String {
-    format!("the {what} {} has {} bytes, at most {max} are allowed{context}; shorten it", key_text(bytes), bytes.len())
+    format!(
+        "the {what} {} has {} bytes, at most {max} are allowed{context}; shorten it",
+        key_text(bytes),
+        bytes.len()
+    )
 }
 
 fn check_value(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if value.len() > limits.value_bytes {
         let (bytes, max) = (value.len(), limits.value_bytes);
-        let text = format!("the value has {bytes} bytes, at most {max} are allowed; split it over several keys");
+        let text = format!(
+            "the value has {bytes} bytes, at most {max} are allowed; split it over several keys"
+        );
         return Err((reason::VALUE_TOO_LARGE, text));
     }
     Ok(value.len())
@@ -244,18 +310,27 @@ fn check_member(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
         value.len(),
         limits.key_bytes
     );
-    Err((if value.is_empty() { reason::BAD_OPERATION } else { reason::VALUE_TOO_LARGE }, text))
+    Err((
+        if value.is_empty() {
+            reason::BAD_OPERATION
+        } else {
+            reason::VALUE_TOO_LARGE
+        },
+        text,
+    ))
 }
 
 fn check_range(range: Option<&Range>) -> Result<usize, Rejection> {
-    KeyRange::from_message(range).map(|range| range.start().len() + range.end().map_or(0, <[u8]>::len))
+    KeyRange::from_message(range)
+        .map(|range| range.start().len() + range.end().map_or(0, <[u8]>::len))
 }
 
 fn check_limit(limit: u32) -> Result<(), Rejection> {
     if limit <= MAX_SCAN_ENTRIES {
         return Ok(());
     }
-    let text =
-        format!("its limit of {limit} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a lower one");
+    let text = format!(
+        "its limit of {limit} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a lower one"
+    );
     Err((reason::BAD_OPERATION, text))
 }

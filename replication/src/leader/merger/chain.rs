@@ -76,7 +76,9 @@ impl Chain {
     /// Whether another batch may be proposed in `term`, given the limits on batches and record bytes in flight.
     pub(super) fn has_capacity(&self, term: Term, batches: usize, bytes: usize) -> bool {
         let batches = if self.on_probation { 1 } else { batches.max(1) };
-        let (count, sum) = self.of(term).fold((0, 0), |(count, sum), batch| (count + 1, sum + batch.bytes));
+        let (count, sum) = self
+            .of(term)
+            .fold((0, 0), |(count, sum), batch| (count + 1, sum + batch.bytes));
         count < batches && sum < bytes
     }
 
@@ -86,7 +88,9 @@ impl Chain {
     }
 
     fn of(&self, term: Term) -> impl DoubleEndedIterator<Item = &InFlight> {
-        self.in_flight.iter().filter(move |batch| batch.term == term)
+        self.in_flight
+            .iter()
+            .filter(move |batch| batch.term == term)
     }
 
     /// Begins a chain on the applied state. Its first batch is proposed alone.
@@ -105,7 +109,10 @@ impl Chain {
     }
 
     pub(super) fn push(&mut self, batch: InFlight) {
-        let in_order = self.in_flight.back().is_none_or(|last| last.number < batch.number && last.term <= batch.term);
+        let in_order = self
+            .in_flight
+            .back()
+            .is_none_or(|last| last.number < batch.number && last.term <= batch.term);
         assert!(in_order, "batches are proposed in order");
         self.in_flight.push_back(batch);
     }
@@ -115,8 +122,9 @@ impl Chain {
         for place in 0..self.in_flight.len() {
             if let Poll::Ready(outcome) = Pin::new(&mut self.in_flight[place].outcome).poll(cx) {
                 let batch = self.in_flight.remove(place).expect("the index is in range");
-                let outcome =
-                    outcome.unwrap_or_else(|_| Proposed::Unknown { why: "the consensus has stopped".to_owned() });
+                let outcome = outcome.unwrap_or_else(|_| Proposed::Unknown {
+                    why: "the consensus has stopped".to_owned(),
+                });
                 return Some((batch, outcome));
             }
         }
@@ -150,9 +158,14 @@ impl Held {
 
     fn fail(self, error: &TxnError) {
         let error = if self.repeated {
-            let text =
-                format!("the answer to an earlier copy of the transaction cannot be confirmed: {}", error.message);
-            TxnError { leader: error.leader.clone(), ..TxnError::unknown(error.reason, text) }
+            let text = format!(
+                "the answer to an earlier copy of the transaction cannot be confirmed: {}",
+                error.message
+            );
+            TxnError {
+                leader: error.leader.clone(),
+                ..TxnError::unknown(error.reason, text)
+            }
         } else {
             error.clone()
         };
@@ -200,7 +213,12 @@ impl HeldAnswers {
     pub(super) fn hold(&mut self, saw: Option<BatchNumber>, held_bytes: usize, answers: Vec<Held>) {
         if !answers.is_empty() {
             self.held_bytes += held_bytes;
-            self.groups.push_back(Group { saw, round: self.begun + 1, held_bytes, answers });
+            self.groups.push_back(Group {
+                saw,
+                round: self.begun + 1,
+                held_bytes,
+                answers,
+            });
         }
     }
 
@@ -216,7 +234,10 @@ impl HeldAnswers {
     /// Fails the answers that saw a batch which may not have been applied. Returns the session answers to forget.
     pub(super) fn not_applied(&mut self, number: BatchNumber) -> Vec<SessionTxn> {
         let text = "the transaction read a write that was not committed; nothing was changed, send it again";
-        self.fail_where(|group| group.saw == Some(number), &TxnError::not_committed(reason::REFUSED, text))
+        self.fail_where(
+            |group| group.saw == Some(number),
+            &TxnError::not_committed(reason::REFUSED, text),
+        )
     }
 
     /// Fails all answers. Returns the session answers to forget.
@@ -240,7 +261,9 @@ impl HeldAnswers {
         });
         if !unsent.is_empty() {
             for group in &mut self.groups {
-                let with_it = |held: &mut Held| held.repeated && held.copy.is_some_and(|copy| unsent.contains(&copy));
+                let with_it = |held: &mut Held| {
+                    held.repeated && held.copy.is_some_and(|copy| unsent.contains(&copy))
+                };
                 for held in group.answers.extract_if(.., with_it) {
                     held.fail(error);
                 }
@@ -251,7 +274,12 @@ impl HeldAnswers {
 
     /// Begins a round if an answer needs one and none is running. Returns whether it did.
     pub(super) fn begin_round(&mut self, consensus: &dyn Consensus, term: Term) -> bool {
-        if self.running.is_some() || self.groups.back().is_none_or(|group| group.round <= self.begun) {
+        if self.running.is_some()
+            || self
+                .groups
+                .back()
+                .is_none_or(|group| group.round <= self.begun)
+        {
             return false;
         }
         self.begun += 1;
@@ -261,7 +289,9 @@ impl HeldAnswers {
 
     /// Polls the running round. Once it has ended, returns the session answers to forget.
     pub(super) fn poll_round(&mut self, cx: &mut Context<'_>) -> Option<Vec<SessionTxn>> {
-        let Poll::Ready(result) = self.running.as_mut()?.as_mut().poll(cx) else { return None };
+        let Poll::Ready(result) = self.running.as_mut()?.as_mut().poll(cx) else {
+            return None;
+        };
         self.running = None;
         match result {
             Ok(_) => {

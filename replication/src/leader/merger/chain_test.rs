@@ -9,7 +9,10 @@ use crate::error::{Outcome, reason};
 use crate::test_requests::{exists, get, put, txn, until, value_at};
 
 fn options() -> MergerOptions {
-    MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() }
+    MergerOptions {
+        default_timeout: Duration::from_secs(60),
+        ..MergerOptions::default()
+    }
 }
 
 struct ChainRig {
@@ -25,8 +28,16 @@ impl ChainRig {
 
     fn with(options: MergerOptions) -> Self {
         let consensus = TestConsensus::new();
-        let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
-        Self { consensus, merger, proposals: 0 }
+        let merger = Arc::new(Merger::start(
+            consensus.engine.clone(),
+            consensus.clone(),
+            options,
+        ));
+        Self {
+            consensus,
+            merger,
+            proposals: 0,
+        }
     }
 
     /// Submits a put and waits until it is proposed in a batch of its own.
@@ -46,7 +57,10 @@ impl ChainRig {
     }
 
     async fn read(&self, key: &str) -> Option<String> {
-        let answer = self.consensus.pump(self.merger.submit(txn(vec![get("t", key)]), None)).await;
+        let answer = self
+            .consensus
+            .pump(self.merger.submit(txn(vec![get("t", key)]), None))
+            .await;
         value_at(&answer.unwrap(), 0)
     }
 }
@@ -74,7 +88,10 @@ async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
     let before = rig.propose("before", "1").await;
     let refused = rig.propose("refused", "1").await;
     let refused = refused.await.unwrap().unwrap_err();
-    assert_eq!((refused.outcome, refused.reason, refused.retryable), (Outcome::NotCommitted, reason::REFUSED, true));
+    assert_eq!(
+        (refused.outcome, refused.reason, refused.retryable),
+        (Outcome::NotCommitted, reason::REFUSED, true)
+    );
 
     // The batch in flight keeps its client waiting. Nothing is staged until it has an outcome.
     let merger = rig.merger.clone();
@@ -89,8 +106,15 @@ async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
     before.await.unwrap().unwrap();
     let after = rig.consensus.pump(after).await.unwrap().unwrap();
     assert!(after.guards_held, "it was staged on the applied state");
-    assert_eq!((rig.read("before").await, rig.read("refused").await), (Some("1".to_owned()), None));
-    assert_eq!(rig.consensus.voids(), 0, "nothing was staged after the refused batch");
+    assert_eq!(
+        (rig.read("before").await, rig.read("refused").await),
+        (Some("1".to_owned()), None)
+    );
+    assert_eq!(
+        rig.consensus.voids(),
+        0,
+        "nothing was staged after the refused batch"
+    );
 }
 
 /// Fails with the injected fault `staged_kept_after_refusal`.
@@ -109,12 +133,19 @@ async fn a_refused_write_is_never_read() {
 #[tokio::test]
 async fn the_injected_fault_exposes_a_refused_write() {
     let fail_points = calamus_engine::replica::FailPoints::new("staged_kept_after_refusal");
-    let mut rig = ChainRig::with(MergerOptions { fail_points, ..options() });
+    let mut rig = ChainRig::with(MergerOptions {
+        fail_points,
+        ..options()
+    });
     rig.warm().await;
     rig.consensus.script(&[Fate::Refuse]);
     let refused = rig.propose("k", "never").await;
     assert_eq!(refused.await.unwrap().unwrap_err().reason, reason::REFUSED);
-    assert_eq!(rig.read("k").await, Some("never".to_owned()), "or the test above proves nothing");
+    assert_eq!(
+        rig.read("k").await,
+        Some("never".to_owned()),
+        "or the test above proves nothing"
+    );
 }
 
 #[tokio::test]
@@ -127,13 +158,23 @@ async fn batches_after_a_refused_one_are_void_and_not_committed() {
     assert_eq!(rig.consensus.apply(2), 2);
     for void in later {
         let error = void.await.unwrap().unwrap_err();
-        assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::VOID, true));
+        assert_eq!(
+            (error.outcome, error.reason, error.retryable),
+            (Outcome::NotCommitted, reason::VOID, true)
+        );
     }
     // The chain is broken and its first batch has no outcome yet, so nothing is staged.
     let merger = rig.merger.clone();
-    let next = tokio::spawn(async move { merger.submit(txn(vec![put("t", "d", "1")]), None).await });
+    let next =
+        tokio::spawn(async move { merger.submit(txn(vec![put("t", "d", "1")]), None).await });
     until(|| rig.merger.stats().queued >= 1).await;
-    assert_eq!((rig.consensus.in_log(), rig.consensus.engine.staged().batches), (0, 0));
+    assert_eq!(
+        (
+            rig.consensus.in_log(),
+            rig.consensus.engine.staged().batches
+        ),
+        (0, 0)
+    );
     rig.consensus.tell_refusals();
     assert_eq!(refused.await.unwrap().unwrap_err().reason, reason::REFUSED);
     rig.consensus.pump(next).await.unwrap().unwrap();
@@ -168,17 +209,28 @@ async fn the_first_batch_after_a_break_goes_alone() {
     rig.warm().await;
     rig.consensus.script(&[Fate::UnknownInLog]);
     let unknown = rig.propose("u", "1").await;
-    assert_eq!(unknown.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
+    assert_eq!(
+        unknown.await.unwrap().unwrap_err().outcome,
+        Outcome::Unknown
+    );
 
     // This batch builds on the same state as the unknown entry, so it will be void.
     let void = rig.propose("v", "1").await;
     let merger = rig.merger.clone();
-    let waits = tokio::spawn(async move { merger.submit(txn(vec![put("t", "w", "1")]), None).await });
+    let waits =
+        tokio::spawn(async move { merger.submit(txn(vec![put("t", "w", "1")]), None).await });
     until(|| rig.merger.stats().queued >= 1).await;
-    assert_eq!(rig.consensus.in_log(), 2, "only the unknown entry and the void one");
+    assert_eq!(
+        rig.consensus.in_log(),
+        2,
+        "only the unknown entry and the void one"
+    );
     rig.consensus.apply(2);
     let void = void.await.unwrap().unwrap_err();
-    assert_eq!((void.outcome, void.reason, void.retryable), (Outcome::NotCommitted, reason::VOID, true));
+    assert_eq!(
+        (void.outcome, void.reason, void.retryable),
+        (Outcome::NotCommitted, reason::VOID, true)
+    );
     rig.consensus.pump(waits).await.unwrap().unwrap();
     for (key, there) in [("u", true), ("v", false), ("w", true)] {
         assert_eq!(rig.read(key).await.is_some(), there, "{key}");
@@ -195,14 +247,31 @@ async fn lost_leadership_with_batches_in_flight() {
     rig.consensus.depose(1, true, |batch| {
         batch.put("t", b"c", b"foreign").unwrap();
     });
-    assert_eq!(survives.await.unwrap().unwrap().txn_id, 2, "committed by the next leader, and known");
+    assert_eq!(
+        survives.await.unwrap().unwrap().txn_id,
+        2,
+        "committed by the next leader, and known"
+    );
     assert_eq!(lost.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
-    let refused = rig.merger.submit(txn(vec![put("t", "d", "1")]), None).await.unwrap_err();
-    assert_eq!((refused.outcome, refused.reason), (Outcome::NotCommitted, reason::NOT_LEADER));
+    let refused = rig
+        .merger
+        .submit(txn(vec![put("t", "d", "1")]), None)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (refused.outcome, refused.reason),
+        (Outcome::NotCommitted, reason::NOT_LEADER)
+    );
     assert_eq!(refused.leader.as_deref(), Some("127.0.0.1:2"));
 
     let term = rig.consensus.lead();
-    let wrong = rig.merger.submit(txn(vec![put("t", "d", "1")]), Some(calamus_disk::ids::Term(1))).await;
+    let wrong = rig
+        .merger
+        .submit(
+            txn(vec![put("t", "d", "1")]),
+            Some(calamus_disk::ids::Term(1)),
+        )
+        .await;
     assert_eq!(wrong.unwrap_err().reason, reason::NOT_LEADER);
     let right = rig.merger.submit(txn(vec![put("t", "d", "1")]), Some(term));
     rig.consensus.pump(right).await.unwrap();
@@ -213,7 +282,10 @@ async fn lost_leadership_with_batches_in_flight() {
 
 #[tokio::test]
 async fn batches_in_flight_are_bounded_and_the_rest_is_merged() {
-    let mut rig = ChainRig::with(MergerOptions { pipeline_batches: 2, ..options() });
+    let mut rig = ChainRig::with(MergerOptions {
+        pipeline_batches: 2,
+        ..options()
+    });
     rig.warm().await;
     let a = rig.propose("a", "1").await;
     let b = rig.propose("b", "1").await;
@@ -221,7 +293,9 @@ async fn batches_in_flight_are_bounded_and_the_rest_is_merged() {
     for number in 0..50 {
         let merger = rig.merger.clone();
         let request = txn(vec![put("t", &format!("{number}"), "1")]);
-        rest.push(tokio::spawn(async move { merger.submit(request, None).await }));
+        rest.push(tokio::spawn(
+            async move { merger.submit(request, None).await },
+        ));
     }
     until(|| rig.merger.stats().queued >= 50).await;
     assert_eq!(rig.consensus.in_log(), 2);
@@ -232,7 +306,11 @@ async fn batches_in_flight_are_bounded_and_the_rest_is_merged() {
     for client in [a, b].into_iter().chain(rest) {
         client.await.unwrap().unwrap();
     }
-    assert_eq!(rig.merger.stats().batches, 4, "the queued transactions formed one batch");
+    assert_eq!(
+        rig.merger.stats().batches,
+        4,
+        "the queued transactions formed one batch"
+    );
 }
 
 #[tokio::test]

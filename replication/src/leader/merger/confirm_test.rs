@@ -11,7 +11,10 @@ use crate::test_requests::{add, exists, get, put, txn, until, value_at};
 
 fn start() -> (Arc<TestConsensus>, Arc<Merger>) {
     let consensus = TestConsensus::new();
-    let options = MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() };
+    let options = MergerOptions {
+        default_timeout: Duration::from_secs(60),
+        ..MergerOptions::default()
+    };
     let merger = Merger::start(consensus.engine.clone(), consensus.clone(), options);
     (consensus, Arc::new(merger))
 }
@@ -26,7 +29,12 @@ async fn committed(consensus: &TestConsensus, merger: &Merger, request: TxnReque
 }
 
 /// Waits until the merger has evaluated all submitted transactions.
-async fn evaluated(merger: &Merger, client: &JoinHandle<Answer>, consensus: &TestConsensus, rounds: usize) {
+async fn evaluated(
+    merger: &Merger,
+    client: &JoinHandle<Answer>,
+    consensus: &TestConsensus,
+    rounds: usize,
+) {
     consensus.rounds(rounds).await;
     assert_eq!(merger.stats().queued, 0);
     assert!(!client.is_finished());
@@ -35,10 +43,19 @@ async fn evaluated(merger: &Merger, client: &JoinHandle<Answer>, consensus: &Tes
 #[tokio::test]
 async fn failed_guards_cost_no_entry() {
     let (consensus, merger) = start();
-    let request = TxnRequest { guards: vec![exists("t", "k", true)], ..txn(vec![put("t", "k", "1")]) };
+    let request = TxnRequest {
+        guards: vec![exists("t", "k", true)],
+        ..txn(vec![put("t", "k", "1")])
+    };
     let answer = merger.submit(request, None).await.unwrap();
-    assert_eq!((answer.guards_held, answer.txn_id, answer.results.len()), (false, 0, 0));
-    assert_eq!((consensus.in_log(), consensus.engine.applied().log_id), (0, None));
+    assert_eq!(
+        (answer.guards_held, answer.txn_id, answer.results.len()),
+        (false, 0, 0)
+    );
+    assert_eq!(
+        (consensus.in_log(), consensus.engine.applied().log_id),
+        (0, None)
+    );
     assert_eq!(merger.stats().batches, 0);
 }
 
@@ -56,8 +73,14 @@ async fn an_answer_waits_for_the_staged_frames_it_saw() {
     assert!(!read.is_finished() && !other.is_finished());
     consensus.apply(1);
     write.await.unwrap().unwrap();
-    assert_eq!(value_at(&read.await.unwrap().unwrap(), 0).as_deref(), Some("new"));
-    assert_eq!(value_at(&other.await.unwrap().unwrap(), 0).as_deref(), Some("new"));
+    assert_eq!(
+        value_at(&read.await.unwrap().unwrap(), 0).as_deref(),
+        Some("new")
+    );
+    assert_eq!(
+        value_at(&other.await.unwrap().unwrap(), 0).as_deref(),
+        Some("new")
+    );
 }
 
 #[tokio::test]
@@ -71,19 +94,31 @@ async fn an_answer_from_a_refused_frame_is_not_given() {
     consensus.proposals(3).await;
     // The guard sees the staged key before the refusal is reported. Its quorum round succeeds, so it waits only for the
     // outcome of that batch.
-    let guarded = TxnRequest { guards: vec![exists("t", "k", true)], ..txn(vec![get("t", "k")]) };
+    let guarded = TxnRequest {
+        guards: vec![exists("t", "k", true)],
+        ..txn(vec![get("t", "k")])
+    };
     let saw = client(&merger, guarded.clone());
     until(|| merger.stats().held == 1).await;
     consensus.rounds(1).await;
     assert!(!saw.is_finished());
     consensus.tell_refusals();
     let error = saw.await.unwrap().unwrap_err();
-    assert_eq!((error.outcome, error.reason), (Outcome::NotCommitted, reason::REFUSED));
-    assert_eq!(refused.await.unwrap().unwrap_err().outcome, Outcome::NotCommitted);
+    assert_eq!(
+        (error.outcome, error.reason),
+        (Outcome::NotCommitted, reason::REFUSED)
+    );
+    assert_eq!(
+        refused.await.unwrap().unwrap_err().outcome,
+        Outcome::NotCommitted
+    );
     consensus.apply(1);
     holds.await.unwrap().unwrap();
     let answer = consensus.pump(merger.submit(guarded, None)).await.unwrap();
-    assert!(!answer.guards_held, "the guard is evaluated on committed state");
+    assert!(
+        !answer.guards_held,
+        "the guard is evaluated on committed state"
+    );
 }
 
 #[tokio::test]
@@ -97,7 +132,10 @@ async fn a_read_of_a_write_that_is_later_refused_is_not_committed() {
     evaluated(&merger, &read, &consensus, 1).await;
     consensus.depose(0, false, |_| {});
     let read = read.await.unwrap().unwrap_err();
-    assert_eq!((read.outcome, read.retryable), (Outcome::NotCommitted, true));
+    assert_eq!(
+        (read.outcome, read.retryable),
+        (Outcome::NotCommitted, true)
+    );
     assert_eq!(write.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
 }
 
@@ -108,7 +146,9 @@ async fn an_answer_needs_a_round_begun_after_its_evaluation() {
     consensus.hold_rounds();
     let first = client(&merger, txn(vec![get("t", "k")]));
     consensus.rounds(1).await;
-    let late: Vec<_> = (0..10).map(|_| client(&merger, txn(vec![get("t", "k")]))).collect();
+    let late: Vec<_> = (0..10)
+        .map(|_| client(&merger, txn(vec![get("t", "k")])))
+        .collect();
     until(|| merger.stats().held >= 11).await;
     consensus.let_rounds(1);
     first.await.unwrap().unwrap();
@@ -119,7 +159,11 @@ async fn an_answer_needs_a_round_begun_after_its_evaluation() {
     for client in late {
         client.await.unwrap().unwrap();
     }
-    assert_eq!(consensus.rounds_so_far(), 2, "all waiting answers share one round");
+    assert_eq!(
+        consensus.rounds_so_far(),
+        2,
+        "all waiting answers share one round"
+    );
 }
 
 #[tokio::test]
@@ -139,14 +183,26 @@ async fn a_deposed_leader_answers_nothing_without_a_quorum() {
 #[tokio::test]
 async fn an_error_found_on_staged_state_waits_too() {
     let (consensus, merger) = start();
-    committed(&consensus, &merger, txn(vec![put("t", "k", "not a number")])).await;
+    committed(
+        &consensus,
+        &merger,
+        txn(vec![put("t", "k", "not a number")]),
+    )
+    .await;
     consensus.hold_rounds();
     let wrong = client(&merger, txn(vec![put("t", "z", "1"), add("t", "k", 1)]));
     evaluated(&merger, &wrong, &consensus, 1).await;
     consensus.let_rounds(1);
     let error = wrong.await.unwrap().unwrap_err();
-    assert_eq!((error.outcome, error.reason), (Outcome::NotCommitted, reason::NOT_AN_INTEGER));
+    assert_eq!(
+        (error.outcome, error.reason),
+        (Outcome::NotCommitted, reason::NOT_AN_INTEGER)
+    );
     consensus.let_rounds(100);
     let read = merger.submit(txn(vec![get("t", "z")]), None).await.unwrap();
-    assert_eq!(value_at(&read, 0), None, "a failed transaction changes nothing");
+    assert_eq!(
+        value_at(&read, 0),
+        None,
+        "a failed transaction changes nothing"
+    );
 }

@@ -28,9 +28,18 @@ impl Rig {
     async fn new() -> Rig {
         let uptime_millis = Arc::<AtomicU64>::default();
         let read = uptime_millis.clone();
-        let uptime = Some(WallClock(Arc::new(move || read.load(Ordering::SeqCst) * 1000)));
-        let options = MergerOptions { uptime, expiry_interval: Duration::from_millis(1), ..options() };
-        Rig { rig: SessionRig::with(options).await, uptime_millis }
+        let uptime = Some(WallClock(Arc::new(move || {
+            read.load(Ordering::SeqCst) * 1000
+        })));
+        let options = MergerOptions {
+            uptime,
+            expiry_interval: Duration::from_millis(1),
+            ..options()
+        };
+        Rig {
+            rig: SessionRig::with(options).await,
+            uptime_millis,
+        }
     }
 
     fn now(&self) -> u64 {
@@ -39,19 +48,38 @@ impl Rig {
 
     async fn system(&self, operation: Operation) -> Result<Option<ResultKind>, TxnError> {
         let answer = self.rig.merger.submit_system(txn(vec![operation]), None);
-        Ok(self.rig.consensus.pump(answer).await?.results.remove(0).kind)
+        Ok(self
+            .rig
+            .consensus
+            .pump(answer)
+            .await?
+            .results
+            .remove(0)
+            .kind)
     }
 
     async fn ask(&self, kind: Ask) -> Result<leases::Response, TxnError> {
         let request = leases::Request { kind: Some(kind) }.encode_to_vec().into();
-        match self.system(op(Kind::Layer(LayerOperation { layer: "leases".to_owned(), request }))).await? {
-            Some(ResultKind::Layer(result)) => Ok(leases::Response::decode(result.response).unwrap()),
+        match self
+            .system(op(Kind::Layer(LayerOperation {
+                layer: "leases".to_owned(),
+                request,
+            })))
+            .await?
+        {
+            Some(ResultKind::Layer(result)) => {
+                Ok(leases::Response::decode(result.response).unwrap())
+            }
             other => panic!("{other:?}"),
         }
     }
 
     async fn grant(&self) -> u64 {
-        self.ask(Ask::Grant(Stored::new(TTL_MILLIS, 0))).await.unwrap().state.lease_id
+        self.ask(Ask::Grant(Stored::new(TTL_MILLIS, 0)))
+            .await
+            .unwrap()
+            .state
+            .lease_id
     }
 
     /// `None` once the lease has ended.
@@ -71,7 +99,13 @@ impl Rig {
     }
 
     fn has(&self, tree: &str, key: &[u8]) -> bool {
-        self.rig.consensus.engine.read().get(tree, key).unwrap().is_some()
+        self.rig
+            .consensus
+            .engine
+            .read()
+            .get(tree, key)
+            .unwrap()
+            .is_some()
     }
 }
 
@@ -81,11 +115,18 @@ async fn a_lease_ends_although_no_leader_lasts_for_its_time() {
         let rig = Rig::new().await;
         let id = rig.grant().await;
         while rig.remaining(id).await.is_some() {
-            assert!(rig.now() < latest, "it lives after {} ms with terms of {term_millis} ms", rig.now());
+            assert!(
+                rig.now() < latest,
+                "it lives after {} ms with terms of {term_millis} ms",
+                rig.now()
+            );
             rig.lead_for(term_millis).await;
         }
         assert!(rig.now() >= TTL_MILLIS);
-        assert!(!rig.has("$leases.idle", &id.to_be_bytes()), "its mark ends with it");
+        assert!(
+            !rig.has("$leases.idle", &id.to_be_bytes()),
+            "its mark ends with it"
+        );
     }
 }
 
@@ -131,7 +172,11 @@ async fn marks_are_dropped_after_a_leader_that_does_not_keep_them() {
     assert_eq!(rig.remaining(id).await, Some(TTL_MILLIS));
     rig.ask(Ask::StoreIdleTimes(())).await.unwrap();
     rig.lead_for(0).await;
-    assert_eq!(rig.remaining(id).await, Some(TTL_MILLIS), "the next leader does not find the old mark either");
+    assert_eq!(
+        rig.remaining(id).await,
+        Some(TTL_MILLIS),
+        "the next leader does not find the old mark either"
+    );
 }
 
 #[tokio::test]
@@ -144,17 +189,33 @@ async fn an_idle_session_ends_although_no_leader_lasts_for_its_time_and_a_used_o
     while rig.has(TREE, &idle.key()) {
         assert!(rig.now() <= 5 * TTL_MILLIS, "the idle session lives on");
         rig.lead_for(0).await;
-        let note = || rig.rig.consensus.engine.read().get("$sessions.idle", b"time").unwrap().map(|note| note.version);
+        let note = || {
+            rig.rig
+                .consensus
+                .engine
+                .read()
+                .get("$sessions.idle", b"time")
+                .unwrap()
+                .map(|note| note.version)
+        };
         // The first note of a term may still be on its way, and then ends the first wait.
         for _ in 0..2 {
             let before = note();
             rig.uptime_millis.fetch_add(500, Ordering::SeqCst);
-            let is_stored = || !rig.has(TREE, &idle.key()) || note() != before && rig.has("$sessions.idle", &used);
+            let is_stored = || {
+                !rig.has(TREE, &idle.key()) || note() != before && rig.has("$sessions.idle", &used)
+            };
             rig.rig.consensus.pump(until(is_stored)).await;
         }
         // A transaction that changes nothing counts as a use too.
         sequence += 1;
-        assert!(!rig.rig.run(rig.rig.gated(sequence)).await.unwrap().guards_held);
+        assert!(
+            !rig.rig
+                .run(rig.rig.gated(sequence))
+                .await
+                .unwrap()
+                .guards_held
+        );
         assert!(!rig.has("$sessions.idle", &used));
     }
     assert!(rig.now() >= TTL_MILLIS);

@@ -25,7 +25,9 @@ struct Counter {
 }
 
 fn stored(entry: Option<calamus_engine::tree::btree::Entry<'_>>) -> u64 {
-    entry.map_or(0, |entry| u64::from_le_bytes(entry.value.to_vec().unwrap().try_into().unwrap()))
+    entry.map_or(0, |entry| {
+        u64::from_le_bytes(entry.value.to_vec().unwrap().try_into().unwrap())
+    })
 }
 
 impl Layer for Counter {
@@ -90,24 +92,59 @@ fn count(answer: Answer) -> Result<u64, &'static str> {
 impl Rig {
     fn new() -> Rig {
         let (consensus, told) = (TestConsensus::new(), Arc::<Mutex<Vec<_>>>::default());
-        let layers = Layers::default().with(Counter { cached: None, told: told.clone() });
-        let merger = Merger::start_with_layers(consensus.engine.clone(), consensus.clone(), options(), layers);
-        Rig { consensus, merger, told }
+        let layers = Layers::default().with(Counter {
+            cached: None,
+            told: told.clone(),
+        });
+        let merger = Merger::start_with_layers(
+            consensus.engine.clone(),
+            consensus.clone(),
+            options(),
+            layers,
+        );
+        Rig {
+            consensus,
+            merger,
+            told,
+        }
     }
 
     async fn call(&self, then: &str) -> Result<u64, &'static str> {
-        count(self.consensus.pump(self.merger.submit_system(request("counter", then), None)).await)
+        count(
+            self.consensus
+                .pump(self.merger.submit_system(request("counter", then), None))
+                .await,
+        )
     }
 }
 
 #[tokio::test]
 async fn a_failure_spoils_only_its_own_transaction() {
     let rig = Rig::new();
-    let all =
-        ["", "panic", "", "refuse", "long", ""].map(|then| rig.merger.submit_system(request("counter", then), None));
-    let answers: Vec<_> = rig.consensus.pump(futures::future::join_all(all)).await.into_iter().map(count).collect();
-    assert_eq!(answers, [Ok(1), Err(reason::LAYER_PANICKED), Ok(2), Err(reason::LAYER_REFUSED), Ok(3), Ok(4)]);
-    assert_eq!(stored(rig.consensus.engine.read().get("$counter", b"n").unwrap()), 4);
+    let all = ["", "panic", "", "refuse", "long", ""]
+        .map(|then| rig.merger.submit_system(request("counter", then), None));
+    let answers: Vec<_> = rig
+        .consensus
+        .pump(futures::future::join_all(all))
+        .await
+        .into_iter()
+        .map(count)
+        .collect();
+    assert_eq!(
+        answers,
+        [
+            Ok(1),
+            Err(reason::LAYER_PANICKED),
+            Ok(2),
+            Err(reason::LAYER_REFUSED),
+            Ok(3),
+            Ok(4)
+        ]
+    );
+    assert_eq!(
+        stored(rig.consensus.engine.read().get("$counter", b"n").unwrap()),
+        4
+    );
 }
 
 #[tokio::test]
@@ -116,10 +153,26 @@ async fn a_layer_writes_no_other_system_tree_and_clients_reach_no_layer() {
     for tree in ["$sessions", "$counters", "$"] {
         assert_eq!(rig.call(tree).await, Err(reason::SYSTEM_TREE), "{tree}");
     }
-    assert_eq!((rig.call("$counter.more").await, rig.call("plain").await), (Ok(1), Ok(2)));
-    assert_eq!(count(rig.merger.submit(request("counter", ""), None).await), Err(reason::BAD_OPERATION));
-    assert_eq!(count(rig.merger.submit(txn(vec![put("$counter", "n", "1")]), None).await), Err(reason::SYSTEM_TREE));
-    let other = rig.consensus.pump(rig.merger.submit_system(request("other", ""), None)).await;
+    assert_eq!(
+        (rig.call("$counter.more").await, rig.call("plain").await),
+        (Ok(1), Ok(2))
+    );
+    assert_eq!(
+        count(rig.merger.submit(request("counter", ""), None).await),
+        Err(reason::BAD_OPERATION)
+    );
+    assert_eq!(
+        count(
+            rig.merger
+                .submit(txn(vec![put("$counter", "n", "1")]), None)
+                .await
+        ),
+        Err(reason::SYSTEM_TREE)
+    );
+    let other = rig
+        .consensus
+        .pump(rig.merger.submit_system(request("other", ""), None))
+        .await;
     assert_eq!(count(other), Err(reason::BAD_OPERATION));
 }
 
@@ -141,7 +194,14 @@ async fn a_cache_never_outlives_the_state_that_it_describes() {
 #[tokio::test]
 async fn chores_run_until_the_layer_has_no_more() {
     let rig = Rig::new();
-    rig.consensus.pump(rig.merger.submit(txn(vec![put("t", "go", "")]), None)).await.unwrap();
-    rig.consensus.pump(until(|| stored(rig.consensus.engine.read().get("$counter", b"n").unwrap()) == 10)).await;
+    rig.consensus
+        .pump(rig.merger.submit(txn(vec![put("t", "go", "")]), None))
+        .await
+        .unwrap();
+    rig.consensus
+        .pump(until(|| {
+            stored(rig.consensus.engine.read().get("$counter", b"n").unwrap()) == 10
+        }))
+        .await;
     assert_eq!(rig.call("").await, Ok(11));
 }

@@ -24,31 +24,63 @@ struct Rig {
 }
 
 fn leased(key: &str, lease_id: u64) -> Operation {
-    let put = Some(Put { tree: "t".to_owned(), key: key.to_owned().into(), ..Put::default() });
+    let put = Some(Put {
+        tree: "t".to_owned(),
+        key: key.to_owned().into(),
+        ..Put::default()
+    });
     op(Kind::PutLeased(PutLeased { put, lease_id }))
 }
 
 impl Rig {
     async fn new() -> Rig {
         let (uptime, wall) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
-        let clock = |millis: Arc<AtomicU64>| WallClock(Arc::new(move || millis.load(Ordering::SeqCst) * 1000));
+        let clock = |millis: Arc<AtomicU64>| {
+            WallClock(Arc::new(move || millis.load(Ordering::SeqCst) * 1000))
+        };
         let (expiry_interval, monotonic) = (Duration::from_millis(1), Some(clock(uptime.clone())));
-        let options = MergerOptions { uptime: monotonic, clock: clock(wall.clone()), expiry_interval, ..options() };
-        Rig { rig: SessionRig::with(options).await, uptime, wall }
+        let options = MergerOptions {
+            uptime: monotonic,
+            clock: clock(wall.clone()),
+            expiry_interval,
+            ..options()
+        };
+        Rig {
+            rig: SessionRig::with(options).await,
+            uptime,
+            wall,
+        }
     }
 
     async fn ask(&self, kind: Ask) -> Result<leases::Response, TxnError> {
         let request = leases::Request { kind: Some(kind) }.encode_to_vec().into();
-        let request = txn(vec![op(Kind::Layer(LayerOperation { layer: "leases".to_owned(), request }))]);
-        match self.rig.consensus.pump(self.rig.merger.submit_system(request, None)).await?.results.remove(0).kind {
-            Some(ResultKind::Layer(result)) => Ok(leases::Response::decode(result.response).unwrap()),
+        let request = txn(vec![op(Kind::Layer(LayerOperation {
+            layer: "leases".to_owned(),
+            request,
+        }))]);
+        match self
+            .rig
+            .consensus
+            .pump(self.rig.merger.submit_system(request, None))
+            .await?
+            .results
+            .remove(0)
+            .kind
+        {
+            Some(ResultKind::Layer(result)) => {
+                Ok(leases::Response::decode(result.response).unwrap())
+            }
             other => panic!("{other:?}"),
         }
     }
 
     /// A lease of two seconds.
     async fn grant(&self) -> u64 {
-        self.ask(Ask::Grant(Stored::new(2000, 0))).await.unwrap().state.lease_id
+        self.ask(Ask::Grant(Stored::new(2000, 0)))
+            .await
+            .unwrap()
+            .state
+            .lease_id
     }
 
     /// Lets time pass, and tries to end the lease after each tenth of a second. Returns whether it lives.
@@ -61,7 +93,15 @@ impl Rig {
     }
 
     fn keys(&self) -> u64 {
-        self.rig.consensus.engine.read().tree_info("t").unwrap().unwrap().entries - 1
+        self.rig
+            .consensus
+            .engine
+            .read()
+            .tree_info("t")
+            .unwrap()
+            .unwrap()
+            .entries
+            - 1
     }
 }
 
@@ -73,26 +113,62 @@ async fn no_clock_and_no_failover_ends_a_living_lease() {
     assert!(rig.survives(id, 1900).await, "the wall clock leapt ahead");
     rig.ask(Ask::Renew(id)).await.unwrap();
     rig.uptime.fetch_add(3_600_000, Ordering::SeqCst);
-    assert!(rig.survives(id, 1400).await, "the monotonic clock leapt ahead");
+    assert!(
+        rig.survives(id, 1400).await,
+        "the monotonic clock leapt ahead"
+    );
     rig.rig.other_leader(|_| {});
     rig.ask(Ask::Describe(id)).await.unwrap();
-    assert!(rig.survives(id, 2000).await, "a new leader gives the full time");
+    assert!(
+        rig.survives(id, 2000).await,
+        "a new leader gives the full time"
+    );
     rig.wall.store(0, Ordering::SeqCst);
-    assert!(!rig.survives(id, 100).await, "a wall clock that is set back keeps none");
-    assert_eq!(rig.ask(Ask::Renew(id)).await.unwrap_err().reason, reason::NO_SUCH_LEASE);
+    assert!(
+        !rig.survives(id, 100).await,
+        "a wall clock that is set back keeps none"
+    );
+    assert_eq!(
+        rig.ask(Ask::Renew(id)).await.unwrap_err().reason,
+        reason::NO_SUCH_LEASE
+    );
 }
 
 #[tokio::test]
 async fn a_lease_ends_with_the_keys_that_it_still_holds() {
     let rig = Rig::new().await;
     let (id, other) = (rig.grant().await, rig.grant().await);
-    rig.rig.run(txn(["a", "b", "c", "d"].map(|key| leased(key, id)).into())).await.unwrap();
-    let last = rig.rig.run(txn(vec![put("t", "b", "plain"), leased("c", other)])).await.unwrap().txn_id;
+    rig.rig
+        .run(txn(["a", "b", "c", "d"].map(|key| leased(key, id)).into()))
+        .await
+        .unwrap();
+    let last = rig
+        .rig
+        .run(txn(vec![put("t", "b", "plain"), leased("c", other)]))
+        .await
+        .unwrap()
+        .txn_id;
     let held = rig.ask(Ask::Describe(id)).await.unwrap().state.keys;
-    assert_eq!(held.iter().map(|held| &held.key[..]).collect::<Vec<_>>(), [b"a", b"d"]);
-    assert_eq!(rig.ask(Ask::Revoke(id)).await.unwrap().revoked.deleted_keys, 2);
-    assert_eq!((rig.keys(), rig.rig.consensus.engine.applied().txn_id.0), (2, last + 1));
-    assert_eq!(rig.rig.run(txn(vec![leased("e", id)])).await.unwrap_err().reason, reason::NO_SUCH_LEASE);
+    assert_eq!(
+        held.iter().map(|held| &held.key[..]).collect::<Vec<_>>(),
+        [b"a", b"d"]
+    );
+    assert_eq!(
+        rig.ask(Ask::Revoke(id)).await.unwrap().revoked.deleted_keys,
+        2
+    );
+    assert_eq!(
+        (rig.keys(), rig.rig.consensus.engine.applied().txn_id.0),
+        (2, last + 1)
+    );
+    assert_eq!(
+        rig.rig
+            .run(txn(vec![leased("e", id)]))
+            .await
+            .unwrap_err()
+            .reason,
+        reason::NO_SUCH_LEASE
+    );
     assert_eq!(rig.keys(), 2);
 }
 
@@ -115,9 +191,27 @@ async fn a_lease_whose_revocation_was_lost_still_expires() {
 async fn only_held_keys_count_towards_the_limit() {
     let rig = Rig::new().await;
     let id = rig.grant().await;
-    rig.rig.run(txn((0..1000).map(|key| leased(&key.to_string(), id)).collect())).await.unwrap();
-    assert_eq!(rig.rig.run(txn(vec![leased("more", id)])).await.unwrap_err().reason, reason::LEASE_FULL);
-    rig.rig.run(txn(vec![leased("0", id), put("t", "1", "plain")])).await.unwrap();
+    rig.rig
+        .run(txn((0..1000)
+            .map(|key| leased(&key.to_string(), id))
+            .collect()))
+        .await
+        .unwrap();
+    assert_eq!(
+        rig.rig
+            .run(txn(vec![leased("more", id)]))
+            .await
+            .unwrap_err()
+            .reason,
+        reason::LEASE_FULL
+    );
+    rig.rig
+        .run(txn(vec![leased("0", id), put("t", "1", "plain")]))
+        .await
+        .unwrap();
     rig.rig.run(txn(vec![leased("more", id)])).await.unwrap();
-    assert_eq!(rig.ask(Ask::Revoke(id)).await.unwrap().revoked.deleted_keys, 1000);
+    assert_eq!(
+        rig.ask(Ask::Revoke(id)).await.unwrap().revoked.deleted_keys,
+        1000
+    );
 }

@@ -24,7 +24,10 @@ struct WorkerRig {
 
 impl WorkerRig {
     fn new() -> Self {
-        let (consensus, inbox) = (TestConsensus::with_segments(32 << 20), Arc::new(Inbox::new(1 << 20)));
+        let (consensus, inbox) = (
+            TestConsensus::with_segments(32 << 20),
+            Arc::new(Inbox::new(1 << 20)),
+        );
         let (engine, counters) = (consensus.engine.clone(), Arc::<Counters>::default());
         let worker = Worker::new(
             engine,
@@ -34,7 +37,11 @@ impl WorkerRig {
             counters,
             Default::default(),
         );
-        Self { consensus, inbox, worker }
+        Self {
+            consensus,
+            inbox,
+            worker,
+        }
     }
 
     /// Runs a transaction. Returns its answer and whether it needed a blocking thread.
@@ -44,7 +51,13 @@ impl WorkerRig {
         let (reply, mut answer) = oneshot::channel();
         assert!(
             self.inbox
-                .push(Waiting { request, term: None, bytes, arrived: tokio::time::Instant::now(), reply })
+                .push(Waiting {
+                    request,
+                    term: None,
+                    bytes,
+                    arrived: tokio::time::Instant::now(),
+                    reply
+                })
                 .is_ok()
         );
         let (mut cx, mut was_long) = (Context::from_waker(Waker::noop()), false);
@@ -69,7 +82,12 @@ async fn an_unexpectedly_long_transaction_moves_to_a_blocking_thread() {
     let mut rig = WorkerRig::new();
     let long = |key: &str| {
         let value = Bytes::from(vec![7; 6_000_000]);
-        txn(vec![op(Kind::Put(Put { tree: "t".to_owned(), key: bytes(key), value, tree_must_exist: false }))])
+        txn(vec![op(Kind::Put(Put {
+            tree: "t".to_owned(),
+            key: bytes(key),
+            value,
+            tree_must_exist: false,
+        }))])
     };
     for (request, expected) in [
         (long("a"), true),
@@ -83,7 +101,16 @@ async fn an_unexpectedly_long_transaction_moves_to_a_blocking_thread() {
     ] {
         let (answer, was_long) = rig.run(request).await;
         let response = answer.unwrap();
-        assert_eq!((response.results.len(), was_long), (1, expected), "{:?}", response.txn_id);
+        assert_eq!(
+            (response.results.len(), was_long),
+            (1, expected),
+            "{:?}",
+            response.txn_id
+        );
     }
-    assert_eq!(rig.consensus.engine.read().txn_id().0, 6, "nothing ran twice");
+    assert_eq!(
+        rig.consensus.engine.read().txn_id().0,
+        6,
+        "nothing ran twice"
+    );
 }

@@ -134,9 +134,23 @@ impl Merger {
         let inbox = Arc::new(Inbox::new(options.queue_bytes));
         let counters = Arc::new(Counters::default());
         let leadership = consensus.leadership();
-        let worker = Worker::new(engine.clone(), consensus, options.clone(), inbox.clone(), counters.clone(), layers);
+        let worker = Worker::new(
+            engine.clone(),
+            consensus,
+            options.clone(),
+            inbox.clone(),
+            counters.clone(),
+            layers,
+        );
         let task = tokio::spawn(worker.run());
-        Self { engine, inbox, counters, leadership, options, task: Mutex::new(Some(task)) }
+        Self {
+            engine,
+            inbox,
+            counters,
+            leadership,
+            options,
+            task: Mutex::new(Some(task)),
+        }
     }
 
     /// Runs a transaction if this node leads, and only in `term` if that is given. Waits while the queue is full.
@@ -151,8 +165,16 @@ impl Merger {
         self.submit_as(request, term, true).await
     }
 
-    pub(crate) async fn submit_as(&self, request: TxnRequest, term: Option<Term>, system: bool) -> Answer {
-        let limits = Limits { system_trees: system || self.options.limits.system_trees, ..self.options.limits };
+    pub(crate) async fn submit_as(
+        &self,
+        request: TxnRequest,
+        term: Option<Term>,
+        system: bool,
+    ) -> Answer {
+        let limits = Limits {
+            system_trees: system || self.options.limits.system_trees,
+            ..self.options.limits
+        };
         let bytes = validate(&request, &limits)?;
         self.check_leading(term)?;
         let timeout = self.timeout(&request);
@@ -167,7 +189,13 @@ impl Merger {
             }
         }
         let (reply, answer) = oneshot::channel();
-        self.inbox.push(Waiting { request, term, bytes, arrived, reply })?;
+        self.inbox.push(Waiting {
+            request,
+            term,
+            bytes,
+            arrived,
+            reply,
+        })?;
         match timeout_at(deadline, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(TxnError::unknown(
@@ -198,8 +226,17 @@ impl Merger {
 
     fn check_leading(&self, term: Option<Term>) -> Result<(), TxnError> {
         match &*self.leadership.borrow() {
-            Leadership::Leading { term: leading } if term.is_none_or(|term| term == *leading) => Ok(()),
-            Leadership::Leading { .. } if self.options.fail_points().is_set("forwarded_copy_in_later_term") => Ok(()),
+            Leadership::Leading { term: leading } if term.is_none_or(|term| term == *leading) => {
+                Ok(())
+            }
+            Leadership::Leading { .. }
+                if self
+                    .options
+                    .fail_points()
+                    .is_set("forwarded_copy_in_later_term") =>
+            {
+                Ok(())
+            }
             Leadership::Leading { term: leading } => Err(other_term(term, *leading)),
             Leadership::Following { leader, .. } => Err(TxnError::not_leader(leader.as_ref())),
             Leadership::Stopped { why } => Err(consensus_stopped(why)),
@@ -235,7 +272,12 @@ impl Merger {
     pub fn ended(&self) -> impl Future<Output = bool> + Send + 'static {
         let mut ended = self.inbox.ended.subscribe();
         // A dropped inbox implies a requested stop.
-        async move { ended.wait_for(Option::is_some).await.map_or(true, |ended| *ended != Some(false)) }
+        async move {
+            ended
+                .wait_for(Option::is_some)
+                .await
+                .map_or(true, |ended| *ended != Some(false))
+        }
     }
 
     /// The current counters.
@@ -269,13 +311,18 @@ impl Drop for Merger {
 }
 
 fn stopping() -> TxnError {
-    TxnError::not_committed(reason::STOPPING, "the node is stopping; nothing was changed, send it to another node")
+    TxnError::not_committed(
+        reason::STOPPING,
+        "the node is stopping; nothing was changed, send it to another node",
+    )
 }
 
 pub(crate) fn consensus_stopped(why: &str) -> TxnError {
     TxnError::not_committed(
         reason::STOPPING,
-        format!("the consensus has stopped on this node: {why}; nothing was changed, send it to another node"),
+        format!(
+            "the consensus has stopped on this node: {why}; nothing was changed, send it to another node"
+        ),
     )
 }
 
@@ -354,12 +401,19 @@ impl Inbox {
     }
 
     fn try_reserve(&self, bytes: usize) -> bool {
-        self.capacity.try_acquire_many(self.permits(bytes)).map(tokio::sync::SemaphorePermit::forget).is_ok()
+        self.capacity
+            .try_acquire_many(self.permits(bytes))
+            .map(tokio::sync::SemaphorePermit::forget)
+            .is_ok()
     }
 
     /// Waits for capacity. Returns `false` if the merger has ended.
     async fn reserve(&self, bytes: usize) -> bool {
-        self.capacity.acquire_many(self.permits(bytes)).await.map(tokio::sync::SemaphorePermit::forget).is_ok()
+        self.capacity
+            .acquire_many(self.permits(bytes))
+            .await
+            .map(tokio::sync::SemaphorePermit::forget)
+            .is_ok()
     }
 
     fn release(&self, bytes: usize) {
@@ -452,27 +506,43 @@ const SMALL_TREE_PAGES: u64 = 1024;
 ///
 /// # Errors
 /// If the request certainly deletes too much for one transaction, or reading exceeds `limit`. Nothing is changed.
-async fn read_ahead(engine: &Engine, request: &TxnRequest, limit: Duration) -> Result<(), TxnError> {
+async fn read_ahead(
+    engine: &Engine,
+    request: &TxnRequest,
+    limit: Duration,
+) -> Result<(), TxnError> {
     let deletes = large_deletes(engine, request);
     if deletes.is_empty() {
         return Ok(());
     }
     let (engine, end) = (engine.clone(), Instant::now() + limit);
-    let read = move || deletes.iter().try_for_each(|(tree, range)| read_range(&engine, tree, range, end, limit));
+    let read = move || {
+        deletes
+            .iter()
+            .try_for_each(|(tree, range)| read_range(&engine, tree, range, end, limit))
+    };
     // A panic has already been logged, and the batch can read the pages itself.
     let read = tokio::task::spawn_blocking(read).await.unwrap_or(Ok(()));
     // Only the batch knows which branch runs, and whether a session has an outcome already.
-    let runs_for_certain = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
+    let runs_for_certain =
+        request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
     if runs_for_certain { read } else { Ok(()) }
 }
 
 /// The ranges that the request deletes from large trees.
 fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange)> {
-    let ranges = request.operations.iter().chain(&request.otherwise).filter_map(|operation| match &operation.kind {
-        Some(Kind::DeleteRange(delete)) => Some((&delete.tree, KeyRange::from_message(delete.range.as_ref()).ok()?)),
-        Some(Kind::DropTree(drop)) => Some((&drop.tree, KeyRange::all())),
-        _ => None,
-    });
+    let ranges = request
+        .operations
+        .iter()
+        .chain(&request.otherwise)
+        .filter_map(|operation| match &operation.kind {
+            Some(Kind::DeleteRange(delete)) => Some((
+                &delete.tree,
+                KeyRange::from_message(delete.range.as_ref()).ok()?,
+            )),
+            Some(Kind::DropTree(drop)) => Some((&drop.tree, KeyRange::all())),
+            _ => None,
+        });
     let is_large = |tree: &str| {
         let found = engine.read().tree_info(tree).ok().flatten();
         found.is_some_and(|found| found.pages >= SMALL_TREE_PAGES)
@@ -483,17 +553,31 @@ fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange
         .collect()
 }
 
-fn read_range(engine: &Engine, tree: &str, range: &KeyRange, end: Instant, limit: Duration) -> Result<(), TxnError> {
+fn read_range(
+    engine: &Engine,
+    tree: &str,
+    range: &KeyRange,
+    end: Instant,
+    limit: Duration,
+) -> Result<(), TxnError> {
     // The first pass only measures the size, for which the leaves are enough.
     for with_values in [false, true] {
         let (mut next, mut pages) = (Some(range.start().to_vec()), 0);
         while let Some(start) = next {
             if Instant::now() >= end {
-                let text = format!("reading what it deletes took longer than {} ms", limit.as_millis());
+                let text = format!(
+                    "reading what it deletes took longer than {} ms",
+                    limit.as_millis()
+                );
                 return Err(delete_too_large(reason::TIMEOUT, tree, &text));
             }
             // The batch hits the same read error and reports it.
-            let Ok(part) = engine.read().read_part_ahead(tree, &start, range.end(), with_values) else { return Ok(()) };
+            let Ok(part) = engine
+                .read()
+                .read_part_ahead(tree, &start, range.end(), with_values)
+            else {
+                return Ok(());
+            };
             pages += part.0;
             if pages > MAX_FREED_PAGES {
                 let text = format!("it frees more than {MAX_FREED_PAGES} pages of 8 KiB");

@@ -15,7 +15,9 @@ use std::time::Duration;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{DeleteRange, Guard, Operation, OperationResult, Range, TxnRequest, TxnResponse};
+use calamus_proto::v1::{
+    DeleteRange, Guard, Operation, OperationResult, Range, TxnRequest, TxnResponse,
+};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -44,16 +46,26 @@ fn random_guard(rng: &mut StdRng, key: &str) -> Guard {
     match rng.random_range(0..3) {
         0 => exists("t", key, rng.random()),
         1 => version("t", key, rng.random_range(1..=4), rng.random_range(0..60)),
-        _ => guard("t", key, Condition::ValueEquals(bytes(&rng.random_range(0..3).to_string()))),
+        _ => guard(
+            "t",
+            key,
+            Condition::ValueEquals(bytes(&rng.random_range(0..3).to_string())),
+        ),
     }
 }
 
 fn random_operation(rng: &mut StdRng, key: &str) -> Operation {
-    let prefix = Range { prefix: bytes(&key[..1]), ..Range::default() };
+    let prefix = Range {
+        prefix: bytes(&key[..1]),
+        ..Range::default()
+    };
     match rng.random_range(0..10) {
         0..=3 => put("t", key, &rng.random_range(0..3).to_string()),
         4 => delete("t", key),
-        5 => op(Kind::DeleteRange(DeleteRange { tree: "t".to_owned(), range: Some(prefix) })),
+        5 => op(Kind::DeleteRange(DeleteRange {
+            tree: "t".to_owned(),
+            range: Some(prefix),
+        })),
         6 => add("t", &format!("#{key}"), rng.random_range(-5..5)),
         7 => scan("t", Some(prefix), rng.random_range(0..4), rng.random()),
         _ => get("t", key),
@@ -61,12 +73,22 @@ fn random_operation(rng: &mut StdRng, key: &str) -> Operation {
 }
 
 fn random_txn(rng: &mut StdRng, name: &str) -> TxnRequest {
-    let key = |rng: &mut StdRng| format!("{}{}", ["a", "b", "c"][rng.random_range(0..3)], rng.random_range(0..5));
+    let key = |rng: &mut StdRng| {
+        format!(
+            "{}{}",
+            ["a", "b", "c"][rng.random_range(0..3)],
+            rng.random_range(0..5)
+        )
+    };
     let mut operations = Vec::new();
     let reads_only = rng.random_bool(0.3);
     for _ in 0..rng.random_range(1..4) {
         let key = key(rng);
-        operations.push(if reads_only { get("t", &key) } else { random_operation(rng, &key) });
+        operations.push(if reads_only {
+            get("t", &key)
+        } else {
+            random_operation(rng, &key)
+        });
     }
     operations.insert(0, get("t", "last"));
     if !reads_only {
@@ -78,7 +100,11 @@ fn random_txn(rng: &mut StdRng, name: &str) -> TxnRequest {
         let key = key(rng);
         guards.push(random_guard(rng, &key));
     }
-    TxnRequest { guards, otherwise: vec![get("t", "last")], ..txn(operations) }
+    TxnRequest {
+        guards,
+        otherwise: vec![get("t", "last")],
+        ..txn(operations)
+    }
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -88,13 +114,19 @@ fn text(bytes: &[u8]) -> String {
 fn model_guard(map: &Map, guard: &Guard) -> bool {
     let entry = map.get(&text(&guard.key));
     match guard.condition.as_ref().unwrap() {
-        Condition::HasValue(_) | Condition::LacksValue(_) => panic!("the model has no multi-value trees"),
+        Condition::HasValue(_) | Condition::LacksValue(_) => {
+            panic!("the model has no multi-value trees")
+        }
         Condition::Exists(exists) => entry.is_some() == *exists,
         Condition::ValueEquals(value) => entry.is_some_and(|entry| entry.0 == *value),
         Condition::Version(compare) => {
             let found = entry.map_or(0, |entry| entry.1);
-            [found == compare.version, found != compare.version, found < compare.version, found > compare.version]
-                [compare.operator as usize - 1]
+            [
+                found == compare.version,
+                found != compare.version,
+                found < compare.version,
+                found > compare.version,
+            ][compare.operator as usize - 1]
         }
     }
 }
@@ -111,26 +143,37 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
         value: entry.0.clone().into(),
         version: entry.1,
     };
-    let in_range = |range: &Option<Range>, key: &str| key.starts_with(&text(&range.as_ref().unwrap().prefix));
+    let in_range =
+        |range: &Option<Range>, key: &str| key.starts_with(&text(&range.as_ref().unwrap().prefix));
     let kind = match operation.kind.as_ref().unwrap() {
         // The marks are checked in the engine at the end.
-        Kind::Put(put) if put.tree == "marks" => ResultKind::Put(wire::PutResult { previous_version: 0 }),
+        Kind::Put(put) if put.tree == "marks" => ResultKind::Put(wire::PutResult {
+            previous_version: 0,
+        }),
         Kind::Put(put) => {
             let old = map.insert(text(&put.key), (put.value.to_vec(), txn_id));
-            ResultKind::Put(wire::PutResult { previous_version: old.map_or(0, |old| old.1) })
+            ResultKind::Put(wire::PutResult {
+                previous_version: old.map_or(0, |old| old.1),
+            })
         }
         Kind::Delete(delete) => {
             let old = map.remove(&text(&delete.key));
-            ResultKind::Delete(wire::DeleteResult { previous_version: old.map_or(0, |old| old.1) })
+            ResultKind::Delete(wire::DeleteResult {
+                previous_version: old.map_or(0, |old| old.1),
+            })
         }
         Kind::DeleteRange(delete) => {
             let before = map.len();
             map.retain(|key, _| !in_range(&delete.range, key));
-            ResultKind::DeleteRange(wire::DeleteRangeResult { deleted: (before - map.len()) as u64 })
+            ResultKind::DeleteRange(wire::DeleteRangeResult {
+                deleted: (before - map.len()) as u64,
+            })
         }
         Kind::Get(get) => {
             let key = text(&get.key);
-            ResultKind::Get(wire::GetResult { entry: map.get(&key).map(|found| entry(&key, found)) })
+            ResultKind::Get(wire::GetResult {
+                entry: map.get(&key).map(|found| entry(&key, found)),
+            })
         }
         Kind::Scan(scan) => {
             let mut found: Vec<_> = map
@@ -141,14 +184,23 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
             if scan.reverse {
                 found.reverse();
             }
-            let limit = if scan.limit == 0 { 1000 } else { scan.limit as usize };
+            let limit = if scan.limit == 0 {
+                1000
+            } else {
+                scan.limit as usize
+            };
             let more = found.len() > limit;
             found.truncate(limit);
-            ResultKind::Scan(wire::ScanResult { entries: found, more })
+            ResultKind::Scan(wire::ScanResult {
+                entries: found,
+                more,
+            })
         }
         Kind::Add(add) => {
             let key = text(&add.key);
-            let old = map.get(&key).map_or(0, |old| i64::from_le_bytes(old.0[..].try_into().unwrap()));
+            let old = map
+                .get(&key)
+                .map_or(0, |old| i64::from_le_bytes(old.0[..].try_into().unwrap()));
             let value = old + add.amount;
             map.insert(key, (value.to_le_bytes().to_vec(), txn_id));
             ResultKind::Add(wire::AddResult { value })
@@ -161,14 +213,35 @@ fn model_operation(map: &mut Map, txn_id: u64, operation: &Operation) -> String 
 /// Runs a transaction on the map. Returns whether its guards held, and its results.
 fn model_txn(map: &mut Map, txn_id: u64, request: &TxnRequest) -> (bool, Vec<String>) {
     let held = request.guards.iter().all(|guard| model_guard(map, guard));
-    let operations = if held { &request.operations } else { &request.otherwise };
-    (held, operations.iter().map(|operation| model_operation(map, txn_id, operation)).collect())
+    let operations = if held {
+        &request.operations
+    } else {
+        &request.otherwise
+    };
+    (
+        held,
+        operations
+            .iter()
+            .map(|operation| model_operation(map, txn_id, operation))
+            .collect(),
+    )
 }
 
-fn check_results(seed: u64, reported: &Reported, response: &TxnResponse, map: &mut Map, txn_id: u64) {
+fn check_results(
+    seed: u64,
+    reported: &Reported,
+    response: &TxnResponse,
+    map: &mut Map,
+    txn_id: u64,
+) {
     let (held, results) = model_txn(map, txn_id, &reported.request);
     let found: Vec<String> = response.results.iter().map(words).collect();
-    assert_eq!((response.guards_held, found), (held, results), "seed {seed}: {} as txn {txn_id}", reported.name);
+    assert_eq!(
+        (response.guards_held, found),
+        (held, results),
+        "seed {seed}: {} as txn {txn_id}",
+        reported.name
+    );
 }
 
 /// The name under the common key, from the first get of a read-only answer.
@@ -179,16 +252,32 @@ fn last_seen(response: &TxnResponse) -> Option<String> {
 fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize, usize) {
     let read = consensus.engine.read();
     let mut committed: BTreeMap<String, u64> = BTreeMap::new();
-    let mut cursor = read.cursor("marks").unwrap().expect("something was committed");
+    let mut cursor = read
+        .cursor("marks")
+        .unwrap()
+        .expect("something was committed");
     let mut there = cursor.first().unwrap();
     while there {
         committed.insert(text(cursor.key()), cursor.version().0);
         there = cursor.next().unwrap();
     }
-    let by_name: BTreeMap<&str, &Reported> = reported.iter().map(|reported| (&reported.name[..], reported)).collect();
-    let order: BTreeMap<u64, &str> = committed.iter().map(|(name, txn_id)| (*txn_id, &name[..])).collect();
-    assert_eq!(order.len(), committed.len(), "seed {seed}: two transactions of one txn id");
-    assert!(order.keys().copied().eq(1..=read.txn_id().0), "seed {seed}: txn ids are consecutive");
+    let by_name: BTreeMap<&str, &Reported> = reported
+        .iter()
+        .map(|reported| (&reported.name[..], reported))
+        .collect();
+    let order: BTreeMap<u64, &str> = committed
+        .iter()
+        .map(|(name, txn_id)| (*txn_id, &name[..]))
+        .collect();
+    assert_eq!(
+        order.len(),
+        committed.len(),
+        "seed {seed}: two transactions of one txn id"
+    );
+    assert!(
+        order.keys().copied().eq(1..=read.txn_id().0),
+        "seed {seed}: txn ids are consecutive"
+    );
 
     let (mut map, mut states) = (Map::new(), vec![Map::new()]);
     for (txn_id, name) in &order {
@@ -199,7 +288,11 @@ fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize,
                     check_results(seed, reported, response, &mut map, *txn_id);
                 }
                 Err(error) => {
-                    assert_eq!(error.outcome, Outcome::Unknown, "seed {seed}: {name} was committed, but: {error}");
+                    assert_eq!(
+                        error.outcome,
+                        Outcome::Unknown,
+                        "seed {seed}: {name} was committed, but: {error}"
+                    );
                     model_txn(&mut map, *txn_id, &reported.request);
                 }
             },
@@ -210,7 +303,9 @@ fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize,
     }
     let mut without_entry = 0;
     for reported in reported {
-        let Ok(response) = &reported.answer else { continue };
+        let Ok(response) = &reported.answer else {
+            continue;
+        };
         if response.txn_id != 0 {
             assert_eq!(
                 committed.get(&reported.name),
@@ -222,12 +317,25 @@ fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize,
         }
         without_entry += 1;
         let saw = last_seen(response).map_or(0, |name| {
-            *committed
-                .get(&name)
-                .unwrap_or_else(|| panic!("seed {seed}: {} read {name}, never committed", reported.name))
+            *committed.get(&name).unwrap_or_else(|| {
+                panic!(
+                    "seed {seed}: {} read {name}, never committed",
+                    reported.name
+                )
+            })
         });
-        assert!(saw >= reported.acknowledged_before, "seed {seed}: {} read state {saw}, which was old", reported.name);
-        check_results(seed, reported, response, &mut states[usize::try_from(saw).unwrap()].clone(), 0);
+        assert!(
+            saw >= reported.acknowledged_before,
+            "seed {seed}: {} read state {saw}, which was old",
+            reported.name
+        );
+        check_results(
+            seed,
+            reported,
+            response,
+            &mut states[usize::try_from(saw).unwrap()].clone(),
+            0,
+        );
     }
     assert_eq!(contents(&read), map, "seed {seed}");
     (committed.len(), without_entry)
@@ -238,7 +346,10 @@ fn contents(read: &calamus_engine::ReadTxn) -> Map {
     let mut cursor = read.cursor("t").unwrap().unwrap();
     let mut there = cursor.first().unwrap();
     while there {
-        found.insert(text(cursor.key()), (cursor.value().to_vec().unwrap(), cursor.version().0));
+        found.insert(
+            text(cursor.key()),
+            (cursor.value().to_vec().unwrap(), cursor.version().0),
+        );
         there = cursor.next().unwrap();
     }
     found
@@ -263,7 +374,12 @@ async fn client(
             // Avoid spinning while this node does not lead.
             Err(_) => tokio::task::yield_now().await,
         }
-        reported.lock().push(Reported { name, request, acknowledged_before, answer });
+        reported.lock().push(Reported {
+            name,
+            request,
+            acknowledged_before,
+            answer,
+        });
     }
 }
 
@@ -299,11 +415,31 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicU64) 
 
 async fn run(seed: u64, options: MergerOptions) -> (Arc<TestConsensus>, Vec<Reported>) {
     let consensus = TestConsensus::new();
-    let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
-    consensus.pump(merger.submit(txn(vec![put("t", "last", "start"), put("marks", "start", "")]), None)).await.unwrap();
-    let (newest, reported, done) = (Arc::new(AtomicU64::new(1)), Arc::default(), Arc::new(AtomicU64::new(0)));
+    let merger = Arc::new(Merger::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        options,
+    ));
+    consensus
+        .pump(merger.submit(
+            txn(vec![put("t", "last", "start"), put("marks", "start", "")]),
+            None,
+        ))
+        .await
+        .unwrap();
+    let (newest, reported, done) = (
+        Arc::new(AtomicU64::new(1)),
+        Arc::default(),
+        Arc::new(AtomicU64::new(0)),
+    );
     for number in 0..CLIENTS {
-        let client = client(merger.clone(), seed, number, newest.clone(), Arc::clone(&reported));
+        let client = client(
+            merger.clone(),
+            seed,
+            number,
+            newest.clone(),
+            Arc::clone(&reported),
+        );
         let done = done.clone();
         tokio::spawn(async move {
             client.await;
@@ -326,22 +462,34 @@ fn options() -> MergerOptions {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    let count = std::env::var("CALAMUS_MERGER_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(12);
-    let first = std::env::var("CALAMUS_MERGER_FIRST_SEED").ok().and_then(|first| first.parse().ok()).unwrap_or(0);
+    let count = std::env::var("CALAMUS_MERGER_SEEDS")
+        .ok()
+        .and_then(|count| count.parse().ok())
+        .unwrap_or(12);
+    let first = std::env::var("CALAMUS_MERGER_FIRST_SEED")
+        .ok()
+        .and_then(|first| first.parse().ok())
+        .unwrap_or(0);
     first..first + count
 }
 
 /// `CALAMUS_MERGER_SEEDS` sets the number of seeds and `CALAMUS_MERGER_FIRST_SEED` the first one.
 #[test]
 fn agrees_with_a_plain_map_whatever_the_consensus_does() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let (mut committed, mut without_entry, mut failed) = (0, 0, 0);
     for seed in seeds() {
         let (consensus, reported) = runtime.block_on(run(seed, options()));
         let (c, w) = judge(seed, &consensus, &reported);
         committed += c;
         without_entry += w;
-        failed += reported.iter().filter(|reported| reported.answer.is_err()).count();
+        failed += reported
+            .iter()
+            .filter(|reported| reported.answer.is_err())
+            .count();
     }
     assert!(
         committed > 0 && without_entry > 0 && failed > 0,

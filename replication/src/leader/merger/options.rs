@@ -19,7 +19,9 @@ impl WallClock {
     #[must_use]
     pub fn system() -> Self {
         Self(Arc::new(|| {
-            let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let since = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default();
             u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
         }))
     }

@@ -15,7 +15,8 @@ impl Worker {
     pub(super) fn limit_record(&mut self, batch: &mut Batch) {
         batch.limit_record(self.options.record_bytes);
         let own = self.engine.frame_limit(self.chain.bytes() as u64);
-        let room = usize::try_from(own.min(self.consensus.quorum_frame_limit())).unwrap_or(usize::MAX);
+        let room =
+            usize::try_from(own.min(self.consensus.quorum_frame_limit())).unwrap_or(usize::MAX);
         self.largest_record_bytes = batch.record_limit();
         batch.lower_record_limit(room);
     }
@@ -28,9 +29,14 @@ impl Worker {
 
     /// The error for the transactions of a batch that could not be sealed.
     pub(super) fn seal_fault(&self, error: BatchError) -> TxnError {
-        let BatchError::TooLarge { bytes, limit } = error else { return batch_fault(error) };
+        let BatchError::TooLarge { bytes, limit } = error else {
+            return batch_fault(error);
+        };
         if bytes > self.largest_record_bytes {
-            return batch_fault(BatchError::TooLarge { bytes, limit: self.largest_record_bytes });
+            return batch_fault(BatchError::TooLarge {
+                bytes,
+                limit: self.largest_record_bytes,
+            });
         }
         self.counters.refused_for_space.add(1);
         let message = format!(

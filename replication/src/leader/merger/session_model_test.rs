@@ -17,7 +17,9 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
-use calamus_proto::v1::{OpenSessionRequest, ResolveRequest, SessionOperation, TxnRequest, TxnResponse, TxnSession};
+use calamus_proto::v1::{
+    OpenSessionRequest, ResolveRequest, SessionOperation, TxnRequest, TxnResponse, TxnSession,
+};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -59,7 +61,10 @@ struct SessionClient {
 
 impl SessionClient {
     async fn system(&self, kind: SessionKind) -> Option<SessionResultKind> {
-        let request = txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind), owner: 0 }))]);
+        let request = txn(vec![op(Kind::Session(SessionOperation {
+            kind: Some(kind),
+            owner: 0,
+        }))]);
         let mut answer = self.merger.submit_system(request, None).await.ok()?;
         match answer.results.remove(0).kind {
             Some(ResultKind::Session(result)) => result.kind,
@@ -69,8 +74,9 @@ impl SessionClient {
 
     async fn open(&mut self) {
         loop {
-            if let Some(SessionResultKind::Open(opened)) =
-                self.system(SessionKind::Open(OpenSessionRequest::default())).await
+            if let Some(SessionResultKind::Open(opened)) = self
+                .system(SessionKind::Open(OpenSessionRequest::default()))
+                .await
             {
                 self.session = opened.session_id;
                 return;
@@ -81,8 +87,12 @@ impl SessionClient {
 
     async fn resolve(&mut self, named: TxnSession) -> Option<TxnResponse> {
         loop {
-            let request = ResolveRequest { transaction: Some(named) };
-            if let Some(SessionResultKind::Resolve(resolved)) = self.system(SessionKind::Resolve(request)).await {
+            let request = ResolveRequest {
+                transaction: Some(named),
+            };
+            if let Some(SessionResultKind::Resolve(resolved)) =
+                self.system(SessionKind::Resolve(request)).await
+            {
                 self.reported.resolved += 1;
                 return resolved.committed;
             }
@@ -92,7 +102,11 @@ impl SessionClient {
 
     /// Delivers a copy after a random delay and discards its answer.
     fn come_late(&mut self, request: &TxnRequest, term: Option<Term>) {
-        let (merger, request, turns) = (self.merger.clone(), request.clone(), self.rng.random_range(0..LATE));
+        let (merger, request, turns) = (
+            self.merger.clone(),
+            request.clone(),
+            self.rng.random_range(0..LATE),
+        );
         self.late.lock().push(tokio::spawn(async move {
             for _ in 0..turns {
                 tokio::task::yield_now().await;
@@ -135,14 +149,35 @@ impl SessionClient {
         self.open().await;
         for sequence in 1..=TXNS_EACH {
             let mark = format!("{}-{sequence}", self.number);
-            let operations = vec![add("t", &format!("n{}", self.number), 1), put("marks", &mark, "")];
-            let session = Some(TxnSession { id: self.session, sequence, lowest_unanswered: sequence });
-            let guards = if self.rng.random_bool(0.4) { vec![exists("t", "gate", true)] } else { Vec::new() };
-            let request = TxnRequest { guards, session, ..txn(operations) };
+            let operations = vec![
+                add("t", &format!("n{}", self.number), 1),
+                put("marks", &mark, ""),
+            ];
+            let session = Some(TxnSession {
+                id: self.session,
+                sequence,
+                lowest_unanswered: sequence,
+            });
+            let guards = if self.rng.random_bool(0.4) {
+                vec![exists("t", "gate", true)]
+            } else {
+                Vec::new()
+            };
+            let request = TxnRequest {
+                guards,
+                session,
+                ..txn(operations)
+            };
             match self.run(&request).await {
                 Some(response) => {
-                    let Some(ResultKind::Add(added)) = response.results[0].kind else { panic!("an add comes first") };
-                    assert!(self.reported.counted.insert(added.value), "{} was reported twice", added.value);
+                    let Some(ResultKind::Add(added)) = response.results[0].kind else {
+                        panic!("an add comes first")
+                    };
+                    assert!(
+                        self.reported.counted.insert(added.value),
+                        "{} was reported twice",
+                        added.value
+                    );
                     self.reported.marks.insert(mark);
                 }
                 None => self.reported.not_committed += 1,
@@ -197,7 +232,11 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicUsize
 /// Runs one seed. Returns the numbers of committed, not committed and resolved transactions, or the discrepancy.
 async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize), String> {
     let consensus = TestConsensus::new();
-    let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
+    let merger = Arc::new(Merger::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        options,
+    ));
     let (done, late) = (Arc::new(AtomicUsize::new(0)), Arc::default());
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
@@ -221,7 +260,11 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
     disturb(&consensus, &mut StdRng::seed_from_u64(seed), &done).await;
     let mut reported = Vec::new();
     for client in clients {
-        reported.push(client.await.map_err(|panic| format!("seed {seed}: {panic}"))?);
+        reported.push(
+            client
+                .await
+                .map_err(|panic| format!("seed {seed}: {panic}"))?,
+        );
     }
     // Deliver the remaining copies to a leader that accepts every proposal.
     consensus.end_script();
@@ -244,7 +287,10 @@ fn judge(consensus: &TestConsensus, reported: &[SessionReport]) -> Result<(), St
     for (number, reported) in reported.iter().enumerate() {
         let prefix = format!("{number}-");
         let mut found = BTreeSet::new();
-        let mut cursor = read.cursor("marks").unwrap().expect("something was committed");
+        let mut cursor = read
+            .cursor("marks")
+            .unwrap()
+            .expect("something was committed");
         let mut there = cursor.seek(prefix.as_bytes()).unwrap();
         while there && cursor.key().starts_with(prefix.as_bytes()) {
             found.insert(String::from_utf8(cursor.key().to_vec()).unwrap());
@@ -253,8 +299,9 @@ fn judge(consensus: &TestConsensus, reported: &[SessionReport]) -> Result<(), St
         let applied: Vec<_> = found.difference(&reported.marks).collect();
         let lost: Vec<_> = reported.marks.difference(&found).collect();
         let counter = read.get("t", format!("n{number}").as_bytes()).unwrap();
-        let counted =
-            counter.map_or(0, |entry| i64::from_le_bytes(entry.value.to_vec().unwrap().try_into().expect("8 bytes")));
+        let counted = counter.map_or(0, |entry| {
+            i64::from_le_bytes(entry.value.to_vec().unwrap().try_into().expect("8 bytes"))
+        });
         if !applied.is_empty() || !lost.is_empty() || counted != reported.marks.len() as i64 {
             return Err(format!(
                 "client {number}: applied and reported as not committed: {applied:?}; lost: {lost:?}; {counted} runs of {} reported",
@@ -267,7 +314,10 @@ fn judge(consensus: &TestConsensus, reported: &[SessionReport]) -> Result<(), St
 
 fn options() -> MergerOptions {
     // Small, so that outcomes are dropped all the time.
-    let sessions = SessionLimits { drop_every: 3, ..SessionLimits::default() };
+    let sessions = SessionLimits {
+        drop_every: 3,
+        ..SessionLimits::default()
+    };
     MergerOptions {
         default_timeout: Duration::from_secs(120),
         settle_pause: Duration::from_millis(1),
@@ -277,13 +327,25 @@ fn options() -> MergerOptions {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    let number = |name, default| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
-    let (first, count) = (number("CALAMUS_MERGER_FIRST_SEED", 0), number("CALAMUS_MERGER_SEEDS", 12));
+    let number = |name, default| {
+        std::env::var(name)
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(default)
+    };
+    let (first, count) = (
+        number("CALAMUS_MERGER_FIRST_SEED", 0),
+        number("CALAMUS_MERGER_SEEDS", 12),
+    );
     first..first + count
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 /// `CALAMUS_MERGER_SEEDS` sets the number of seeds and `CALAMUS_MERGER_FIRST_SEED` the first one.
@@ -294,24 +356,43 @@ fn nothing_runs_twice_or_after_a_final_rejection() {
         let (committed, not, resolved) = block_on(life(seed, options())).unwrap();
         sums = (sums.0 + committed, sums.1 + not, sums.2 + resolved);
     }
-    assert!(sums.0 > 0 && sums.1 > 0 && sums.2 > 0, "{sums:?}: a case never occurred");
+    assert!(
+        sums.0 > 0 && sums.1 > 0 && sums.2 > 0,
+        "{sums:?}: a case never occurred"
+    );
 }
 
 /// Asserts that one of a few seeds detects the injected fault.
 #[cfg(feature = "mutants")]
 fn is_found(fail_points: calamus_engine::replica::FailPoints) {
-    let found = (0..40).find_map(|seed| block_on(life(seed, MergerOptions { fail_points, ..options() })).err());
-    eprintln!("{}", found.expect("40 seeds did not detect the injected fault"));
+    let found = (0..40).find_map(|seed| {
+        block_on(life(
+            seed,
+            MergerOptions {
+                fail_points,
+                ..options()
+            },
+        ))
+        .err()
+    });
+    eprintln!(
+        "{}",
+        found.expect("40 seeds did not detect the injected fault")
+    );
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_result_that_is_not_in_the_batch_is_found() {
-    is_found(calamus_engine::replica::FailPoints::new("session_result_not_in_batch"));
+    is_found(calamus_engine::replica::FailPoints::new(
+        "session_result_not_in_batch",
+    ));
 }
 
 #[cfg(feature = "mutants")]
 #[test]
 fn a_forwarded_copy_in_a_later_term_is_found() {
-    is_found(calamus_engine::replica::FailPoints::new("forwarded_copy_in_later_term"));
+    is_found(calamus_engine::replica::FailPoints::new(
+        "forwarded_copy_in_later_term",
+    ));
 }

@@ -9,8 +9,8 @@ use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
-    CloseSessionRequest, OpenSessionRequest, ResolveRequest, ResolveResponse, SessionOperation, TxnRequest,
-    TxnResponse, TxnSession,
+    CloseSessionRequest, OpenSessionRequest, ResolveRequest, ResolveResponse, SessionOperation,
+    TxnRequest, TxnResponse, TxnSession,
 };
 use tokio::task::JoinHandle;
 
@@ -28,11 +28,17 @@ pub(super) struct SessionRig {
 }
 
 pub(super) fn options() -> MergerOptions {
-    MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() }
+    MergerOptions {
+        default_timeout: Duration::from_secs(60),
+        ..MergerOptions::default()
+    }
 }
 
 pub(super) fn operation(kind: SessionKind) -> TxnRequest {
-    txn(vec![op(Kind::Session(SessionOperation { kind: Some(kind), owner: 0 }))])
+    txn(vec![op(Kind::Session(SessionOperation {
+        kind: Some(kind),
+        owner: 0,
+    }))])
 }
 
 pub(super) fn result(answer: Answer) -> Result<SessionResultKind, TxnError> {
@@ -57,8 +63,16 @@ impl SessionRig {
 
     pub(super) async fn with(options: MergerOptions) -> Self {
         let consensus = TestConsensus::new();
-        let merger = Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options));
-        let mut rig = Self { consensus, merger, session: 0 };
+        let merger = Arc::new(Merger::start(
+            consensus.engine.clone(),
+            consensus.clone(),
+            options,
+        ));
+        let mut rig = Self {
+            consensus,
+            merger,
+            session: 0,
+        };
         rig.run(txn(vec![put("t", "warm", "1")])).await.unwrap();
         rig.session = rig.open(0).await.unwrap();
         rig
@@ -80,33 +94,63 @@ impl SessionRig {
     }
 
     pub(super) async fn system(&self, kind: SessionKind) -> Result<SessionResultKind, TxnError> {
-        result(self.consensus.pump(self.merger.submit_system(operation(kind), None)).await)
+        result(
+            self.consensus
+                .pump(self.merger.submit_system(operation(kind), None))
+                .await,
+        )
     }
 
     pub(super) async fn open(&self, ttl_ms: u64) -> Result<u64, TxnError> {
-        match self.system(SessionKind::Open(OpenSessionRequest { ttl_ms })).await? {
+        match self
+            .system(SessionKind::Open(OpenSessionRequest { ttl_ms }))
+            .await?
+        {
             SessionResultKind::Open(opened) => Ok(opened.session_id),
             other => panic!("{other:?}"),
         }
     }
 
     pub(super) async fn close(&self, session_id: u64) -> bool {
-        match self.system(SessionKind::Close(CloseSessionRequest { session_id })).await.unwrap() {
+        match self
+            .system(SessionKind::Close(CloseSessionRequest { session_id }))
+            .await
+            .unwrap()
+        {
             SessionResultKind::Close(closed) => closed.closed,
             other => panic!("{other:?}"),
         }
     }
 
     pub(super) async fn resolve(&self, sequence: u64) -> Result<Option<TxnResponse>, TxnError> {
-        let transaction = Some(TxnSession { id: self.session, sequence, lowest_unanswered: 1 });
-        match self.system(SessionKind::Resolve(ResolveRequest { transaction })).await? {
+        let transaction = Some(TxnSession {
+            id: self.session,
+            sequence,
+            lowest_unanswered: 1,
+        });
+        match self
+            .system(SessionKind::Resolve(ResolveRequest { transaction }))
+            .await?
+        {
             SessionResultKind::Resolve(ResolveResponse { committed }) => Ok(committed),
             other => panic!("{other:?}"),
         }
     }
 
-    pub(super) fn of(&self, sequence: u64, lowest_unanswered: u64, request: TxnRequest) -> TxnRequest {
-        TxnRequest { session: Some(TxnSession { id: self.session, sequence, lowest_unanswered }), ..request }
+    pub(super) fn of(
+        &self,
+        sequence: u64,
+        lowest_unanswered: u64,
+        request: TxnRequest,
+    ) -> TxnRequest {
+        TxnRequest {
+            session: Some(TxnSession {
+                id: self.session,
+                sequence,
+                lowest_unanswered,
+            }),
+            ..request
+        }
     }
 
     /// A transaction with this sequence that increments a counter.
@@ -116,7 +160,14 @@ impl SessionRig {
 
     /// A transaction that writes `k` if `gate` exists.
     pub(super) fn gated(&self, sequence: u64) -> TxnRequest {
-        self.of(sequence, 1, TxnRequest { guards: vec![exists("t", "gate", true)], ..txn(vec![put("t", "k", "1")]) })
+        self.of(
+            sequence,
+            1,
+            TxnRequest {
+                guards: vec![exists("t", "gate", true)],
+                ..txn(vec![put("t", "k", "1")])
+            },
+        )
     }
 
     pub(super) async fn counted(&self) -> i64 {

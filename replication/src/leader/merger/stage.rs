@@ -60,7 +60,15 @@ impl BatchTxn {
     /// A read-only transaction without a session.
     fn unchanged(waiting: Waiting, answer: Answer) -> Self {
         let result_bytes = answer.as_ref().map_or(0, Message::encoded_len);
-        Self { waiting, answer, changed: false, result_bytes, copy: None, permit: None, repeated: false }
+        Self {
+            waiting,
+            answer,
+            changed: false,
+            result_bytes,
+            copy: None,
+            permit: None,
+            repeated: false,
+        }
     }
 }
 
@@ -94,14 +102,23 @@ impl BatchAnswers {
     fn moments(&self) -> Moments {
         let proposed = Instant::now();
         let began = self.began.unwrap_or(proposed);
-        Moments { arrived: self.ran.first().map_or(began, |first| first.waiting.arrived), began, proposed }
+        Moments {
+            arrived: self
+                .ran
+                .first()
+                .map_or(began, |first| first.waiting.arrived),
+            began,
+            proposed,
+        }
     }
 }
 
 impl Worker {
     /// Stages and proposes the next batch if it is short and may begin. Returns whether it did.
     pub(super) fn stage(&mut self) -> bool {
-        let Some(term) = self.may_stage().filter(|_| self.next_is_short()) else { return false };
+        let Some(term) = self.may_stage().filter(|_| self.next_is_short()) else {
+            return false;
+        };
         self.stage_batch(term, RunsOn::Runtime);
         true
     }
@@ -115,7 +132,11 @@ impl Worker {
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
         let may = !self.queue.is_empty()
-            && self.chain.has_capacity(term, self.options.pipeline_batches, self.options.pipeline_bytes)
+            && self.chain.has_capacity(
+                term,
+                self.options.pipeline_batches,
+                self.options.pipeline_bytes,
+            )
             && self.confirm.held_bytes() < self.options.held_result_bytes
             && self.has_room_to_pipeline();
         may.then_some(term)
@@ -130,7 +151,9 @@ impl Worker {
         self.queue.iter().all(|waiting| {
             bytes += waiting.bytes;
             steps += execute::steps(&waiting.request);
-            bytes <= SHORT_BATCH_BYTES && steps <= SHORT_BATCH_STEPS && execute::is_short(&waiting.request)
+            bytes <= SHORT_BATCH_BYTES
+                && steps <= SHORT_BATCH_STEPS
+                && execute::is_short(&waiting.request)
         })
     }
 
@@ -146,13 +169,23 @@ impl Worker {
         };
         self.limit_record(&mut batch);
         self.layers.begin_batch(&batch);
-        let (now, wall_micros) = (Duration::from_micros(self.uptime_micros()), self.options.clock.micros());
-        self.layers.describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
+        let (now, wall_micros) = (
+            Duration::from_micros(self.uptime_micros()),
+            self.options.clock.micros(),
+        );
+        self.layers
+            .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
         self.shortage = Shortage::measure(self);
-        let mut answers = BatchAnswers { began: Some(Instant::now()), wall_micros, ..BatchAnswers::default() };
+        let mut answers = BatchAnswers {
+            began: Some(Instant::now()),
+            wall_micros,
+            ..BatchAnswers::default()
+        };
         self.layers.sessions().store_late(&mut batch);
         while let Some(waiting) = self.queue.pop_front() {
-            if waiting.term.is_some_and(|named| named != term) && !fail_points.is_set("forwarded_copy_in_later_term") {
+            if waiting.term.is_some_and(|named| named != term)
+                && !fail_points.is_set("forwarded_copy_in_later_term")
+            {
                 answers.done_bytes += waiting.bytes;
                 let _ = waiting.reply.send(Err(other_term(waiting.term, term)));
                 continue;
@@ -195,26 +228,38 @@ impl Worker {
             answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
             return None;
         }
-        if !batch.is_empty() && batch.record_bytes_bound() + waiting.bytes > self.options.record_bytes {
+        if !batch.is_empty()
+            && batch.record_bytes_bound() + waiting.bytes > self.options.record_bytes
+        {
             return Some(waiting);
         }
         let now = waiting.request.session.map_or(0, |_| self.uptime_micros());
         let permit = match waiting.request.session {
             None => None,
-            Some(session) => match self.layers.sessions().decide(batch, &waiting.request, session, now) {
-                Ok(Verdict::Run(permit)) => Some(permit),
-                Ok(Verdict::Answer(answer)) => {
-                    let copy = SessionTxn::from(session);
-                    // A retryable error concerns only this copy, so it holds even without confirmation.
-                    let repeated = !answer.as_ref().is_err_and(|error| error.retryable);
-                    answers.push(BatchTxn { copy: Some(copy), repeated, ..BatchTxn::unchanged(waiting, answer) });
-                    return None;
+            Some(session) => {
+                match self
+                    .layers
+                    .sessions()
+                    .decide(batch, &waiting.request, session, now)
+                {
+                    Ok(Verdict::Run(permit)) => Some(permit),
+                    Ok(Verdict::Answer(answer)) => {
+                        let copy = SessionTxn::from(session);
+                        // A retryable error concerns only this copy, so it holds even without confirmation.
+                        let repeated = !answer.as_ref().is_err_and(|error| error.retryable);
+                        answers.push(BatchTxn {
+                            copy: Some(copy),
+                            repeated,
+                            ..BatchTxn::unchanged(waiting, answer)
+                        });
+                        return None;
+                    }
+                    Err(error) => {
+                        answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
+                        return None;
+                    }
                 }
-                Err(error) => {
-                    answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
-                    return None;
-                }
-            },
+            }
         };
         let later = self.run_permitted(batch, waiting, permit, runs_on, answers);
         // A transaction that was kept has said so.
@@ -236,35 +281,50 @@ impl Worker {
         if runs_on == RunsOn::Runtime {
             limits.result_bytes = limits.result_bytes.min(SHORT_RESULT_BYTES);
         }
-        let executed = match execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers)) {
-            Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
-                batch.rollback_txn();
-                self.found_long = true;
-                return Some(waiting);
-            }
-            Ok(executed) => executed,
-            Err(RunError::Failed(error))
-                if self.layers.takes_long()
-                    || error.reason == reason::RESULT_TOO_LARGE
-                        && limits.result_bytes < self.options.limits.result_bytes =>
-            {
-                self.found_long = true;
-                return Some(waiting);
-            }
-            Err(error) => return self.txn_failed(batch, waiting, permit.as_ref(), error, answers),
-        };
+        let executed =
+            match execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers)) {
+                Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
+                    batch.rollback_txn();
+                    self.found_long = true;
+                    return Some(waiting);
+                }
+                Ok(executed) => executed,
+                Err(RunError::Failed(error))
+                    if self.layers.takes_long()
+                        || error.reason == reason::RESULT_TOO_LARGE
+                            && limits.result_bytes < self.options.limits.result_bytes =>
+                {
+                    self.found_long = true;
+                    return Some(waiting);
+                }
+                Err(error) => {
+                    return self.txn_failed(batch, waiting, permit.as_ref(), error, answers);
+                }
+            };
         // Check before storing the outcome, so that a delete in a session still counts as a delete.
         let footprint = batch.footprint();
         let changes = footprint != Footprint::Nothing;
-        let footprint = if changes && self.layers.frees_space() { Footprint::Deletes } else { footprint };
-        if let Some(Err(error)) = self.shortage.as_ref().map(|shortage| shortage.admit(footprint)) {
+        let footprint = if changes && self.layers.frees_space() {
+            Footprint::Deletes
+        } else {
+            footprint
+        };
+        if let Some(Err(error)) = self
+            .shortage
+            .as_ref()
+            .map(|shortage| shortage.admit(footprint))
+        {
             batch.rollback_txn();
             return self.refuse_for_space(waiting, permit.as_ref(), error, answers);
         }
         let response = TxnResponse {
             outcome: Outcome::Committed.into(),
             guards_held: executed.guards_held,
-            txn_id: if changes { batch.builds_on().0 + batch.txns() + 1 } else { 0 },
+            txn_id: if changes {
+                batch.builds_on().0 + batch.txns() + 1
+            } else {
+                0
+            },
             results: executed.results,
             timeline: batch.timeline().0,
             results_dropped: false,
@@ -281,22 +341,50 @@ impl Worker {
         if let expired @ 1.. = std::mem::take(&mut self.layers.sessions().just_expired) {
             self.counters.expired_sessions.add(expired);
         }
-        assert_eq!(txn_id.map_or(0, |id| id.0), response.txn_id, "the response has the assigned txn id");
+        assert_eq!(
+            txn_id.map_or(0, |id| id.0),
+            response.txn_id,
+            "the response has the assigned txn id"
+        );
         let (answer, result_bytes) = (Ok(response), executed.result_bytes);
         if !changes {
             self.remember(permit.as_ref(), &answer);
         }
         let repeated = sessions::is_session_operation(&waiting.request);
-        answers.push(BatchTxn { waiting, answer, changed: changes, result_bytes, copy, permit, repeated });
+        answers.push(BatchTxn {
+            waiting,
+            answer,
+            changed: changes,
+            result_bytes,
+            copy,
+            permit,
+            repeated,
+        });
         None
     }
 
     /// Stores the outcome of a session transaction, as part of that transaction.
-    fn store_outcome(&mut self, batch: &mut Batch, permit: &Permit, answer: &TxnResponse) -> Result<(), RunError> {
+    fn store_outcome(
+        &mut self,
+        batch: &mut Batch,
+        permit: &Permit,
+        answer: &TxnResponse,
+    ) -> Result<(), RunError> {
         let alone = batch.is_empty();
-        let late = self.options.fail_points().is_set("session_result_not_in_batch");
+        let late = self
+            .options
+            .fail_points()
+            .is_set("session_result_not_in_batch");
         let stored = self.layers.sessions().store(batch, permit, answer, !late);
-        stored.and_then(|()| if alone { Ok(()) } else { batch.check_record_bound() }).map_err(batch_run_error)
+        stored
+            .and_then(|()| {
+                if alone {
+                    Ok(())
+                } else {
+                    batch.check_record_bound()
+                }
+            })
+            .map_err(batch_run_error)
     }
 
     /// Records the error of a transaction that was rolled back. Returns the transaction instead if it may fit in a
@@ -316,7 +404,12 @@ impl Worker {
         self.remember(permit, &answer);
         let (copy, permit) = (permit.map(|permit| permit.copy), permit.copied());
         let repeated = sessions::is_session_operation(&waiting.request);
-        answers.push(BatchTxn { copy, permit, repeated, ..BatchTxn::unchanged(waiting, answer) });
+        answers.push(BatchTxn {
+            copy,
+            permit,
+            repeated,
+            ..BatchTxn::unchanged(waiting, answer)
+        });
         None
     }
 
@@ -345,7 +438,8 @@ impl Worker {
 
     /// Seals the batch and proposes its record, unless it changed nothing.
     pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
-        self.layers.staged(TxnId(batch.builds_on().0 + batch.txns()));
+        self.layers
+            .staged(TxnId(batch.builds_on().0 + batch.txns()));
         let staged = match batch.seal(answers.wall_micros) {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {
                 self.forget_batch(&answers);
@@ -361,13 +455,23 @@ impl Worker {
                 let (bytes, moments) = (staged.payload.bytes().len(), answers.moments());
                 let outcome = self.consensus.propose(term, staged.payload);
                 let changed = self.hold_unchanged(Some(number), answers);
-                self.chain.push(InFlight { number, term, bytes, moments, answers: changed, outcome });
+                self.chain.push(InFlight {
+                    number,
+                    term,
+                    bytes,
+                    moments,
+                    answers: changed,
+                    outcome,
+                });
                 self.counters.batches.add(1);
                 self.counters.record_bytes.add(bytes);
             }
             Ok(None) => {
                 let changed = self.hold_unchanged(self.chain.newest(term), answers);
-                assert!(changed.is_empty(), "a batch without a record has changed nothing");
+                assert!(
+                    changed.is_empty(),
+                    "a batch without a record has changed nothing"
+                );
             }
             Err(error) => {
                 self.forget_batch(&answers);
@@ -380,7 +484,9 @@ impl Worker {
     fn forget_batch(&mut self, answers: &BatchAnswers) {
         self.layers.forget();
         let first = answers.ran.iter().filter(|ran| !ran.repeated);
-        self.layers.sessions().forget_answers(first.filter_map(|ran| ran.copy));
+        self.layers
+            .sessions()
+            .forget_answers(first.filter_map(|ran| ran.copy));
     }
 
     /// Fails every transaction of a batch that could not be sealed. A final error is remembered, so that a duplicate
@@ -394,16 +500,37 @@ impl Worker {
     }
 
     /// Holds the read-only answers for confirmation, and returns the others.
-    fn hold_unchanged(&mut self, saw: Option<BatchNumber>, answers: BatchAnswers) -> Vec<(Reply, TxnResponse)> {
+    fn hold_unchanged(
+        &mut self,
+        saw: Option<BatchNumber>,
+        answers: BatchAnswers,
+    ) -> Vec<(Reply, TxnResponse)> {
         let (mut changed, mut unchanged, mut held_bytes) = (Vec::new(), Vec::new(), 0);
-        let skip_confirmation = self.options.fail_points().is_set("failed_guard_from_staged_state");
-        for BatchTxn { waiting, answer, changed: has_changed, result_bytes, copy, repeated, .. } in answers.ran {
+        let skip_confirmation = self
+            .options
+            .fail_points()
+            .is_set("failed_guard_from_staged_state");
+        for BatchTxn {
+            waiting,
+            answer,
+            changed: has_changed,
+            result_bytes,
+            copy,
+            repeated,
+            ..
+        } in answers.ran
+        {
             match answer {
                 Ok(response) if has_changed => changed.push((waiting.reply, response)),
                 answer if skip_confirmation => drop(waiting.reply.send(answer)),
                 answer => {
                     held_bytes += result_bytes;
-                    unchanged.push(Held { reply: waiting.reply, answer, copy, repeated });
+                    unchanged.push(Held {
+                        reply: waiting.reply,
+                        answer,
+                        copy,
+                        repeated,
+                    });
                 }
             }
         }
@@ -435,9 +562,10 @@ impl Shortage {
         let own = worker.engine.short_of_space(in_flight);
         let quorum = worker.consensus.quorum_space();
         match own {
-            Some(own) if own.level >= quorum.level => {
-                Some(Self { level: own.level, error: TxnError::invalid(reason::DISK_FULL, own.to_string()) })
-            }
+            Some(own) if own.level >= quorum.level => Some(Self {
+                level: own.level,
+                error: TxnError::invalid(reason::DISK_FULL, own.to_string()),
+            }),
             _ if quorum.level == SpaceLevel::Normal => None,
             _ => {
                 let message = format!(
@@ -446,12 +574,19 @@ impl Shortage {
                     quorum.node,
                     quorum.level.words()
                 );
-                Some(Self { level: quorum.level, error: TxnError::invalid(reason::DISK_FULL, message) })
+                Some(Self {
+                    level: quorum.level,
+                    error: TxnError::invalid(reason::DISK_FULL, message),
+                })
             }
         }
     }
 
     fn admit(&self, footprint: Footprint) -> Result<(), TxnError> {
-        if self.level.admits(footprint) { Ok(()) } else { Err(self.error.clone()) }
+        if self.level.admits(footprint) {
+            Ok(())
+        } else {
+            Err(self.error.clone())
+        }
     }
 }

@@ -12,11 +12,18 @@ use crate::error::{Outcome, reason};
 use crate::test_requests::{bytes, get, op, put, txn, until};
 
 fn options() -> MergerOptions {
-    MergerOptions { default_timeout: Duration::from_secs(60), ..MergerOptions::default() }
+    MergerOptions {
+        default_timeout: Duration::from_secs(60),
+        ..MergerOptions::default()
+    }
 }
 
 fn start(consensus: &Arc<TestConsensus>, options: MergerOptions) -> Arc<Merger> {
-    Arc::new(Merger::start(consensus.engine.clone(), consensus.clone(), options))
+    Arc::new(Merger::start(
+        consensus.engine.clone(),
+        consensus.clone(),
+        options,
+    ))
 }
 
 fn client(merger: &Arc<Merger>, request: TxnRequest) -> JoinHandle<Answer> {
@@ -39,8 +46,14 @@ fn big(key: &str, length: usize) -> TxnRequest {
 async fn an_invalid_request_does_not_reach_the_queue() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
-    let error = merger.submit(txn(vec![put("$sys", "k", "v")]), None).await.unwrap_err();
-    assert_eq!((error.outcome, error.reason), (Outcome::NotCommitted, reason::SYSTEM_TREE));
+    let error = merger
+        .submit(txn(vec![put("$sys", "k", "v")]), None)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.outcome, error.reason),
+        (Outcome::NotCommitted, reason::SYSTEM_TREE)
+    );
     assert_eq!(merger.stats().batches, 0);
 }
 
@@ -48,14 +61,26 @@ async fn an_invalid_request_does_not_reach_the_queue() {
 async fn a_timeout_is_unknown() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
-    let request = TxnRequest { timeout_ms: 1000, ..txn(vec![put("t", "k", "v")]) };
+    let request = TxnRequest {
+        timeout_ms: 1000,
+        ..txn(vec![put("t", "k", "v")])
+    };
     let error = merger.submit(request, None).await.unwrap_err();
-    assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::Unknown, reason::TIMEOUT, false));
+    assert_eq!(
+        (error.outcome, error.reason, error.retryable),
+        (Outcome::Unknown, reason::TIMEOUT, false)
+    );
     // Unknown was correct: the transaction commits after all.
     consensus.proposals(1).await;
     consensus.apply(1);
-    let read = consensus.pump(merger.submit(txn(vec![get("t", "k")]), None)).await.unwrap();
-    assert_eq!(crate::test_requests::value_at(&read, 0).as_deref(), Some("v"));
+    let read = consensus
+        .pump(merger.submit(txn(vec![get("t", "k")]), None))
+        .await
+        .unwrap();
+    assert_eq!(
+        crate::test_requests::value_at(&read, 0).as_deref(),
+        Some("v")
+    );
 }
 
 #[tokio::test]
@@ -65,48 +90,93 @@ async fn frozen_admits_nothing_and_finishes_what_was_admitted() {
     let before = client(&merger, txn(vec![put("t", "k", "v")]));
     consensus.proposals(1).await;
     merger.freeze(true);
-    let error = merger.submit(txn(vec![put("t", "other", "v")]), None).await.unwrap_err();
-    assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::FROZEN, true));
+    let error = merger
+        .submit(txn(vec![put("t", "other", "v")]), None)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.outcome, error.reason, error.retryable),
+        (Outcome::NotCommitted, reason::FROZEN, true)
+    );
     assert!(!before.is_finished());
     consensus.apply(1);
     before.await.unwrap().unwrap();
     merger.drained().await;
     assert!(merger.is_frozen());
     merger.freeze(false);
-    consensus.pump(merger.submit(txn(vec![put("t", "other", "v")]), None)).await.unwrap();
+    consensus
+        .pump(merger.submit(txn(vec![put("t", "other", "v")]), None))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn stopping_answers_every_client() {
     let consensus = TestConsensus::new();
-    let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
+    let merger = start(
+        &consensus,
+        MergerOptions {
+            pipeline_batches: 1,
+            ..options()
+        },
+    );
     let in_flight = client(&merger, txn(vec![put("t", "a", "v")]));
     consensus.proposals(1).await;
     let waits = client(&merger, txn(vec![put("t", "b", "v")]));
     until(|| merger.stats().queued >= 1).await;
     merger.stop().await;
-    assert!(merger.ended().await, "a requested stop must not look like a panic");
-    assert_eq!(in_flight.await.unwrap().unwrap_err().outcome, Outcome::Unknown);
+    assert!(
+        merger.ended().await,
+        "a requested stop must not look like a panic"
+    );
+    assert_eq!(
+        in_flight.await.unwrap().unwrap_err().outcome,
+        Outcome::Unknown
+    );
     let waits = waits.await.unwrap().unwrap_err();
-    assert_eq!((waits.outcome, waits.reason), (Outcome::NotCommitted, reason::STOPPING));
-    let late = merger.submit(txn(vec![put("t", "c", "v")]), None).await.unwrap_err();
-    assert_eq!((late.outcome, late.reason), (Outcome::NotCommitted, reason::STOPPING));
+    assert_eq!(
+        (waits.outcome, waits.reason),
+        (Outcome::NotCommitted, reason::STOPPING)
+    );
+    let late = merger
+        .submit(txn(vec![put("t", "c", "v")]), None)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (late.outcome, late.reason),
+        (Outcome::NotCommitted, reason::STOPPING)
+    );
     merger.drained().await;
 }
 
 #[tokio::test]
 async fn the_queue_is_bounded_in_bytes_and_waiting_clients_are_admitted_later() {
     let consensus = TestConsensus::new();
-    let merger = start(&consensus, MergerOptions { pipeline_batches: 1, queue_bytes: 1000, ..options() });
+    let merger = start(
+        &consensus,
+        MergerOptions {
+            pipeline_batches: 1,
+            queue_bytes: 1000,
+            ..options()
+        },
+    );
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
     let value = "x".repeat(400);
-    let clients: Vec<_> = (0..20).map(|n| client(&merger, txn(vec![put("t", &n.to_string(), &value)]))).collect();
+    let clients: Vec<_> = (0..20)
+        .map(|n| client(&merger, txn(vec![put("t", &n.to_string(), &value)])))
+        .collect();
     until(|| merger.stats().queued >= 2).await;
     // Two requests fill the queue. A third that times out was never admitted, so it is not committed.
-    let request = TxnRequest { timeout_ms: 20, ..txn(vec![put("t", "hasty", &value)]) };
+    let request = TxnRequest {
+        timeout_ms: 20,
+        ..txn(vec![put("t", "hasty", &value)])
+    };
     let error = merger.submit(request, None).await.unwrap_err();
-    assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::OVERLOADED, true));
+    assert_eq!(
+        (error.outcome, error.reason, error.retryable),
+        (Outcome::NotCommitted, reason::OVERLOADED, true)
+    );
     assert_eq!(merger.stats().queued, 2);
     consensus
         .pump(async {
@@ -128,7 +198,9 @@ async fn large_transactions_are_spread_over_batches() {
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
     // Together they exceed both the record limit and the pipeline limit.
-    let clients: Vec<_> = (0..6).map(|n| client(&merger, big(&n.to_string(), 7 << 20))).collect();
+    let clients: Vec<_> = (0..6)
+        .map(|n| client(&merger, big(&n.to_string(), 7 << 20)))
+        .collect();
     consensus
         .pump(async {
             first.await.unwrap().unwrap();
@@ -142,7 +214,14 @@ async fn large_transactions_are_spread_over_batches() {
     assert_eq!(stats.committed, 7);
     let read = consensus.engine.read();
     for n in 0..6 {
-        assert_eq!(read.get("big", n.to_string().as_bytes()).unwrap().unwrap().value.len(), 7 << 20);
+        assert_eq!(
+            read.get("big", n.to_string().as_bytes())
+                .unwrap()
+                .unwrap()
+                .value
+                .len(),
+            7 << 20
+        );
     }
 }
 
@@ -150,7 +229,14 @@ async fn large_transactions_are_spread_over_batches() {
 async fn only_the_oversized_transaction_is_rejected() {
     let consensus = TestConsensus::new();
     let record_bytes = 256 << 10;
-    let merger = start(&consensus, MergerOptions { record_bytes, pipeline_batches: 1, ..options() });
+    let merger = start(
+        &consensus,
+        MergerOptions {
+            record_bytes,
+            pipeline_batches: 1,
+            ..options()
+        },
+    );
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
     let clients = [
@@ -162,7 +248,10 @@ async fn only_the_oversized_transaction_is_rejected() {
     first.await.unwrap().unwrap();
     let [before, large, after] = answers.try_into().unwrap();
     let error = large.unwrap().unwrap_err();
-    assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::TXN_TOO_LARGE, false));
+    assert_eq!(
+        (error.outcome, error.reason, error.retryable),
+        (Outcome::NotCommitted, reason::TXN_TOO_LARGE, false)
+    );
     before.unwrap().unwrap();
     after.unwrap().unwrap();
     assert!(consensus.engine.read().tree("big").unwrap().is_none());
@@ -172,10 +261,20 @@ async fn only_the_oversized_transaction_is_rejected() {
 #[tokio::test]
 async fn only_the_transaction_with_too_many_trees_is_rejected() {
     let consensus = TestConsensus::new();
-    let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
+    let merger = start(
+        &consensus,
+        MergerOptions {
+            pipeline_batches: 1,
+            ..options()
+        },
+    );
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
-    let creates = (0..65_537).map(|number| op(Kind::CreateTree(CreateTree { tree: number.to_string() })));
+    let creates = (0..65_537).map(|number| {
+        op(Kind::CreateTree(CreateTree {
+            tree: number.to_string(),
+        }))
+    });
     let clients = [
         client(&merger, txn(vec![put("t", "before", "v")])),
         client(&merger, txn(creates.collect())),
@@ -185,7 +284,10 @@ async fn only_the_transaction_with_too_many_trees_is_rejected() {
     first.await.unwrap().unwrap();
     let [before, many, after] = answers.try_into().unwrap();
     let error = many.unwrap().unwrap_err();
-    assert_eq!((error.outcome, error.reason, error.retryable), (Outcome::NotCommitted, reason::TXN_TOO_LARGE, false));
+    assert_eq!(
+        (error.outcome, error.reason, error.retryable),
+        (Outcome::NotCommitted, reason::TXN_TOO_LARGE, false)
+    );
     before.unwrap().unwrap();
     after.unwrap().unwrap();
     assert_eq!(consensus.engine.read().trees().unwrap().len(), 1);
@@ -194,7 +296,13 @@ async fn only_the_transaction_with_too_many_trees_is_rejected() {
 #[tokio::test]
 async fn a_cancelled_transaction_is_not_executed() {
     let consensus = TestConsensus::new();
-    let merger = start(&consensus, MergerOptions { pipeline_batches: 1, ..options() });
+    let merger = start(
+        &consensus,
+        MergerOptions {
+            pipeline_batches: 1,
+            ..options()
+        },
+    );
     let first = client(&merger, txn(vec![put("t", "first", "v")]));
     consensus.proposals(1).await;
     let gone = client(&merger, txn(vec![put("t", "gone", "v")]));
@@ -203,7 +311,10 @@ async fn a_cancelled_transaction_is_not_executed() {
     assert!(gone.await.unwrap_err().is_cancelled());
     consensus.apply(1);
     first.await.unwrap().unwrap();
-    consensus.pump(merger.submit(txn(vec![put("t", "last", "v")]), None)).await.unwrap();
+    consensus
+        .pump(merger.submit(txn(vec![put("t", "last", "v")]), None))
+        .await
+        .unwrap();
     assert!(consensus.engine.read().get("t", b"gone").unwrap().is_none());
 }
 
@@ -215,9 +326,15 @@ async fn a_refused_batch_names_the_leader_if_it_is_known() {
     let refused = client(&merger, txn(vec![put("t", "k", "v")]));
     consensus.proposals(1).await;
     consensus.depose(0, false, |_| {});
-    let read = merger.submit(txn(vec![get("t", "k")]), None).await.unwrap_err();
+    let read = merger
+        .submit(txn(vec![get("t", "k")]), None)
+        .await
+        .unwrap_err();
     assert_eq!(read.leader.as_deref(), Some("127.0.0.1:2"));
     consensus.tell_refusals();
     let refused = refused.await.unwrap().unwrap_err();
-    assert_eq!((refused.outcome, refused.reason, refused.retryable), (Outcome::NotCommitted, reason::REFUSED, true));
+    assert_eq!(
+        (refused.outcome, refused.reason, refused.retryable),
+        (Outcome::NotCommitted, reason::REFUSED, true)
+    );
 }

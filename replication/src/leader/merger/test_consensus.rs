@@ -79,8 +79,14 @@ fn open(directory: &Path, raft_id: u64, segment_bytes: u64) -> Engine {
     options.journal.segment_bytes = segment_bytes;
     options.journal.mode = JournalMode::Inline;
     options.background = false;
-    Engine::create(Arc::new(RealDisk::new()), &directory.join(format!("n{raft_id}")), &identity, DatabaseId(5), options)
-        .unwrap()
+    Engine::create(
+        Arc::new(RealDisk::new()),
+        &directory.join(format!("n{raft_id}")),
+        &identity,
+        DatabaseId(5),
+        options,
+    )
+    .unwrap()
 }
 
 impl TestConsensus {
@@ -135,12 +141,23 @@ impl TestConsensus {
     }
 
     fn commit(&self, state: &mut ScriptState, entry: LogEntry) {
-        let log_id = LogId { term: state.term, index: calamus_disk::ids::LogIndex(state.next_index) };
+        let log_id = LogId {
+            term: state.term,
+            index: calamus_disk::ids::LogIndex(state.next_index),
+        };
         state.next_index += 1;
-        let frame = Frame::encode(FrameKind::Record, log_id, None, self.engine.last_chain(), entry.payload);
+        let frame = Frame::encode(
+            FrameKind::Record,
+            log_id,
+            None,
+            self.engine.last_chain(),
+            entry.payload,
+        );
         let mut what = Vec::new();
         for engine in [&self.engine, &self.follower] {
-            engine.append(vec![frame.clone()], Box::new(|synced| synced.unwrap())).unwrap();
+            engine
+                .append(vec![frame.clone()], Box::new(|synced| synced.unwrap()))
+                .unwrap();
             what.push(matches!(engine.apply(&frame).unwrap(), Applied::Void));
         }
         assert_eq!(what[0], what[1], "void on one node and not on the other");
@@ -148,7 +165,10 @@ impl TestConsensus {
         state.voids += usize::from(what[0]);
         self.applied.send_replace(Some(log_id));
         if let Some(outcome) = entry.outcome {
-            let _ = outcome.send(Proposed::Applied { log_id, void: what[0] });
+            let _ = outcome.send(Proposed::Applied {
+                log_id,
+                void: what[0],
+            });
         }
     }
 
@@ -173,7 +193,9 @@ impl TestConsensus {
     /// Reports the delayed refusals.
     pub(crate) fn tell_refusals(&self) {
         for sender in self.state.lock().unreport.drain(..) {
-            let _ = sender.send(Proposed::Refused { why: "scripted, late".to_owned() });
+            let _ = sender.send(Proposed::Refused {
+                why: "scripted, late".to_owned(),
+            });
         }
     }
 
@@ -193,7 +215,10 @@ impl TestConsensus {
             address: "127.0.0.1:2".to_owned(),
             term: state.term.next(),
         };
-        self.leadership.send_replace(Leadership::Following { term: leader.term, leader: Some(leader.clone()) });
+        self.leadership.send_replace(Leadership::Following {
+            term: leader.term,
+            leader: Some(leader.clone()),
+        });
         let mut log = std::mem::take(&mut state.log);
         for mut entry in log.drain(..kept.min(log.len())) {
             if !report {
@@ -208,7 +233,13 @@ impl TestConsensus {
         writes(&mut batch);
         batch.commit_txn();
         if let Some(staged) = batch.seal(0).unwrap() {
-            self.commit(&mut state, LogEntry { payload: staged.payload, outcome: None });
+            self.commit(
+                &mut state,
+                LogEntry {
+                    payload: staged.payload,
+                    outcome: None,
+                },
+            );
         }
     }
 
@@ -216,7 +247,8 @@ impl TestConsensus {
     pub(crate) fn lead(&self) -> Term {
         let mut state = self.state.lock();
         state.term = state.term.next();
-        self.leadership.send_replace(Leadership::Leading { term: state.term });
+        self.leadership
+            .send_replace(Leadership::Leading { term: state.term });
         state.term
     }
 
@@ -232,7 +264,13 @@ impl TestConsensus {
 
     /// Waits for the given total of proposals, whatever their results.
     pub(crate) async fn proposals(&self, count: usize) {
-        within(self.proposed.subscribe().wait_for(|proposals| *proposals >= count)).await.unwrap();
+        within(
+            self.proposed
+                .subscribe()
+                .wait_for(|proposals| *proposals >= count),
+        )
+        .await
+        .unwrap();
     }
 
     pub(crate) fn proposals_so_far(&self) -> usize {
@@ -241,7 +279,13 @@ impl TestConsensus {
 
     /// Waits until the given total of quorum rounds have begun.
     pub(crate) async fn rounds(&self, count: usize) {
-        within(self.rounds_begun.subscribe().wait_for(|rounds| *rounds >= count)).await.unwrap();
+        within(
+            self.rounds_begun
+                .subscribe()
+                .wait_for(|rounds| *rounds >= count),
+        )
+        .await
+        .unwrap();
     }
 
     pub(crate) fn rounds_so_far(&self) -> usize {
@@ -264,35 +308,68 @@ impl Consensus for TestConsensus {
         let (sender, receiver) = oneshot::channel();
         state.proposals += 1;
         let leads = *self.leadership.borrow() == Leadership::Leading { term };
-        let fate = if leads { state.script.pop_front().unwrap_or(Fate::Accept) } else { Fate::Refuse };
+        let fate = if leads {
+            state.script.pop_front().unwrap_or(Fate::Accept)
+        } else {
+            Fate::Refuse
+        };
         match fate {
-            Fate::Accept => state.log.push_back(LogEntry { payload, outcome: Some(sender) }),
-            Fate::UnknownInLog => state.log.push_back(LogEntry { payload, outcome: None }),
+            Fate::Accept => state.log.push_back(LogEntry {
+                payload,
+                outcome: Some(sender),
+            }),
+            Fate::UnknownInLog => state.log.push_back(LogEntry {
+                payload,
+                outcome: None,
+            }),
             Fate::RefuseLate => state.unreport.push(sender),
-            Fate::Refuse => sender.send(Proposed::Refused { why: "scripted".to_owned() }).unwrap(),
-            Fate::UnknownLost => sender.send(Proposed::Unknown { why: "scripted".to_owned() }).unwrap(),
+            Fate::Refuse => sender
+                .send(Proposed::Refused {
+                    why: "scripted".to_owned(),
+                })
+                .unwrap(),
+            Fate::UnknownLost => sender
+                .send(Proposed::Unknown {
+                    why: "scripted".to_owned(),
+                })
+                .unwrap(),
         }
         self.proposed.send_replace(state.proposals);
         receiver
     }
 
-    fn read_index(&self, term: Option<Term>) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
+    fn read_index(
+        &self,
+        term: Option<Term>,
+    ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
         self.rounds_begun.send_modify(|rounds| *rounds += 1);
-        let (rounds, leadership, applied) = (self.rounds.clone(), self.leadership.clone(), self.applied.clone());
+        let (rounds, leadership, applied) = (
+            self.rounds.clone(),
+            self.leadership.clone(),
+            self.applied.clone(),
+        );
         Box::pin(async move {
             rounds.acquire().await.unwrap().forget();
             let now = leadership.borrow().clone();
             if term.is_some() && now.leading() != term {
-                return Err(ReadIndexError::NotLeading { leader: now.leader().cloned() });
+                return Err(ReadIndexError::NotLeading {
+                    leader: now.leader().cloned(),
+                });
             }
             Ok(*applied.borrow())
         })
     }
 
-    fn wait_applied(&self, log_id: Option<LogId>) -> BoxFuture<'static, Result<(), ReadIndexError>> {
+    fn wait_applied(
+        &self,
+        log_id: Option<LogId>,
+    ) -> BoxFuture<'static, Result<(), ReadIndexError>> {
         let mut applied = self.applied.subscribe();
         Box::pin(async move {
-            applied.wait_for(|applied| *applied >= log_id).await.unwrap();
+            applied
+                .wait_for(|applied| *applied >= log_id)
+                .await
+                .unwrap();
             Ok(())
         })
     }

@@ -36,8 +36,18 @@ pub(super) struct Moments {
 
 impl BatchTimes {
     /// Records a batch that has just got its outcome. `synced` tells how long this node's own sync took, if it is over.
-    pub(super) fn record(&self, at: Moments, txns: usize, bytes: usize, synced: impl FnOnce() -> Option<Duration>) {
-        let (waited, ran, replicated) = (at.began - at.arrived, at.proposed - at.began, at.proposed.elapsed());
+    pub(super) fn record(
+        &self,
+        at: Moments,
+        txns: usize,
+        bytes: usize,
+        synced: impl FnOnce() -> Option<Duration>,
+    ) {
+        let (waited, ran, replicated) = (
+            at.began - at.arrived,
+            at.proposed - at.began,
+            at.proposed.elapsed(),
+        );
         self.txns.record(txns as u64);
         self.bytes.record(bytes as u64);
         self.waited.record_time(waited);

@@ -40,7 +40,9 @@ enum Mode {
     /// This node does not lead.
     Following,
     /// The chain broke. Staging resumes once every batch has an outcome and `confirmed` has completed.
-    Settling { confirmed: Option<BoxFuture<'static, ()>> },
+    Settling {
+        confirmed: Option<BoxFuture<'static, ()>>,
+    },
     /// Each batch is staged on top of the previous one.
     Staging,
 }
@@ -93,7 +95,10 @@ impl Worker {
         layers: Layers,
     ) -> Self {
         let changes = WatchStream::new(consensus.leadership());
-        let layers = Hosted::new(Sessions::new(options.sessions, options.expiry_interval), layers);
+        let layers = Hosted::new(
+            Sessions::new(options.sessions, options.expiry_interval),
+            layers,
+        );
         Self {
             engine,
             consensus,
@@ -112,7 +117,10 @@ impl Worker {
             shortage: None,
             largest_record_bytes: 0,
             changes,
-            leadership: Leadership::Following { term: Term(0), leader: None },
+            leadership: Leadership::Following {
+                term: Term(0),
+                leader: None,
+            },
             mode: Mode::Following,
         }
     }
@@ -176,11 +184,15 @@ impl Worker {
             self.counters.confirm_rounds.add(1);
             happened = true;
         }
-        self.counters.answered_without_entry.add(self.confirm.send_ready());
+        self.counters
+            .answered_without_entry
+            .add(self.confirm.send_ready());
         self.counters.in_flight.set(self.chain.len());
         self.counters.queued.set(self.queue.len());
         self.counters.held.set(self.confirm.held());
-        self.counters.remembered.set(self.layers.sessions().remembered());
+        self.counters
+            .remembered
+            .set(self.layers.sessions().remembered());
         happened
     }
 
@@ -201,7 +213,8 @@ impl Worker {
     }
 
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(Poll::Ready(waited)) = self.memory.as_mut().map(|memory| memory.as_mut().poll(cx)) else {
+        let Some(Poll::Ready(waited)) = self.memory.as_mut().map(|memory| memory.as_mut().poll(cx))
+        else {
             return false;
         };
         self.memory = None;
@@ -218,7 +231,9 @@ impl Worker {
             return false;
         }
         let interval = self.options.expiry_interval.min(CHORE_INTERVAL);
-        let timer = self.chore_timer.get_or_insert_with(|| Box::pin(sleep(interval)));
+        let timer = self
+            .chore_timer
+            .get_or_insert_with(|| Box::pin(sleep(interval)));
         if timer.as_mut().poll(cx).is_pending() && !self.layers.poll_chores(cx) {
             return false;
         }
@@ -229,13 +244,28 @@ impl Worker {
             return true;
         }
         let (now, inbox) = (Duration::from_micros(self.uptime_micros()), &self.inbox);
-        self.layers.start_chores(&self.engine.read(), now, |operation| {
-            let operations = vec![Operation { kind: Some(Kind::Layer(operation)) }];
-            let (request, (reply, answer)) = (TxnRequest { operations, ..TxnRequest::default() }, oneshot::channel());
-            // A refusal drops the reply, and the layer is asked again later.
-            let _ = inbox.push(Waiting { request, term: None, bytes: 0, arrived: Instant::now(), reply });
-            answer
-        });
+        self.layers
+            .start_chores(&self.engine.read(), now, |operation| {
+                let operations = vec![Operation {
+                    kind: Some(Kind::Layer(operation)),
+                }];
+                let (request, (reply, answer)) = (
+                    TxnRequest {
+                        operations,
+                        ..TxnRequest::default()
+                    },
+                    oneshot::channel(),
+                );
+                // A refusal drops the reply, and the layer is asked again later.
+                let _ = inbox.push(Waiting {
+                    request,
+                    term: None,
+                    bytes: 0,
+                    arrived: Instant::now(),
+                    reply,
+                });
+                answer
+            });
         true
     }
 
@@ -251,7 +281,9 @@ impl Worker {
     fn poll_leadership(&mut self, cx: &mut Context<'_>) -> bool {
         let mut happened = false;
         while let Poll::Ready(change) = Pin::new(&mut self.changes).poll_next(cx) {
-            let now = change.unwrap_or_else(|| Leadership::Stopped { why: "it was shut down".to_owned() });
+            let now = change.unwrap_or_else(|| Leadership::Stopped {
+                why: "it was shut down".to_owned(),
+            });
             let ended = matches!(now, Leadership::Stopped { .. });
             if now.leading() != self.leadership.leading() {
                 self.leave_term(&now);
@@ -282,7 +314,9 @@ impl Worker {
         self.mode = Mode::Following;
         let unsent = self.confirm.fail_all(&not_leading(now));
         self.layers.sessions().forget_answers(unsent);
-        self.counters.broken_chains.add(usize::from(!self.chain.is_empty()));
+        self.counters
+            .broken_chains
+            .add(usize::from(!self.chain.is_empty()));
     }
 
     fn drop_staged(&mut self) {
@@ -296,7 +330,12 @@ impl Worker {
     fn enter_term(&mut self, term: Term) {
         self.drop_staged();
         let now = Duration::from_micros(self.uptime_micros());
-        self.layers.lead(term, term_before(&self.engine, term), &self.engine.read(), now);
+        self.layers.lead(
+            term,
+            term_before(&self.engine, term),
+            &self.engine.read(),
+            now,
+        );
         // The first chores do not wait, so that even a short term passes on what the layers have counted.
         self.chore_timer = Some(Box::pin(sleep(Duration::ZERO)));
         if self.chain.newest(term).is_some() {
@@ -315,10 +354,15 @@ impl Worker {
 
     /// Handles the outcome of a batch and answers its clients.
     fn decided(&mut self, batch: InFlight, outcome: Proposed) {
-        self.counters.times.record(batch.moments, batch.answers.len(), batch.bytes, || match outcome {
-            Proposed::Applied { log_id, .. } => self.consensus.sync_time(log_id),
-            _ => None,
-        });
+        self.counters.times.record(
+            batch.moments,
+            batch.answers.len(),
+            batch.bytes,
+            || match outcome {
+                Proposed::Applied { log_id, .. } => self.consensus.sync_time(log_id),
+                _ => None,
+            },
+        );
         let error = match outcome {
             Proposed::Applied { void: false, .. } => {
                 self.chain.end_probation();
@@ -369,7 +413,12 @@ impl Worker {
 
     /// Drops the staged state after a batch was not applied, because all later batches build on it.
     fn break_chain(&mut self) {
-        if !matches!(self.mode, Mode::Staging) || self.options.fail_points().is_set("staged_kept_after_refusal") {
+        if !matches!(self.mode, Mode::Staging)
+            || self
+                .options
+                .fail_points()
+                .is_set("staged_kept_after_refusal")
+        {
             return;
         }
         self.drop_staged();
@@ -378,7 +427,9 @@ impl Worker {
     }
 
     fn poll_settling(&mut self, cx: &mut Context<'_>) -> bool {
-        let (Mode::Settling { confirmed }, Some(term)) = (&mut self.mode, self.leadership.leading()) else {
+        let (Mode::Settling { confirmed }, Some(term)) =
+            (&mut self.mode, self.leadership.leading())
+        else {
             return false;
         };
         if self.chain.newest(term).is_some() {
@@ -432,7 +483,10 @@ fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     let mut end = applied.index.0 + 1;
     while begins < end {
         let middle = begins.midpoint(end);
-        if engine.log_id(LogIndex(middle)).is_some_and(|entry| entry.term >= term) {
+        if engine
+            .log_id(LogIndex(middle))
+            .is_some_and(|entry| entry.term >= term)
+        {
             end = middle;
         } else {
             begins = middle + 1;
@@ -443,7 +497,10 @@ fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     (entry.index == index && entry.term < term).then_some(entry.term)
 }
 
-async fn confirm_applied(consensus: &dyn Consensus, term: Term) -> Result<(), crate::consensus::ReadIndexError> {
+async fn confirm_applied(
+    consensus: &dyn Consensus,
+    term: Term,
+) -> Result<(), crate::consensus::ReadIndexError> {
     let log_id = consensus.read_index(Some(term)).await?;
     consensus.wait_applied(log_id).await
 }
@@ -457,7 +514,9 @@ fn send_all(answers: Vec<(Reply, TxnResponse)>, error: &TxnError) {
 fn not_leading(leadership: &Leadership) -> TxnError {
     match leadership {
         Leadership::Stopped { why } => consensus_stopped(why),
-        Leadership::Following { .. } | Leadership::Leading { .. } => TxnError::not_leader(leadership.leader()),
+        Leadership::Following { .. } | Leadership::Leading { .. } => {
+            TxnError::not_leader(leadership.leader())
+        }
     }
 }
 

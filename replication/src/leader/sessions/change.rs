@@ -9,14 +9,16 @@ use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::session_result::Kind as SessionResultKind;
 use calamus_proto::v1::{
-    CloseSessionResponse, OpenSessionResponse, ResolveResponse, SessionOperation, SessionResult, TxnResponse,
-    TxnSession,
+    CloseSessionResponse, OpenSessionResponse, ResolveResponse, SessionOperation, SessionResult,
+    TxnResponse, TxnSession,
 };
 use tokio::time::Instant;
 
 use super::decide::{already_answered, no_such_session};
 use super::layout::{COUNTER_KEY, Final, SessionId, SessionRecord, StoredOutcome, TREE};
-use super::table::{Permit, SessionTxn, Sessions, StagedSession, Stored, limit_results, unreadable};
+use super::table::{
+    Permit, SessionTxn, Sessions, StagedSession, Stored, limit_results, unreadable,
+};
 use crate::error::{TxnError, reason};
 use crate::layer::{Layer, LayerError, LayerTxn};
 
@@ -29,13 +31,19 @@ impl Layer for Sessions {
     type Request = SessionOperation;
     type Response = SessionResult;
 
-    fn run(&mut self, txn: &mut LayerTxn<'_>, operation: SessionOperation) -> Result<SessionResult, LayerError> {
+    fn run(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        operation: SessionOperation,
+    ) -> Result<SessionResult, LayerError> {
         // All but opening write only a few bytes, and let the client release its state.
         if !matches!(operation.kind, Some(SessionKind::Open(_))) {
             txn.frees_space();
         }
         let kind = match operation.kind {
-            Some(SessionKind::Open(open)) => SessionResultKind::Open(self.open(txn, open.ttl_ms, operation.owner)?),
+            Some(SessionKind::Open(open)) => {
+                SessionResultKind::Open(self.open(txn, open.ttl_ms, operation.owner)?)
+            }
             Some(SessionKind::Close(close)) => {
                 let id = SessionId(close.session_id);
                 let closed = self.find(txn, id)?;
@@ -66,7 +74,11 @@ impl Layer for Sessions {
         self.forget_staged();
     }
 
-    fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<SessionOperation>, LayerError> {
+    fn chores(
+        &mut self,
+        applied: &ReadTxn,
+        now: Duration,
+    ) -> Result<Vec<SessionOperation>, LayerError> {
         let must_store = self.idle.is_due(applied, now)?;
         let is_time = self.next_expiry.is_none_or(|next| Instant::now() >= next);
         if !(must_store || is_time) || applied.tree_info(TREE)?.is_none() {
@@ -74,7 +86,11 @@ impl Layer for Sessions {
         }
         self.next_expiry = Some(Instant::now() + self.expiry_interval);
         // Keep a session that cannot be read. Its next transaction reports the error.
-        self.sweep(|id| applied.get(TREE, &id.key()).map_or(true, |found| found.is_some()));
+        self.sweep(|id| {
+            applied
+                .get(TREE, &id.key())
+                .map_or(true, |found| found.is_some())
+        });
         let is_due = must_store || !self.listed || self.expired(micros(now)).next().is_some();
         Ok(is_due.then(SessionOperation::default).into_iter().collect())
     }
@@ -86,14 +102,22 @@ fn micros(time: Duration) -> u64 {
 
 /// How many sessions were opened so far.
 fn opened(batch: &Batch) -> Result<u64, LayerError> {
-    let Some(entry) = batch.get(TREE, &COUNTER_KEY)? else { return Ok(0) };
+    let Some(entry) = batch.get(TREE, &COUNTER_KEY)? else {
+        return Ok(0);
+    };
     let bytes: Result<[u8; 8], _> = entry.value.to_vec()?.try_into();
-    Ok(u64::from_le_bytes(bytes.map_err(|_| unreadable("the session counter is not 8 bytes long".to_owned()))?))
+    Ok(u64::from_le_bytes(bytes.map_err(|_| {
+        unreadable("the session counter is not 8 bytes long".to_owned())
+    })?))
 }
 
 impl Sessions {
     /// Ends the stored idle time of a session, before a transaction of it is looked at. No transaction may be open.
-    pub(crate) fn wake(&mut self, batch: &mut Batch, session: TxnSession) -> Result<(), LayerError> {
+    pub(crate) fn wake(
+        &mut self,
+        batch: &mut Batch,
+        session: TxnSession,
+    ) -> Result<(), LayerError> {
         self.idle.clear_between_txns(batch, SessionId(session.id))
     }
 
@@ -133,21 +157,39 @@ impl Sessions {
     }
 
     /// Drops the outcomes below the floor, if there are many.
-    fn drop_answered(&mut self, batch: &mut Batch, id: SessionId, floor: u64) -> Result<(), BatchError> {
+    fn drop_answered(
+        &mut self,
+        batch: &mut Batch,
+        id: SessionId,
+        floor: u64,
+    ) -> Result<(), BatchError> {
         let limits = self.limits;
         let stored = self.stored(id);
         let (count, bytes) = stored.below(floor);
         if count < limits.drop_every && bytes < limits.stored_bytes / 4 {
             return Ok(());
         }
-        batch.delete_range(TREE, Bound::Included(&id.outcome_key(0)), Bound::Excluded(&id.outcome_key(floor)))?;
+        batch.delete_range(
+            TREE,
+            Bound::Included(&id.outcome_key(0)),
+            Bound::Excluded(&id.outcome_key(floor)),
+        )?;
         stored.outcomes = stored.outcomes.split_off(&floor);
         Ok(())
     }
 
-    fn open(&mut self, txn: &mut LayerTxn<'_>, ttl_millis: u64, owner: u64) -> Result<OpenSessionResponse, LayerError> {
+    fn open(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        ttl_millis: u64,
+        owner: u64,
+    ) -> Result<OpenSessionResponse, LayerError> {
         let limits = self.limits;
-        let ttl = if ttl_millis == 0 { limits.default_ttl } else { Duration::from_millis(ttl_millis) };
+        let ttl = if ttl_millis == 0 {
+            limits.default_ttl
+        } else {
+            Duration::from_millis(ttl_millis)
+        };
         if !(limits.least_ttl..=limits.most_ttl).contains(&ttl) {
             let text = format!(
                 "a session that lives {} ms is not opened: {} ms to {} ms are possible",
@@ -166,7 +208,10 @@ impl Sessions {
             return Err(TxnError::invalid(reason::TOO_MANY_SESSIONS, text).into());
         }
         let ttl_millis = u64::try_from(ttl.as_millis()).expect("checked against a bound");
-        let record = SessionRecord { ttl_millis, opened_micros: txn.wall_micros() };
+        let record = SessionRecord {
+            ttl_millis,
+            opened_micros: txn.wall_micros(),
+        };
         let count = 1 + opened(txn)?;
         let id = SessionId::new(txn.timeline(), count);
         txn.put(TREE, &COUNTER_KEY, &count.to_le_bytes())?;
@@ -174,15 +219,28 @@ impl Sessions {
         if owner != 0 {
             txn.put(TREE, &id.owner_key(), &owner.to_le_bytes())?;
         }
-        self.known.insert(id, StagedSession { ttl_millis, stored: Some(Stored::default()) });
+        self.known.insert(
+            id,
+            StagedSession {
+                ttl_millis,
+                stored: Some(Stored::default()),
+            },
+        );
         self.used(id, 0, micros(txn.now()));
-        Ok(OpenSessionResponse { session_id: id.0, ttl_ms: ttl_millis })
+        Ok(OpenSessionResponse {
+            session_id: id.0,
+            ttl_ms: ttl_millis,
+        })
     }
 
     /// Removes a session and its outcomes.
     fn remove(&mut self, txn: &mut LayerTxn<'_>, id: SessionId) -> Result<(), LayerError> {
         let all = id.outcome_key(0)..=id.outcome_key(u64::MAX);
-        txn.delete_range(TREE, Bound::Included(all.start()), Bound::Included(all.end()))?;
+        txn.delete_range(
+            TREE,
+            Bound::Included(all.start()),
+            Bound::Included(all.end()),
+        )?;
         txn.delete(TREE, &id.key())?;
         txn.delete(TREE, &id.owner_key())?;
         self.idle.remove(txn, id)?;
@@ -191,9 +249,20 @@ impl Sessions {
     }
 
     /// Returns the response of a committed transaction, or else ensures that it never commits.
-    fn resolve(&mut self, txn: &mut LayerTxn<'_>, transaction: TxnSession) -> Result<Option<TxnResponse>, LayerError> {
-        let TxnSession { id, sequence, lowest_unanswered: lowest } = transaction;
-        let copy = SessionTxn { session: SessionId(id), sequence };
+    fn resolve(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        transaction: TxnSession,
+    ) -> Result<Option<TxnResponse>, LayerError> {
+        let TxnSession {
+            id,
+            sequence,
+            lowest_unanswered: lowest,
+        } = transaction;
+        let copy = SessionTxn {
+            session: SessionId(id),
+            sequence,
+        };
         if !self.find(txn, copy.session)? {
             return Err(no_such_session(copy.session).into());
         }
@@ -208,7 +277,12 @@ impl Sessions {
                 Final::Never => None,
             });
         }
-        let never = StoredOutcome { lowest_unanswered: floor, fingerprint: 0, outcome: Final::Never }.encode();
+        let never = StoredOutcome {
+            lowest_unanswered: floor,
+            fingerprint: 0,
+            outcome: Final::Never,
+        }
+        .encode();
         self.drop_answered(txn.write(TREE)?, copy.session, floor)?;
         txn.put(TREE, &copy.session.outcome_key(sequence), &never)?;
         let stored = self.stored(copy.session);

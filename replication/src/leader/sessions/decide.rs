@@ -21,7 +21,11 @@ pub(crate) enum Verdict {
 
 /// Validates the sequence numbers of a transaction.
 pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
-    let TxnSession { sequence, lowest_unanswered: lowest, .. } = *session;
+    let TxnSession {
+        sequence,
+        lowest_unanswered: lowest,
+        ..
+    } = *session;
     if lowest == 0 || lowest > sequence {
         return Err(format!(
             "sequence {sequence} with {lowest} as the lowest that is unanswered: it is 1 or more, and at most the sequence"
@@ -38,8 +42,15 @@ pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
 
 /// Whether the request consists of exactly one session operation.
 pub(crate) fn is_session_operation(request: &TxnRequest) -> bool {
-    let alone = request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
-    alone && matches!(request.operations[..], [Operation { kind: Some(Kind::Session(_)) }])
+    let alone =
+        request.guards.is_empty() && request.otherwise.is_empty() && request.session.is_none();
+    alone
+        && matches!(
+            request.operations[..],
+            [Operation {
+                kind: Some(Kind::Session(_))
+            }]
+        )
 }
 
 pub(crate) fn no_such_session(id: SessionId) -> TxnError {
@@ -76,7 +87,9 @@ fn another_transaction(sequence: u64) -> TxnError {
 fn resolved(sequence: u64) -> TxnError {
     TxnError::invalid(
         reason::RESOLVED,
-        format!("sequence {sequence} was resolved as not committed, which is final; send the transaction as a new one"),
+        format!(
+            "sequence {sequence} was resolved as not committed, which is final; send the transaction as a new one"
+        ),
     )
 }
 
@@ -89,8 +102,15 @@ impl Sessions {
         session: TxnSession,
         now_micros: u64,
     ) -> Result<Verdict, LayerError> {
-        let TxnSession { sequence, lowest_unanswered: lowest, .. } = session;
-        let copy = SessionTxn { session: SessionId(session.id), sequence };
+        let TxnSession {
+            sequence,
+            lowest_unanswered: lowest,
+            ..
+        } = session;
+        let copy = SessionTxn {
+            session: SessionId(session.id),
+            sequence,
+        };
         if !self.find(batch, copy.session)? {
             return Ok(Verdict::Answer(Err(no_such_session(copy.session))));
         }
@@ -102,9 +122,17 @@ impl Sessions {
         if let Some(stored) = self.stored_outcome(batch, copy)? {
             return Ok(Verdict::Answer(repeat(stored, fingerprint, sequence)));
         }
-        if let Some(earlier) = self.memory.get(&copy.session).and_then(|memory| memory.answers.get(&sequence)) {
+        if let Some(earlier) = self
+            .memory
+            .get(&copy.session)
+            .and_then(|memory| memory.answers.get(&sequence))
+        {
             let same = earlier.fingerprint == fingerprint;
-            let answer = if same { earlier.answer.clone() } else { Err(another_transaction(sequence)) };
+            let answer = if same {
+                earlier.answer.clone()
+            } else {
+                Err(another_transaction(sequence))
+            };
             return Ok(Verdict::Answer(answer));
         }
         let limits = self.limits;
@@ -116,14 +144,23 @@ impl Sessions {
                  limit; nothing was changed; answer lower sequences first",
                 limits.stored_bytes
             );
-            return Ok(Verdict::Answer(Err(TxnError::not_committed(reason::SESSION_FULL, text))));
+            return Ok(Verdict::Answer(Err(TxnError::not_committed(
+                reason::SESSION_FULL,
+                text,
+            ))));
         }
         if !self.can_remember() {
-            let text =
-                "the leader remembers as many answers of sessions as it can; nothing was changed, send it again later";
-            return Ok(Verdict::Answer(Err(TxnError::not_committed(reason::OVERLOADED, text))));
+            let text = "the leader remembers as many answers of sessions as it can; nothing was changed, send it again later";
+            return Ok(Verdict::Answer(Err(TxnError::not_committed(
+                reason::OVERLOADED,
+                text,
+            ))));
         }
-        Ok(Verdict::Run(Permit { copy, fingerprint, floor }))
+        Ok(Verdict::Run(Permit {
+            copy,
+            fingerprint,
+            floor,
+        }))
     }
 
     /// The outcome of a transaction in the staged state.
@@ -132,18 +169,28 @@ impl Sessions {
         batch: &Batch,
         copy: SessionTxn,
     ) -> Result<Option<StoredOutcome>, LayerError> {
-        if !self.stored(copy.session).outcomes.contains_key(&copy.sequence) {
+        if !self
+            .stored(copy.session)
+            .outcomes
+            .contains_key(&copy.sequence)
+        {
             return Ok(None);
         }
-        let Some(entry) = batch.get(TREE, &copy.session.outcome_key(copy.sequence))? else { return Ok(None) };
-        Ok(Some(StoredOutcome::decode(&entry.value.to_vec()?).map_err(unreadable)?))
+        let Some(entry) = batch.get(TREE, &copy.session.outcome_key(copy.sequence))? else {
+            return Ok(None);
+        };
+        Ok(Some(
+            StoredOutcome::decode(&entry.value.to_vec()?).map_err(unreadable)?,
+        ))
     }
 }
 
 fn repeat(stored: StoredOutcome, fingerprint: u64, sequence: u64) -> Result<TxnResponse, TxnError> {
     match stored.outcome {
         Final::Never => Err(resolved(sequence)),
-        Final::Committed(_) if stored.fingerprint != fingerprint => Err(another_transaction(sequence)),
+        Final::Committed(_) if stored.fingerprint != fingerprint => {
+            Err(another_transaction(sequence))
+        }
         Final::Committed(response) => Ok(response),
     }
 }

@@ -25,7 +25,11 @@ pub(super) struct IdleSessions {
 
 impl Default for IdleSessions {
     fn default() -> Self {
-        Self { times: IdleTimes::new(IDLE_TREE), inherited: HashMap::new(), is_due: false }
+        Self {
+            times: IdleTimes::new(IDLE_TREE),
+            inherited: HashMap::new(),
+            is_due: false,
+        }
     }
 }
 
@@ -54,13 +58,16 @@ impl IdleSessions {
             }
         }
         self.times.set_least_step(step);
-        self.inherited.extend(self.times.lead(term, state, now, &ids)?);
+        self.inherited
+            .extend(self.times.lead(term, state, now, &ids)?);
         Ok(())
     }
 
     /// How long a session lives after its last use in this term, or after the beginning of the term.
     pub fn time_left(&self, id: SessionId, ttl: Duration) -> Duration {
-        self.inherited.get(&id.0).map_or(ttl, |idle| time_left(ttl, *idle))
+        self.inherited
+            .get(&id.0)
+            .map_or(ttl, |idle| time_left(ttl, *idle))
     }
 
     /// For a session that `txn` uses.
@@ -70,7 +77,11 @@ impl IdleSessions {
     }
 
     /// For a session that the next transaction of `batch` uses.
-    pub fn clear_between_txns(&mut self, batch: &mut Batch, id: SessionId) -> Result<(), LayerError> {
+    pub fn clear_between_txns(
+        &mut self,
+        batch: &mut Batch,
+        id: SessionId,
+    ) -> Result<(), LayerError> {
         self.inherited.remove(&id.0);
         self.times.clear_between_txns(batch, id.0)
     }
@@ -87,6 +98,10 @@ impl IdleSessions {
     }
 
     pub fn store_if_due(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
-        if self.is_due { self.times.store(txn) } else { Ok(()) }
+        if self.is_due {
+            self.times.store(txn)
+        } else {
+            Ok(())
+        }
     }
 }

@@ -49,7 +49,10 @@ impl SessionId {
     /// The id of the `count`-th session, opened on `timeline`.
     #[must_use]
     pub fn new(timeline: Timeline, count: u64) -> Self {
-        assert!(count >> COUNTER_BITS == 0, "the session counter fits in 40 bits");
+        assert!(
+            count >> COUNTER_BITS == 0,
+            "the session counter fits in 40 bits"
+        );
         Self(u64::from(timeline_bits(timeline)) << COUNTER_BITS | count)
     }
 
@@ -131,9 +134,16 @@ impl SessionRecord {
     /// If the length or the version is wrong.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() != SESSION_BYTES || bytes[0] != VERSION {
-            return Err(format!("a session has {} bytes and is of version {:?}", bytes.len(), bytes.first()));
+            return Err(format!(
+                "a session has {} bytes and is of version {:?}",
+                bytes.len(),
+                bytes.first()
+            ));
         }
-        Ok(Self { ttl_millis: u64_at(bytes, 1), opened_micros: u64_at(bytes, 9) })
+        Ok(Self {
+            ttl_millis: u64_at(bytes, 1),
+            opened_micros: u64_at(bytes, 9),
+        })
     }
 }
 
@@ -184,12 +194,23 @@ impl StoredOutcome {
         let outcome = match bytes[1] {
             COMMITTED => {
                 let answer = TxnResponse::decode(&bytes[OUTCOME_BYTES..]);
-                Final::Committed(answer.map_err(|error| format!("the stored answer is malformed: {error}"))?)
+                Final::Committed(
+                    answer.map_err(|error| format!("the stored answer is malformed: {error}"))?,
+                )
             }
             NEVER if bytes.len() == OUTCOME_BYTES => Final::Never,
-            kind => return Err(format!("an outcome is of kind {kind} and has {} bytes", bytes.len())),
+            kind => {
+                return Err(format!(
+                    "an outcome is of kind {kind} and has {} bytes",
+                    bytes.len()
+                ));
+            }
         };
-        Ok(Self { lowest_unanswered, fingerprint: u64_at(bytes, 10), outcome })
+        Ok(Self {
+            lowest_unanswered,
+            fingerprint: u64_at(bytes, 10),
+            outcome,
+        })
     }
 
     /// Reads the floor from an encoded outcome without decoding its answer.
@@ -198,7 +219,11 @@ impl StoredOutcome {
     /// When the bytes are not an outcome of this version.
     pub fn lowest_unanswered(bytes: &[u8]) -> Result<u64, String> {
         if bytes.len() < OUTCOME_BYTES || bytes[0] != VERSION {
-            return Err(format!("an outcome has {} bytes and is of version {:?}", bytes.len(), bytes.first()));
+            return Err(format!(
+                "an outcome has {} bytes and is of version {:?}",
+                bytes.len(),
+                bytes.first()
+            ));
         }
         Ok(u64_at(bytes, 2))
     }
@@ -226,7 +251,9 @@ pub fn fingerprint(request: &TxnRequest) -> u64 {
     for (tag, operations) in [(2, &request.operations), (3, &request.otherwise)] {
         for operation in operations {
             buffer.clear();
-            operation.encode(&mut buffer).expect("a vector grows as needed");
+            operation
+                .encode(&mut buffer)
+                .expect("a vector grows as needed");
             take(tag, &buffer);
         }
     }

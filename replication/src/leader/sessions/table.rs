@@ -27,7 +27,10 @@ pub(crate) struct SessionTxn {
 
 impl From<TxnSession> for SessionTxn {
     fn from(session: TxnSession) -> Self {
-        Self { session: SessionId(session.id), sequence: session.sequence }
+        Self {
+            session: SessionId(session.id),
+            sequence: session.sequence,
+        }
     }
 }
 /// Permission to execute a copy.
@@ -44,7 +47,11 @@ pub(super) fn limit_results(response: TxnResponse, max_bytes: usize) -> TxnRespo
     if response.results.is_empty() || response.encoded_len() <= max_bytes {
         return response;
     }
-    TxnResponse { results: Vec::new(), results_dropped: true, ..response }
+    TxnResponse {
+        results: Vec::new(),
+        results_dropped: true,
+        ..response
+    }
 }
 
 /// A remembered answer that has no log entry.
@@ -66,7 +73,9 @@ pub(super) struct Stored {
 impl Stored {
     /// The number and total size of the outcomes below `floor`.
     pub(super) fn below(&self, floor: u64) -> (usize, usize) {
-        self.outcomes.range(..floor).fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
+        self.outcomes
+            .range(..floor)
+            .fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
     }
 
     /// The total size of the unacknowledged outcomes.
@@ -123,7 +132,11 @@ pub(super) fn unreadable(what: String) -> LayerError {
 
 impl Sessions {
     pub(crate) fn new(limits: SessionLimits, expiry_interval: Duration) -> Self {
-        Self { limits, expiry_interval, ..Self::default() }
+        Self {
+            limits,
+            expiry_interval,
+            ..Self::default()
+        }
     }
 
     /// Called when this node starts leading. Remembered answers survive if the term is unchanged.
@@ -154,8 +167,12 @@ impl Sessions {
         if let Some(mut cursor) = batch.cursor(TREE)? {
             let mut there = cursor.seek(&FIRST_SESSION_KEY)?;
             while there && let Some(id) = SessionId::from_key(cursor.key()) {
-                let record = SessionRecord::decode(&cursor.value().to_vec()?).map_err(unreadable)?;
-                self.known.entry(id).or_insert(StagedSession { ttl_millis: record.ttl_millis, stored: None });
+                let record =
+                    SessionRecord::decode(&cursor.value().to_vec()?).map_err(unreadable)?;
+                self.known.entry(id).or_insert(StagedSession {
+                    ttl_millis: record.ttl_millis,
+                    stored: None,
+                });
                 there = cursor.next()?;
             }
         }
@@ -173,9 +190,17 @@ impl Sessions {
             if self.listed {
                 return Ok(false);
             }
-            let Some(entry) = batch.get(TREE, &id.key())? else { return Ok(false) };
+            let Some(entry) = batch.get(TREE, &id.key())? else {
+                return Ok(false);
+            };
             let record = SessionRecord::decode(&entry.value.to_vec()?).map_err(unreadable)?;
-            self.known.insert(id, StagedSession { ttl_millis: record.ttl_millis, stored: None });
+            self.known.insert(
+                id,
+                StagedSession {
+                    ttl_millis: record.ttl_millis,
+                    stored: None,
+                },
+            );
         }
         let known = self.known.get_mut(&id).expect("it is known");
         if known.stored.is_none() {
@@ -185,7 +210,10 @@ impl Sessions {
     }
 
     pub(super) fn stored(&mut self, id: SessionId) -> &mut Stored {
-        self.known.get_mut(&id).and_then(|known| known.stored.as_mut()).expect("it was found")
+        self.known
+            .get_mut(&id)
+            .and_then(|known| known.stored.as_mut())
+            .expect("it was found")
     }
 
     /// Records a use of the session that acknowledges all sequences below `lowest`. Returns the floor.
@@ -210,16 +238,29 @@ impl Sessions {
         if answer.as_ref().is_err_and(|error| error.retryable) {
             return;
         }
-        let answer = answer.clone().map(|response| limit_results(response, self.limits.remembered_bytes));
-        let remembered = Remembered { fingerprint: permit.fingerprint, answer };
+        let answer = answer
+            .clone()
+            .map(|response| limit_results(response, self.limits.remembered_bytes));
+        let remembered = Remembered {
+            fingerprint: permit.fingerprint,
+            answer,
+        };
         let memory = self.memory.entry(permit.copy.session).or_default();
-        self.remembered += usize::from(memory.answers.insert(permit.copy.sequence, remembered).is_none());
+        self.remembered += usize::from(
+            memory
+                .answers
+                .insert(permit.copy.sequence, remembered)
+                .is_none(),
+        );
     }
 
     /// Forgets remembered answers that will not be sent after all.
     pub(crate) fn forget_answers(&mut self, copies: impl IntoIterator<Item = SessionTxn>) {
         for copy in copies {
-            let removed = self.memory.get_mut(&copy.session).and_then(|memory| memory.answers.remove(&copy.sequence));
+            let removed = self
+                .memory
+                .get_mut(&copy.session)
+                .and_then(|memory| memory.answers.remove(&copy.sequence));
             self.remembered -= usize::from(removed.is_some());
         }
     }
@@ -250,7 +291,8 @@ impl Sessions {
         known.iter().filter_map(move |(id, known)| {
             let used = memory.get(id).map_or(0, |memory| memory.last_used_micros);
             let left = idle.time_left(*id, Duration::from_millis(known.ttl_millis));
-            let is_over = left.is_zero() || Duration::from_micros(now_micros.saturating_sub(used.max(began))) > left;
+            let is_over = left.is_zero()
+                || Duration::from_micros(now_micros.saturating_sub(used.max(began))) > left;
             // A session from before a restore is unusable and must not count towards the limit.
             let elsewhere = timeline.is_some_and(|timeline| !id.is_of(timeline));
             (elsewhere || is_over).then_some(*id)
@@ -260,11 +302,15 @@ impl Sessions {
 
 fn load(batch: &Batch, id: SessionId) -> Result<Stored, LayerError> {
     let mut stored = Stored::default();
-    let Some(mut cursor) = batch.cursor(TREE)? else { return Ok(stored) };
+    let Some(mut cursor) = batch.cursor(TREE)? else {
+        return Ok(stored);
+    };
     let mut there = cursor.seek(&id.outcome_key(0))?;
     while there && let Some(sequence) = id.sequence_of(cursor.key()) {
         let value = cursor.value().to_vec()?;
-        stored.floor = stored.floor.max(StoredOutcome::lowest_unanswered(&value).map_err(unreadable)?);
+        stored.floor = stored
+            .floor
+            .max(StoredOutcome::lowest_unanswered(&value).map_err(unreadable)?);
         stored.outcomes.insert(sequence, value.len());
         there = cursor.next()?;
     }

@@ -3,14 +3,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 
 fn info(name: &str, address: &str, aim: Aim) -> NodeInfo {
-    NodeInfo { name: name.to_owned(), address: address.to_owned(), aim, replaces: None }
+    NodeInfo {
+        name: name.to_owned(),
+        address: address.to_owned(),
+        aim,
+        replaces: None,
+    }
 }
 
 fn sample() -> Membership {
     let nodes = BTreeMap::from([
         (1, info("a", "h:1", Aim::Voter)),
         (2, info("b", "h:2", Aim::Voter)),
-        (7, NodeInfo { replaces: Some(2), ..info("l", "h:7", Aim::Learner) }),
+        (
+            7,
+            NodeInfo {
+                replaces: Some(2),
+                ..info("l", "h:7", Aim::Learner)
+            },
+        ),
         (0x0102_0304_0506_0708, info("obs", "h:33", Aim::Observer)),
     ]);
     Membership::new(vec![BTreeSet::from([1]), BTreeSet::from([1, 2])], nodes).expect("valid")
@@ -42,7 +53,11 @@ fn the_empty_membership_survives() {
 fn truncated_and_overlong_input_is_rejected() {
     let bytes = encode(&sample());
     for length in 0..bytes.len() {
-        assert!(decode(&bytes[..length]).is_err(), "{length} of {} bytes were accepted", bytes.len());
+        assert!(
+            decode(&bytes[..length]).is_err(),
+            "{length} of {} bytes were accepted",
+            bytes.len()
+        );
     }
     let mut longer = bytes.to_vec();
     longer.push(0);

@@ -34,15 +34,24 @@ struct Held {
 }
 
 /// Locks the object `name`. Returns `None` if another lock is in the way.
-pub(super) fn take(store: &BucketStore, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, Error> {
+pub(super) fn take(
+    store: &BucketStore,
+    name: &str,
+    mode: LockMode,
+) -> Result<Option<ObjectLock>, Error> {
     let exclusive = format!("{FOLDER}{name}/exclusive-");
     let shared = format!("{FOLDER}{name}/shared-");
-    let prefix = if mode == LockMode::Exclusive { &exclusive } else { &shared };
+    let prefix = if mode == LockMode::Exclusive {
+        &exclusive
+    } else {
+        &shared
+    };
     let own = format!("{prefix}{:016x}", rand::random::<u64>());
     let held = store.runtime.block_on(Held::write(store, &own))?;
     let others = store.runtime.block_on(other_live_locks(store, &own))?;
-    let is_in_the_way =
-        |other: &String| other.starts_with(&exclusive) || (mode == LockMode::Exclusive && other.starts_with(&shared));
+    let is_in_the_way = |other: &String| {
+        other.starts_with(&exclusive) || (mode == LockMode::Exclusive && other.starts_with(&shared))
+    };
     if others.iter().any(is_in_the_way) {
         return Ok(None);
     }
@@ -53,7 +62,9 @@ pub(super) fn take(store: &BucketStore, name: &str, mode: LockMode) -> Result<Op
 async fn other_live_locks(store: &BucketStore, own: &str) -> Result<Vec<String>, Error> {
     let locks = store.objects_in(FOLDER).await?;
     // The newest lock is at least as new as our own, which was just written.
-    let Some(now) = locks.iter().map(|(_, object)| object.last_modified).max() else { return Ok(Vec::new()) };
+    let Some(now) = locks.iter().map(|(_, object)| object.last_modified).max() else {
+        return Ok(Vec::new());
+    };
     let mut live = Vec::new();
     for (name, object) in locks.into_iter().filter(|(name, _)| name != own) {
         let age = (now - object.last_modified).to_std().unwrap_or_default();
@@ -81,14 +92,20 @@ impl Held {
                 }
             }
         });
-        Ok(Held { store: store.clone(), path, renewing })
+        Ok(Held {
+            store: store.clone(),
+            path,
+            renewing,
+        })
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
         self.renewing.abort();
-        let release = async { tokio::time::timeout(RELEASE_LIMIT, self.store.bucket.delete(&self.path)).await };
+        let release = async {
+            tokio::time::timeout(RELEASE_LIMIT, self.store.bucket.delete(&self.path)).await
+        };
         // If this fails, the lease ends the lock.
         let _ = self.store.runtime.block_on(release);
     }

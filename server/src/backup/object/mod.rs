@@ -27,7 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_engine::backup::{BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
+use calamus_engine::backup::{
+    BackupStore, LockMode, ObjectInfo, ObjectLock, ObjectWriter, StoreError,
+};
 use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
@@ -58,7 +60,10 @@ pub struct RetryPolicy {
 impl Default for RetryPolicy {
     /// Retries for about 15 seconds. A backup that fails after that resumes when it is run again.
     fn default() -> Self {
-        Self { retries: 8, first_wait: Duration::from_millis(100) }
+        Self {
+            retries: 8,
+            first_wait: Duration::from_millis(100),
+        }
     }
 }
 
@@ -68,7 +73,13 @@ struct StoreRuntime(Option<Runtime>);
 impl StoreRuntime {
     fn new() -> std::io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        Ok(Self(Some(builder.worker_threads(1).thread_name("object-store").enable_all().build()?)))
+        Ok(Self(Some(
+            builder
+                .worker_threads(1)
+                .thread_name("object-store")
+                .enable_all()
+                .build()?,
+        )))
     }
 
     /// Blocks until `future` completes.
@@ -76,7 +87,10 @@ impl StoreRuntime {
     /// # Panics
     /// If called from an async task.
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.0.as_ref().expect("taken only on drop").block_on(future)
+        self.0
+            .as_ref()
+            .expect("taken only on drop")
+            .block_on(future)
     }
 }
 
@@ -110,11 +124,24 @@ impl BucketStore {
     ///
     /// # Errors
     /// See [`Self::open`].
-    pub fn with(builder: AmazonS3Builder, bucket: &str, prefix: &str, policy: RetryPolicy) -> Result<Self, Failure> {
+    pub fn with(
+        builder: AmazonS3Builder,
+        bucket: &str,
+        prefix: &str,
+        policy: RetryPolicy,
+    ) -> Result<Self, Failure> {
         // This fails only if a provider is already installed, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let backoff = BackoffConfig { init_backoff: policy.first_wait, max_backoff: Duration::from_secs(5), base: 2.0 };
-        let retry = RetryConfig { backoff, max_retries: policy.retries, retry_timeout: Duration::from_secs(120) };
+        let backoff = BackoffConfig {
+            init_backoff: policy.first_wait,
+            max_backoff: Duration::from_secs(5),
+            base: 2.0,
+        };
+        let retry = RetryConfig {
+            backoff,
+            max_retries: policy.retries,
+            retry_timeout: Duration::from_secs(120),
+        };
         // Objects are removed one by one, and not every service has DeleteObjects.
         let builder = builder.with_disable_bulk_delete(true);
         let built = builder.with_bucket_name(bucket).with_retry(retry).build().map_err(|error| {
@@ -122,33 +149,64 @@ impl BucketStore {
             Failure::new(format!("cannot use the bucket {bucket}"), error, next)
         })?;
         let prefix = Path::parse(prefix).map_err(|error| {
-            Failure::new(format!("cannot use the prefix `{prefix}` of a bucket"), error, "choose another one")
+            Failure::new(
+                format!("cannot use the prefix `{prefix}` of a bucket"),
+                error,
+                "choose another one",
+            )
         })?;
         let runtime = StoreRuntime::new().map_err(|error| {
-            Failure::new("cannot start a thread", error, "check the limits of this user (`ulimit -a`)")
+            Failure::new(
+                "cannot start a thread",
+                error,
+                "check the limits of this user (`ulimit -a`)",
+            )
         })?;
-        Ok(Self { runtime: Arc::new(runtime), bucket: Arc::new(built), prefix })
+        Ok(Self {
+            runtime: Arc::new(runtime),
+            bucket: Arc::new(built),
+            prefix,
+        })
     }
 
     fn path(&self, name: &str) -> Path {
-        self.prefix.parts().chain(Path::from(name).parts()).collect()
+        self.prefix
+            .parts()
+            .chain(Path::from(name).parts())
+            .collect()
     }
 
     /// The objects in a folder and below it, with their names in this store.
     async fn objects_in(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, Error> {
-        let listed: Vec<ObjectMeta> = self.bucket.list(Some(&self.path(folder))).try_collect().await?;
-        let named = listed.into_iter().filter_map(|object| Some((self.name_of(&object.location)?, object)));
+        let listed: Vec<ObjectMeta> = self
+            .bucket
+            .list(Some(&self.path(folder)))
+            .try_collect()
+            .await?;
+        let named = listed
+            .into_iter()
+            .filter_map(|object| Some((self.name_of(&object.location)?, object)));
         Ok(named.collect())
     }
 
     fn name_of(&self, path: &Path) -> Option<String> {
         let parts: Vec<_> = path.prefix_match(&self.prefix)?.collect();
-        Some(parts.iter().map(AsRef::as_ref).collect::<Vec<_>>().join("/"))
+        Some(
+            parts
+                .iter()
+                .map(AsRef::as_ref)
+                .collect::<Vec<_>>()
+                .join("/"),
+        )
     }
 }
 
 fn failed(operation: &'static str, name: &str, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::Other { operation, name: name.to_owned(), message: error.to_string() }
+    StoreError::Other {
+        operation,
+        name: name.to_owned(),
+        message: error.to_string(),
+    }
 }
 
 impl BackupStore for BucketStore {
@@ -157,14 +215,21 @@ impl BackupStore for BucketStore {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
-        let put = self.runtime.block_on(self.bucket.put(&self.path(name), Bytes::copy_from_slice(bytes).into()));
-        put.map(|_| ()).map_err(|error| failed("upload", name, &error))
+        let put = self.runtime.block_on(
+            self.bucket
+                .put(&self.path(name), Bytes::copy_from_slice(bytes).into()),
+        );
+        put.map(|_| ())
+            .map_err(|error| failed("upload", name, &error))
     }
 
     fn read(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
         let path = self.path(name);
         let read = self.runtime.block_on(async {
-            let read = self.bucket.get_range(&path, offset..offset.saturating_add(length as u64)).await;
+            let read = self
+                .bucket
+                .get_range(&path, offset..offset.saturating_add(length as u64))
+                .await;
             match read {
                 Err(Error::NotFound { .. }) | Ok(_) => read,
                 // Some services reject a range that starts at or past the end of the object.
@@ -176,7 +241,9 @@ impl BackupStore for BucketStore {
         });
         match read {
             Ok(bytes) => Ok(bytes.into()),
-            Err(Error::NotFound { .. }) => Err(StoreError::NotFound { name: name.to_owned() }),
+            Err(Error::NotFound { .. }) => Err(StoreError::NotFound {
+                name: name.to_owned(),
+            }),
             Err(error) => Err(failed("download", name, &error)),
         }
     }
@@ -189,7 +256,10 @@ impl BackupStore for BucketStore {
         for (name, object) in listed.map_err(|error| failed("listing", prefix, &error))? {
             let is_internal = name.starts_with(locks::FOLDER) || name.starts_with(upload::FOLDER);
             if name.starts_with(prefix) && !is_internal {
-                found.push(ObjectInfo { name, bytes: object.size });
+                found.push(ObjectInfo {
+                    name,
+                    bytes: object.size,
+                });
             }
         }
         found.sort();

@@ -50,14 +50,31 @@ impl Multipart {
 impl Upload {
     /// Sends no request yet.
     pub(super) fn new(store: BucketStore, name: &str) -> Upload {
-        Upload { store, name: name.to_owned(), piece: Vec::new(), multipart: None }
+        Upload {
+            store,
+            name: name.to_owned(),
+            piece: Vec::new(),
+            multipart: None,
+        }
     }
 
     async fn begin_multipart(&mut self) -> Result<(), Error> {
-        let id = self.store.bucket.create_multipart(&self.store.path(&self.name)).await?;
-        let note = self.store.path(&format!("{FOLDER}{}/{:016x}", self.name, rand::random::<u64>()));
-        self.multipart =
-            Some(Multipart { id: id.clone(), note: note.clone(), sent: Vec::new(), under_way: VecDeque::new() });
+        let id = self
+            .store
+            .bucket
+            .create_multipart(&self.store.path(&self.name))
+            .await?;
+        let note = self.store.path(&format!(
+            "{FOLDER}{}/{:016x}",
+            self.name,
+            rand::random::<u64>()
+        ));
+        self.multipart = Some(Multipart {
+            id: id.clone(),
+            note: note.clone(),
+            sent: Vec::new(),
+            under_way: VecDeque::new(),
+        });
         self.store.bucket.put(&note, id.into()).await?;
         Ok(())
     }
@@ -73,14 +90,19 @@ impl Upload {
         let path = self.store.path(&self.name);
         let id = multipart.id.clone();
         let piece = PutPayload::from(std::mem::take(&mut self.piece));
-        multipart.under_way.push_back(tokio::spawn(async move { bucket.put_part(&path, &id, number, piece).await }));
+        multipart.under_way.push_back(tokio::spawn(async move {
+            bucket.put_part(&path, &id, number, piece).await
+        }));
         Ok(())
     }
 
     async fn complete(&mut self) -> Result<(), Error> {
         let path = self.store.path(&self.name);
         if self.multipart.is_none() {
-            self.store.bucket.put(&path, std::mem::take(&mut self.piece).into()).await?;
+            self.store
+                .bucket
+                .put(&path, std::mem::take(&mut self.piece).into())
+                .await?;
             return Ok(());
         }
         if !self.piece.is_empty() {
@@ -88,7 +110,10 @@ impl Upload {
         }
         let multipart = self.multipart.as_mut().expect("checked above");
         multipart.settle(0).await?;
-        self.store.bucket.complete_multipart(&path, &multipart.id, multipart.sent.clone()).await?;
+        self.store
+            .bucket
+            .complete_multipart(&path, &multipart.id, multipart.sent.clone())
+            .await?;
         // If the note stays, `discard` removes it.
         let _ = self.store.bucket.delete(&multipart.note).await;
         self.multipart = None;
@@ -104,7 +129,9 @@ impl ObjectWriter for Upload {
             self.piece.extend_from_slice(now);
             bytes = later;
             if self.piece.len() == PIECE_BYTES {
-                runtime.block_on(self.send_piece()).map_err(|error| failed("upload", &self.name, &error))?;
+                runtime
+                    .block_on(self.send_piece())
+                    .map_err(|error| failed("upload", &self.name, &error))?;
                 self.piece.reserve_exact(PIECE_BYTES);
             }
         }
@@ -113,15 +140,24 @@ impl ObjectWriter for Upload {
 
     fn finish(mut self: Box<Self>) -> Result<(), StoreError> {
         let runtime = self.store.runtime.clone();
-        runtime.block_on(self.complete()).map_err(|error| failed("upload", &self.name, &error))
+        runtime
+            .block_on(self.complete())
+            .map_err(|error| failed("upload", &self.name, &error))
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let Some(multipart) = self.multipart.take() else { return };
+        let Some(multipart) = self.multipart.take() else {
+            return;
+        };
         multipart.under_way.iter().for_each(JoinHandle::abort);
-        let aborted = self.store.runtime.block_on(abort(&self.store, &self.name, &multipart.id, &multipart.note));
+        let aborted = self.store.runtime.block_on(abort(
+            &self.store,
+            &self.name,
+            &multipart.id,
+            &multipart.note,
+        ));
         if let Err(error) = aborted {
             tracing::warn!(%error, object = self.name, "cannot abort an upload; the next backup tries again");
         }
@@ -129,7 +165,12 @@ impl Drop for Upload {
 }
 
 /// Aborts the upload of the object `name`, and removes its note.
-async fn abort(store: &BucketStore, name: &str, id: &MultipartId, note: &Path) -> Result<(), Error> {
+async fn abort(
+    store: &BucketStore,
+    name: &str,
+    id: &MultipartId,
+    note: &Path,
+) -> Result<(), Error> {
     match store.bucket.abort_multipart(&store.path(name), id).await {
         // The upload has ended already. Some services say so with a refusal; a real one would only be repeated.
         Ok(()) | Err(Error::NotFound { .. } | Error::PermissionDenied { .. }) => {}
@@ -142,12 +183,23 @@ async fn abort(store: &BucketStore, name: &str, id: &MultipartId, note: &Path) -
 }
 
 /// Aborts the noted uploads of the objects that `is_abandoned` accepts.
-pub(super) async fn discard(store: &BucketStore, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), Error> {
+pub(super) async fn discard(
+    store: &BucketStore,
+    is_abandoned: &dyn Fn(&str) -> bool,
+) -> Result<(), Error> {
     for (note_name, note) in store.objects_in(FOLDER).await? {
-        let Some((name, _random)) = note_name.trim_start_matches(FOLDER).rsplit_once('/') else { continue };
+        let Some((name, _random)) = note_name.trim_start_matches(FOLDER).rsplit_once('/') else {
+            continue;
+        };
         if is_abandoned(name) {
             let id = store.bucket.get(&note.location).await?.bytes().await?;
-            abort(store, name, &String::from_utf8_lossy(&id).into_owned(), &note.location).await?;
+            abort(
+                store,
+                name,
+                &String::from_utf8_lossy(&id).into_owned(),
+                &note.location,
+            )
+            .await?;
         }
     }
     Ok(())

@@ -68,31 +68,65 @@ pub struct Results {
 pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
     let cluster_id = engine.identity().cluster_id.to_string();
     let found = notes::read::<Results>(engine, target);
-    let mut results = found.filter(|found| found.cluster_id == cluster_id).unwrap_or_default();
+    let mut results = found
+        .filter(|found| found.cluster_id == cluster_id)
+        .unwrap_or_default();
     if care.test_every.is_none() {
-        let Results { expiry_error, expired_after_micros, waits_since_micros, .. } = results;
-        results = Results { expiry_error, expired_after_micros, waits_since_micros, ..Results::default() };
+        let Results {
+            expiry_error,
+            expired_after_micros,
+            waits_since_micros,
+            ..
+        } = results;
+        results = Results {
+            expiry_error,
+            expired_after_micros,
+            waits_since_micros,
+            ..Results::default()
+        };
     }
     if !care.expires() {
         results.expiry_error.clear();
     }
-    Results { cluster_id, ..results }
+    Results {
+        cluster_id,
+        ..results
+    }
 }
 
 /// The results of all targets, for the status.
 pub fn all(engine: &Engine, targets: &Targets) -> Vec<BackupCare> {
     let describe = |(target, plan): (&String, &Plan)| {
-        let Results { tested_micros, tested_by, test_error, expiry_error, .. } = local(engine, target, &plan.care);
+        let Results {
+            tested_micros,
+            tested_by,
+            test_error,
+            expiry_error,
+            ..
+        } = local(engine, target, &plan.care);
         let tested_at = tested_micros.map(|micros| micros / 1_000_000);
-        BackupCare { target: target.clone(), tested_at, tested_by, test_error, expiry_error }
+        BackupCare {
+            target: target.clone(),
+            tested_at,
+            tested_by,
+            test_error,
+            expiry_error,
+        }
     };
-    targets.scheduled().filter(|(_, plan)| plan.care.is_set()).map(describe).collect()
+    targets
+        .scheduled()
+        .filter(|(_, plan)| plan.care.is_set())
+        .map(describe)
+        .collect()
 }
 
 /// Removes what a crash during a test has left in `parent`. Does not wait, because its disk may hang.
 pub(super) fn clear_scratch(node: &Node, parent: &Path) {
     // Version 0.1.1 gives the directory this name, and no lock.
-    let unlocked = parent.join(format!("{SCRATCH_PREFIX}{:016x}", node.engine().identity().raft_id.0));
+    let unlocked = parent.join(format!(
+        "{SCRATCH_PREFIX}{:016x}",
+        node.engine().identity().raft_id.0
+    ));
     let parent = parent.to_owned();
     tokio::task::spawn_blocking(move || {
         let _ = std::fs::remove_dir_all(unlocked);
@@ -111,7 +145,10 @@ pub(super) async fn look_after(
     is_test_due: bool,
 ) -> Option<()> {
     let (targets, current) = (current.borrow().clone(), current.clone());
-    let plan = targets.plan(target).filter(|plan| is_test_due || plan.care.expires())?.clone();
+    let plan = targets
+        .plan(target)
+        .filter(|plan| is_test_due || plan.care.expires())?
+        .clone();
     let newest_micros = known.record.success_micros;
     let mut turn = Turn::claim(node, target, known).await?;
     // The claim was guarded by the release of the last turn, so this node has applied that turn's results.
@@ -129,7 +166,12 @@ pub(super) async fn look_after(
     };
     let results = before.clone();
     let work = move || {
-        let after = job.run(targets.open(&job.target, plan.schedule.bytes_per_second).map_err(text), results);
+        let after = job.run(
+            targets
+                .open(&job.target, plan.schedule.bytes_per_second)
+                .map_err(text),
+            results,
+        );
         (!(job.is_over)()).then_some(after)
     };
     let is_done = match turn.hold_during(work).await {
@@ -143,20 +185,36 @@ pub(super) async fn look_after(
 }
 
 /// Whether an expiry is due although this node has not just taken a backup. `since_own` is the time since its last one.
-pub(super) fn is_expiry_due(results: &Results, record: &Record, since_own: Option<Duration>) -> bool {
+pub(super) fn is_expiry_due(
+    results: &Results,
+    record: &Record,
+    since_own: Option<Duration>,
+) -> bool {
     let has_paused = |pause| since_own.is_none_or(|since| since >= pause);
     if record.success_micros.is_none() {
         return false;
     }
-    if results.expired_after_micros != record.success_micros || results.waits_since_micros.is_some() {
+    if results.expired_after_micros != record.success_micros || results.waits_since_micros.is_some()
+    {
         return has_paused(READER_RETRY);
     }
     !results.expiry_error.is_empty() && has_paused(RETEST)
 }
 
 /// Whether a test is due. `own` is this node's last one: as with backups, a wrong clock must not cause tests without end.
-pub(super) fn is_due(results: &Results, every: Duration, now_micros: u64, own: Option<Instant>) -> bool {
-    let passed = |age| age >= if results.test_error.is_empty() { every } else { every.min(RETEST) };
+pub(super) fn is_due(
+    results: &Results,
+    every: Duration,
+    now_micros: u64,
+    own: Option<Instant>,
+) -> bool {
+    let passed = |age| {
+        age >= if results.test_error.is_empty() {
+            every
+        } else {
+            every.min(RETEST)
+        }
+    };
     match results.tested_micros.map(|at| clock::age(at, now_micros)) {
         Some(Some(age)) if !passed(age) => false,
         Some(_) => own.is_none_or(|at| passed(at.elapsed())),
@@ -212,10 +270,14 @@ impl Job {
                 tested
             });
             match &tested {
-                Ok(()) => info!(backup_target = target, "the newest backup was restored as a test, and is sound"),
+                Ok(()) => info!(
+                    backup_target = target,
+                    "the newest backup was restored as a test, and is sound"
+                ),
                 Err(why) => warn!(backup_target = target, why, "the test restore failed"),
             }
-            (results.tested_micros, results.tested_by) = (Some(clock::now_micros()), self.engine.identity().name);
+            (results.tested_micros, results.tested_by) =
+                (Some(clock::now_micros()), self.engine.identity().name);
             results.test_error = tested.err().unwrap_or_default();
         }
         if self.care.expires() {
@@ -232,12 +294,18 @@ impl Job {
 
     fn prepare_scratch(&self, parent: &Path) -> Result<ScratchDir, String> {
         // This comes first, because it frees the space of abandoned tests.
-        let scratch = ScratchDir::create(parent, SCRATCH_PREFIX)
-            .map_err(|error| format!("cannot create a directory in {}: {error}; set `test_dir`", parent.display()))?;
+        let scratch = ScratchDir::create(parent, SCRATCH_PREFIX).map_err(|error| {
+            format!(
+                "cannot create a directory in {}: {error}; set `test_dir`",
+                parent.display()
+            )
+        })?;
         let needed = self.engine.status().page_count * PAGE_BYTES as u64 + SPARE_BYTES;
         if RealDisk::new().free_bytes(parent).map_err(text)? < needed {
             let (parent, mib) = (parent.display(), needed >> 20);
-            return Err(format!("{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"));
+            return Err(format!(
+                "{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"
+            ));
         }
         Ok(scratch)
     }
@@ -249,14 +317,37 @@ impl Job {
 
     fn test(&self, backups: &Backups, scratch: &Path) -> Result<(), String> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-        let mut on_progress = |at| if self.is_short_of_space() { ControlFlow::Break(()) } else { self.proceed(at) };
-        let node = NewNode { name: "test", listen: "", advertise: "", membership: None };
-        match backups.restore(&disk, scratch, node, &RestoreOptions::default(), &mut on_progress) {
-            Err(_) if self.is_short_of_space() => return Err("the node's disk ran short; set `test_dir`".to_owned()),
+        let mut on_progress = |at| {
+            if self.is_short_of_space() {
+                ControlFlow::Break(())
+            } else {
+                self.proceed(at)
+            }
+        };
+        let node = NewNode {
+            name: "test",
+            listen: "",
+            advertise: "",
+            membership: None,
+        };
+        match backups.restore(
+            &disk,
+            scratch,
+            node,
+            &RestoreOptions::default(),
+            &mut on_progress,
+        ) {
+            Err(_) if self.is_short_of_space() => {
+                return Err("the node's disk ran short; set `test_dir`".to_owned());
+            }
             restored => restored.map_err(text)?,
         };
-        let findings = check_directory(&disk, scratch, &mut |_| {}).map_err(text)?.findings;
-        findings.first().map_or(Ok(()), |finding| Err(format!("the restored database fails the check: {finding}")))
+        let findings = check_directory(&disk, scratch, &mut |_| {})
+            .map_err(text)?
+            .findings;
+        findings.first().map_or(Ok(()), |finding| {
+            Err(format!("the restored database fails the check: {finding}"))
+        })
     }
 
     fn expire(&self, backups: &Backups, results: &mut Results) -> Result<(), String> {
@@ -266,11 +357,19 @@ impl Job {
         }
         let now_micros = clock::now_micros();
         if waited_since.is_none() {
-            info!(backup_target = self.target, "old backups stay until a restore, verification or seeding has ended");
+            info!(
+                backup_target = self.target,
+                "old backups stay until a restore, verification or seeding has ended"
+            );
         }
-        let since = *results.waits_since_micros.insert(waited_since.unwrap_or(now_micros));
+        let since = *results
+            .waits_since_micros
+            .insert(waited_since.unwrap_or(now_micros));
         if clock::age(since, now_micros).is_some_and(|age| age >= READER_LIMIT) {
-            return Err("a restore, verification or seeding has been reading them for a day; end it".to_owned());
+            return Err(
+                "a restore, verification or seeding has been reading them for a day; end it"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -279,7 +378,11 @@ impl Job {
     fn remove_due_chains(&self, backups: &Backups, is_unsound: bool) -> Result<bool, String> {
         let mut keep = Keep::default();
         (keep.chains, keep.age) = (self.care.keep_chains.map(usize::from), self.care.keep_for);
-        let expire = |dry_run| backups.expire_by_period(keep, self.period, dry_run).map_err(text);
+        let expire = |dry_run| {
+            backups
+                .expire_by_period(keep, self.period, dry_run)
+                .map_err(text)
+        };
         let planned = expire(true)?;
         if planned.kept.is_empty() && self.newest_micros.is_some() {
             return Err("the place holds none of the backups that were made; check that its disk is mounted".to_owned());
@@ -288,17 +391,27 @@ impl Job {
             return Ok(false);
         }
         if is_unsound {
-            return Err("the last test restore failed, so an older backup may be the last good one".to_owned());
+            return Err(
+                "the last test restore failed, so an older backup may be the last good one"
+                    .to_owned(),
+            );
         }
         // Reading the newest chain takes long, and is in vain while nothing may be removed.
-        let oldest = backups.list().map_err(text)?.chains.first().map(|chain| chain.full().backup_id());
+        let oldest = backups
+            .list()
+            .map_err(text)?
+            .chains
+            .first()
+            .map(|chain| chain.full().backup_id());
         if let Some(oldest) = oldest.filter(|oldest| planned.removed.contains(oldest))
             && backups.is_being_read(&oldest).map_err(text)?
         {
             return Ok(true);
         }
         let read = backups.verify_newest(&mut |at| self.proceed(at));
-        read.map_err(|error| format!("the newest chain cannot be read, so the older ones stay: {error}"))?;
+        read.map_err(|error| {
+            format!("the newest chain cannot be read, so the older ones stay: {error}")
+        })?;
         // An operator's backup may have begun a newer chain.
         if (self.is_over)() || expire(true)?.kept != planned.kept {
             return Ok(false);
@@ -306,13 +419,20 @@ impl Job {
         let done = expire(false)?;
         if !done.removed.is_empty() {
             let (backups, bytes) = (done.removed.len(), done.bytes);
-            info!(backup_target = self.target, backups, bytes, "old backups were removed");
+            info!(
+                backup_target = self.target,
+                backups, bytes, "old backups were removed"
+            );
         }
         Ok(done.being_read.is_some())
     }
 
     fn proceed(&self, _: BackupProgress) -> ControlFlow<()> {
-        if (self.is_over)() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if (self.is_over)() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 }
 
@@ -322,18 +442,36 @@ mod tests {
 
     #[test]
     fn an_expiry_is_due_until_one_has_followed_the_newest_backup() {
-        let record = Record { success_micros: Some(2), ..Record::default() };
-        let done = Results { expired_after_micros: Some(2), ..Results::default() };
-        let missed = Results { expired_after_micros: Some(1), ..Results::default() };
-        let waiting = Results { waits_since_micros: Some(3), ..done.clone() };
-        let failed = Results { expiry_error: "refused".to_owned(), ..done.clone() };
+        let record = Record {
+            success_micros: Some(2),
+            ..Record::default()
+        };
+        let done = Results {
+            expired_after_micros: Some(2),
+            ..Results::default()
+        };
+        let missed = Results {
+            expired_after_micros: Some(1),
+            ..Results::default()
+        };
+        let waiting = Results {
+            waits_since_micros: Some(3),
+            ..done.clone()
+        };
+        let failed = Results {
+            expiry_error: "refused".to_owned(),
+            ..done.clone()
+        };
         let pauses = [None, Some(Duration::ZERO), Some(READER_RETRY), Some(RETEST)];
         let due = |results| pauses.map(|since_own| is_expiry_due(results, &record, since_own));
         assert_eq!(due(&done), [false; 4]);
         assert_eq!(due(&missed), [true, false, true, true]);
         assert_eq!(due(&waiting), [true, false, true, true]);
         assert_eq!(due(&failed), [true, false, false, true]);
-        assert!(!is_expiry_due(&missed, &Record::default(), None), "there is no backup yet");
+        assert!(
+            !is_expiry_due(&missed, &Record::default(), None),
+            "there is no backup yet"
+        );
     }
 
     #[test]
@@ -341,13 +479,23 @@ mod tests {
         let due = |tested_hour: Option<u64>, error: &str| {
             let tested_micros = tested_hour.map(|hour| hour * 3_600_000_000);
             is_due(
-                &Results { tested_micros, test_error: error.to_owned(), ..Results::default() },
+                &Results {
+                    tested_micros,
+                    test_error: error.to_owned(),
+                    ..Results::default()
+                },
                 24 * RETEST,
                 360_000_000_000,
                 None,
             )
         };
-        assert_eq!([None, Some(76), Some(77), Some(999)].map(|hour| due(hour, "")), [true, true, false, true]);
-        assert_eq!([Some(99), Some(100)].map(|hour| due(hour, "damaged")), [true, false]);
+        assert_eq!(
+            [None, Some(76), Some(77), Some(999)].map(|hour| due(hour, "")),
+            [true, true, false, true]
+        );
+        assert_eq!(
+            [Some(99), Some(100)].map(|hour| due(hour, "damaged")),
+            [true, false]
+        );
     }
 }

@@ -35,7 +35,9 @@ pub(super) struct OwnTurns {
 impl OwnTurns {
     pub(super) fn note(&mut self, kind: RunKind, began: Instant, result: &Result<(), RunError>) {
         match result {
-            Ok(()) if kind == RunKind::Full => (self.full, self.success) = (Some(began), Some(began)),
+            Ok(()) if kind == RunKind::Full => {
+                (self.full, self.success) = (Some(began), Some(began))
+            }
             Ok(()) => self.success = Some(began),
             Err(RunError::Busy { .. } | RunError::Ending) => {}
             Err(_) => self.failed = Some(Instant::now()),
@@ -44,18 +46,31 @@ impl OwnTurns {
 }
 
 /// The kind of backup that is due at `now_micros`. A full backup has priority, and also counts as an incremental one.
-pub(super) fn kind_due(schedule: ScheduleSettings, record: &Record, now_micros: u64, own: OwnTurns) -> Option<RunKind> {
+pub(super) fn kind_due(
+    schedule: ScheduleSettings,
+    record: &Record,
+    now_micros: u64,
+    own: OwnTurns,
+) -> Option<RunKind> {
     let passed = |agreed: Option<u64>, own: Option<Instant>, every: Duration| {
-        let ages = [agreed.and_then(|since| clock::age(since, now_micros)), own.map(|since| since.elapsed())];
+        let ages = [
+            agreed.and_then(|since| clock::age(since, now_micros)),
+            own.map(|since| since.elapsed()),
+        ];
         ages.into_iter().flatten().all(|age| age >= every)
     };
     if record.failed_micros > 0 && !passed(Some(record.failed_micros), own.failed, RETRY) {
         return None;
     }
-    if schedule.full_every.is_some_and(|every| passed(record.full_micros, own.full, every)) {
+    if schedule
+        .full_every
+        .is_some_and(|every| passed(record.full_micros, own.full, every))
+    {
         return Some(RunKind::Full);
     }
-    let due = schedule.incremental_every.is_some_and(|every| passed(record.success_micros, own.success, every));
+    let due = schedule
+        .incremental_every
+        .is_some_and(|every| passed(record.success_micros, own.success, every));
     due.then_some(RunKind::Incremental)
 }
 
@@ -97,41 +112,81 @@ mod tests {
             (both, after(100, 100), 101, Some(RunKind::Incremental)),
             (both, after(100, 109), 110, Some(RunKind::Full)),
             (both, after(100, 100), 90, Some(RunKind::Full)), // Dated by a clock that was ahead.
-            (schedule(None, Some(1)), Record::default(), 0, Some(RunKind::Incremental)),
+            (
+                schedule(None, Some(1)),
+                Record::default(),
+                0,
+                Some(RunKind::Incremental),
+            ),
             (schedule(Some(10), None), after(100, 100), 109, None),
-            (schedule(Some(10), None), after(100, 100), 110, Some(RunKind::Full)),
+            (
+                schedule(Some(10), None),
+                after(100, 100),
+                110,
+                Some(RunKind::Full),
+            ),
         ];
         for (schedule, record, hour, due) in cases {
-            assert_eq!(kind_due(schedule, &record, hour * HOUR, OwnTurns::default()), due, "{record:?} at {hour}");
+            assert_eq!(
+                kind_due(schedule, &record, hour * HOUR, OwnTurns::default()),
+                due,
+                "{record:?} at {hour}"
+            );
         }
     }
 
     #[test]
     fn a_failed_backup_is_retried_after_a_delay() {
-        let failed = Record { failed_micros: 100 * HOUR, ..Record::default() };
+        let failed = Record {
+            failed_micros: 100 * HOUR,
+            ..Record::default()
+        };
         let retry = u64::try_from(RETRY.as_micros()).unwrap();
-        assert_eq!(kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry - 1, OwnTurns::default()), None);
         assert_eq!(
-            kind_due(schedule(Some(1), None), &failed, 100 * HOUR + retry, OwnTurns::default()),
+            kind_due(
+                schedule(Some(1), None),
+                &failed,
+                100 * HOUR + retry - 1,
+                OwnTurns::default()
+            ),
+            None
+        );
+        assert_eq!(
+            kind_due(
+                schedule(Some(1), None),
+                &failed,
+                100 * HOUR + retry,
+                OwnTurns::default()
+            ),
             Some(RunKind::Full)
         );
     }
 
     #[test]
     fn nodes_whose_clocks_disagree_make_one_backup_a_period_each() {
-        let other_node =
-            Record { full_micros: Some(100 * HOUR), success_micros: Some(100 * HOUR), ..Record::default() };
+        let other_node = Record {
+            full_micros: Some(100 * HOUR),
+            success_micros: Some(100 * HOUR),
+            ..Record::default()
+        };
         let mut own = OwnTurns::default();
         own.note(RunKind::Full, Instant::now(), &Ok(()));
         for hour in [1, 9_000] {
-            assert_eq!(kind_due(schedule(Some(10), Some(1)), &other_node, hour * HOUR, own), None);
+            assert_eq!(
+                kind_due(schedule(Some(10), Some(1)), &other_node, hour * HOUR, own),
+                None
+            );
         }
     }
 
     #[test]
     fn claims_follow_the_table() {
         let by = |raft_id| Record {
-            running: Some(Claim { raft_id, name: "x".to_owned(), renewed: 1 }),
+            running: Some(Claim {
+                raft_id,
+                name: "x".to_owned(),
+                renewed: 1,
+            }),
             ..Record::default()
         };
         let unclaimed = Record::default();
@@ -149,7 +204,12 @@ mod tests {
             (&by(8), true, long, long, true),
         ];
         for (record, leads_others, unchanged_for, due_for, ours) in cases {
-            let claimant = Claimant { raft_id: 7, leads_others, unchanged_for, due_for };
+            let claimant = Claimant {
+                raft_id: 7,
+                leads_others,
+                unchanged_for,
+                due_for,
+            };
             assert_eq!(may_claim(record, claimant), ours, "{record:?} {claimant:?}");
         }
     }

@@ -81,7 +81,8 @@ pub const RENEW: Duration = Duration::from_secs(5);
 /// A run is cancelled if its claim cannot be renewed for this long.
 pub const GIVE_UP: Duration = Duration::from_secs(30);
 // Half of the lease remains for a cancelled run to stop.
-const _: () = assert!(GIVE_UP.as_secs() * 2 <= LEASE.as_secs() && RENEW.as_secs() * 4 <= GIVE_UP.as_secs());
+const _: () =
+    assert!(GIVE_UP.as_secs() * 2 <= LEASE.as_secs() && RENEW.as_secs() * 4 <= GIVE_UP.as_secs());
 
 /// The delay before a failed backup is retried.
 pub const RETRY: Duration = Duration::from_secs(60);
@@ -102,16 +103,32 @@ struct TargetTimers {
 }
 
 /// Takes scheduled backups until the node stops.
-pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, runs: &Runs) -> Infallible {
+pub async fn keep(
+    node: &Node,
+    settings: &BackupSettings,
+    targets: &Targets,
+    runs: &Runs,
+) -> Infallible {
     let mut settings = settings.clone();
     for (name, target) in &mut settings.targets {
         target.url = targets.place(name).unwrap_or(&target.url).clone();
     }
-    keep_current(node, &std::env::temp_dir(), Targets::new(&settings).fixed(), runs).await
+    keep_current(
+        node,
+        &std::env::temp_dir(),
+        Targets::new(&settings).fixed(),
+        runs,
+    )
+    .await
 }
 
 /// As [`keep`], with targets that may change. `home` is the default place for test restores.
-pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTargets, runs: &Runs) -> Infallible {
+pub(crate) async fn keep_current(
+    node: &Node,
+    home: &Path,
+    current: CurrentTargets,
+    runs: &Runs,
+) -> Infallible {
     care::clear_scratch(node, home);
     let mut tended = HashSet::new();
     let mut loops = FuturesUnordered::new();
@@ -134,7 +151,13 @@ pub(crate) async fn keep_current(node: &Node, home: &Path, current: CurrentTarge
 }
 
 /// The loop of one target. It idles while a reload has taken the target's schedule away.
-async fn keep_target(node: &Node, home: &Path, current: &CurrentTargets, target: String, runs: &Runs) -> Infallible {
+async fn keep_target(
+    node: &Node,
+    home: &Path,
+    current: &CurrentTargets,
+    target: String,
+    runs: &Runs,
+) -> Infallible {
     let mut timers = TargetTimers::default();
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -173,18 +196,28 @@ impl TargetTimers {
         }
         if let Chore::Backup(kind) = chore {
             let (began, turn) = (Instant::now(), Turn::claim(node, target, known).await?);
-            let result = turn.take(&targets, runs, kind, plan.schedule.bytes_per_second).await;
+            let result = turn
+                .take(&targets, runs, kind, plan.schedule.bytes_per_second)
+                .await;
             self.own.note(kind, began, &result);
             match result {
-                Ok(()) => info!(backup_target = target, kind = kind.as_str_name(), "scheduled backup finished"),
-                Err(error) => warn!(backup_target = target, why = %error, "scheduled backup failed"),
+                Ok(()) => info!(
+                    backup_target = target,
+                    kind = kind.as_str_name(),
+                    "scheduled backup finished"
+                ),
+                Err(error) => {
+                    warn!(backup_target = target, why = %error, "scheduled backup failed")
+                }
             }
             if !plan.care.is_set() {
                 return Some(());
             }
             // A follower must first apply the release of its own claim.
             node.read(Consistency::Linearizable).await.ok()?;
-            known = VersionedRecord::read(node, target).await.filter(|known| known.record.running.is_none())?;
+            known = VersionedRecord::read(node, target)
+                .await
+                .filter(|known| known.record.running.is_none())?;
         }
         let is_test_due = self.is_test_due(node, target, plan, &known.record);
         let began = std::time::Instant::now();
@@ -215,14 +248,26 @@ impl TargetTimers {
         }
         if known.record.success_micros.is_some() {
             let (all, name) = (targets.clone(), target.to_owned());
-            let listed = tokio::task::spawn_blocking(move || all.open(&name, None).ok()?.list().ok()).await.ok()?;
+            let listed =
+                tokio::task::spawn_blocking(move || all.open(&name, None).ok()?.list().ok())
+                    .await
+                    .ok()?;
             // At a start, an unreadable place is more likely down than new.
             if listed.map_or(self.place.is_some(), |catalog| catalog.chains.is_empty()) {
-                let cleared = Record { cluster_id: known.record.cluster_id.clone(), ..Record::default() };
+                let cleared = Record {
+                    cluster_id: known.record.cluster_id.clone(),
+                    ..Record::default()
+                };
                 known.replace(node, target, cleared).await.ok()??;
-                warn!(backup_target = target, "no backup was found in this target's place; a full one is due");
+                warn!(
+                    backup_target = target,
+                    "no backup was found in this target's place; a full one is due"
+                );
                 care::forget(node, target, &targets.plan(target)?.care).await;
-                *self = TargetTimers { place: Some(place.clone()), ..TargetTimers::default() };
+                *self = TargetTimers {
+                    place: Some(place.clone()),
+                    ..TargetTimers::default()
+                };
                 return None;
             }
         }
@@ -233,8 +278,14 @@ impl TargetTimers {
     }
 
     fn is_test_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
-        let is_due =
-            |every| care::is_due(&care::local(node.engine(), target, &plan.care), every, now_micros(), self.tested);
+        let is_due = |every| {
+            care::is_due(
+                &care::local(node.engine(), target, &plan.care),
+                every,
+                now_micros(),
+                self.tested,
+            )
+        };
         record.success_micros.is_some() && plan.care.test_every.is_some_and(is_due)
     }
 
@@ -254,13 +305,21 @@ impl TargetTimers {
         known: &VersionedRecord,
         unchanged_for: Duration,
     ) -> Option<Chore> {
-        let backup = kind_due(plan.schedule, &known.record, now_micros(), self.own).map(Chore::Backup);
-        let due = backup.or_else(|| self.is_care_due(node, target, plan, &known.record).then_some(Chore::Care))?;
-        self.due_since.take_if(|(version, _)| *version != known.version);
-        let (_, due_since) = *self.due_since.get_or_insert((known.version, Instant::now()));
+        let backup =
+            kind_due(plan.schedule, &known.record, now_micros(), self.own).map(Chore::Backup);
+        let due = backup.or_else(|| {
+            self.is_care_due(node, target, plan, &known.record)
+                .then_some(Chore::Care)
+        })?;
+        self.due_since
+            .take_if(|(version, _)| *version != known.version);
+        let (_, due_since) = *self
+            .due_since
+            .get_or_insert((known.version, Instant::now()));
         let claimant = Claimant {
             raft_id: node.engine().identity().raft_id.0,
-            leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. }) && node.members().len() > 1,
+            leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. })
+                && node.members().len() > 1,
             unchanged_for,
             due_for: due_since.elapsed(),
         };

@@ -20,8 +20,20 @@ pub(super) fn read<T: DeserializeOwned>(engine: &Engine, key: &str) -> Option<T>
 
 /// Replaces a value.
 pub(super) async fn write(node: &Node, key: &str, value: &impl Serialize) -> Result<(), TxnError> {
-    let value = serde_json::to_vec(value).expect("strings and numbers are always JSON").into();
-    let put = Put { tree: TREE.to_owned(), key: key.to_owned().into(), value, tree_must_exist: false };
-    let request = TxnRequest { operations: vec![Operation { kind: Some(Kind::Put(put)) }], ..TxnRequest::default() };
+    let value = serde_json::to_vec(value)
+        .expect("strings and numbers are always JSON")
+        .into();
+    let put = Put {
+        tree: TREE.to_owned(),
+        key: key.to_owned().into(),
+        value,
+        tree_must_exist: false,
+    };
+    let request = TxnRequest {
+        operations: vec![Operation {
+            kind: Some(Kind::Put(put)),
+        }],
+        ..TxnRequest::default()
+    };
     node.system_txn(request).await.map(drop)
 }

@@ -7,7 +7,9 @@ use calamus_engine::replica::Engine;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
-use calamus_proto::v1::{Consistency, Guard, Operation, Put, ScheduledBackup, TxnRequest, VersionCompare};
+use calamus_proto::v1::{
+    Consistency, Guard, Operation, Put, ScheduledBackup, TxnRequest, VersionCompare,
+};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use serde::{Deserialize, Serialize};
@@ -67,41 +69,85 @@ impl VersionedRecord {
         let (txn, _) = node.read(Consistency::Local).await.ok()?;
         let cluster_id = node.engine().identity().cluster_id.to_string();
         let entry = txn.get(TREE, target.as_bytes()).ok()?;
-        let Some(entry) = entry else { return Some(Self { record: fresh(cluster_id), version: 0 }) };
+        let Some(entry) = entry else {
+            return Some(Self {
+                record: fresh(cluster_id),
+                version: 0,
+            });
+        };
         let version = entry.version.0;
-        let record = decode(&entry.value.to_vec().ok()?).filter(|record| record.cluster_id == cluster_id);
-        Some(Self { record: record.unwrap_or_else(|| fresh(cluster_id)), version })
+        let record =
+            decode(&entry.value.to_vec().ok()?).filter(|record| record.cluster_id == cluster_id);
+        Some(Self {
+            record: record.unwrap_or_else(|| fresh(cluster_id)),
+            version,
+        })
     }
 
     /// Replaces the record if its version is unchanged. Returns the new version, or `None` after a concurrent update.
     ///
     /// # Errors
     /// If the transaction failed or its outcome is unknown. The next read shows the result.
-    pub async fn replace(&self, node: &Node, target: &str, record: Record) -> Result<Option<Self>, TxnError> {
+    pub async fn replace(
+        &self,
+        node: &Node,
+        target: &str,
+        record: Record,
+    ) -> Result<Option<Self>, TxnError> {
         let key = bytes::Bytes::copy_from_slice(target.as_bytes());
-        let unchanged = VersionCompare { operator: Operator::Equal.into(), version: self.version };
-        let guard = Guard { tree: TREE.to_owned(), key: key.clone(), condition: Some(Condition::Version(unchanged)) };
-        let value = serde_json::to_vec(&record).expect("strings and numbers are always JSON").into();
-        let put = Put { tree: TREE.to_owned(), key, value, tree_must_exist: false };
+        let unchanged = VersionCompare {
+            operator: Operator::Equal.into(),
+            version: self.version,
+        };
+        let guard = Guard {
+            tree: TREE.to_owned(),
+            key: key.clone(),
+            condition: Some(Condition::Version(unchanged)),
+        };
+        let value = serde_json::to_vec(&record)
+            .expect("strings and numbers are always JSON")
+            .into();
+        let put = Put {
+            tree: TREE.to_owned(),
+            key,
+            value,
+            tree_must_exist: false,
+        };
         let request = TxnRequest {
             guards: vec![guard],
-            operations: vec![Operation { kind: Some(Kind::Put(put)) }],
+            operations: vec![Operation {
+                kind: Some(Kind::Put(put)),
+            }],
             ..TxnRequest::default()
         };
         let response = node.system_txn(request).await?;
-        Ok(response.guards_held.then_some(Self { record, version: response.txn_id }))
+        Ok(response.guards_held.then_some(Self {
+            record,
+            version: response.txn_id,
+        }))
     }
 }
 
 /// The record in this node's applied state, however old that is.
 pub(crate) fn local(engine: &Engine, target: &str) -> Record {
-    let value = engine.read().get(TREE, target.as_bytes()).ok().flatten().and_then(|entry| entry.value.to_vec().ok());
+    let value = engine
+        .read()
+        .get(TREE, target.as_bytes())
+        .ok()
+        .flatten()
+        .and_then(|entry| entry.value.to_vec().ok());
     let cluster_id = engine.identity().cluster_id.to_string();
-    value.and_then(|value| decode(&value)).filter(|record| record.cluster_id == cluster_id).unwrap_or_default()
+    value
+        .and_then(|value| decode(&value))
+        .filter(|record| record.cluster_id == cluster_id)
+        .unwrap_or_default()
 }
 
 fn fresh(cluster_id: String) -> Record {
-    Record { cluster_id, ..Record::default() }
+    Record {
+        cluster_id,
+        ..Record::default()
+    }
 }
 
 fn decode(bytes: &[u8]) -> Option<Record> {
@@ -110,15 +156,26 @@ fn decode(bytes: &[u8]) -> Option<Record> {
 
 /// The state of all targets, for the cluster status. Unreadable records are omitted.
 pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
-    let Ok((txn, _)) = node.read(Consistency::Local).await else { return Vec::new() };
+    let Ok((txn, _)) = node.read(Consistency::Local).await else {
+        return Vec::new();
+    };
     let cluster_id = node.engine().identity().cluster_id.to_string();
     let mut found = Vec::new();
-    let Ok(Some(mut cursor)) = txn.cursor(TREE) else { return found };
+    let Ok(Some(mut cursor)) = txn.cursor(TREE) else {
+        return found;
+    };
     let mut at_entry = cursor.first();
     while let Ok(true) = at_entry {
-        let record = cursor.value().to_vec().ok().and_then(|value| decode(&value));
+        let record = cursor
+            .value()
+            .to_vec()
+            .ok()
+            .and_then(|value| decode(&value));
         if let Some(record) = record.filter(|record| record.cluster_id == cluster_id) {
-            found.push(to_message(String::from_utf8_lossy(cursor.key()).into_owned(), record));
+            found.push(to_message(
+                String::from_utf8_lossy(cursor.key()).into_owned(),
+                record,
+            ));
         }
         at_entry = cursor.next();
     }
@@ -130,7 +187,10 @@ fn to_message(target: String, record: Record) -> ScheduledBackup {
     let age = |since: u64| clock::age(since, clock::now_micros()).map(|age| age.as_secs());
     ScheduledBackup {
         target,
-        running_on: record.running.map(|running| running.name).unwrap_or_default(),
+        running_on: record
+            .running
+            .map(|running| running.name)
+            .unwrap_or_default(),
         last_success_at: record.success_micros.map(seconds),
         age_seconds: record.success_micros.and_then(age),
         last_full_at: record.full_micros.map(seconds),
@@ -147,7 +207,11 @@ mod tests {
     fn golden_bytes_with_missing_and_unknown_fields() {
         let record = Record {
             cluster_id: "c".to_owned(),
-            running: Some(Claim { raft_id: 7, name: "n2".to_owned(), renewed: 3 }),
+            running: Some(Claim {
+                raft_id: 7,
+                name: "n2".to_owned(),
+                renewed: 3,
+            }),
             success_micros: Some(5),
             ..Record::default()
         };

@@ -40,25 +40,43 @@ pub(super) struct Silence {
 impl Default for Silence {
     fn default() -> Silence {
         let now = Instant::now();
-        Silence { began: now, version: None, counted: Duration::ZERO, counted_at: now }
+        Silence {
+            began: now,
+            version: None,
+            counted: Duration::ZERO,
+            counted_at: now,
+        }
     }
 }
 
 impl Silence {
     /// Returns a time for which the record has at least been unchanged.
-    pub(super) async fn measure(&mut self, node: &Node, target: &str, known: &VersionedRecord) -> Duration {
+    pub(super) async fn measure(
+        &mut self,
+        node: &Node,
+        target: &str,
+        known: &VersionedRecord,
+    ) -> Duration {
         // No target has a slash in its name.
         let key = format!("{target}/silence");
-        let found = notes::read::<Counted>(node.engine(), &key).filter(|found| found.version == known.version);
+        let found = notes::read::<Counted>(node.engine(), &key)
+            .filter(|found| found.version == known.version);
         let stored = Duration::from_millis(found.unwrap_or_default().millis);
         let counted = self.advance(known.version, stored, Instant::now());
 
         let own = node.engine().identity().raft_id.0;
-        let waits = known.record.running.as_ref().is_some_and(|claim| claim.raft_id != own);
+        let waits = known
+            .record
+            .running
+            .as_ref()
+            .is_some_and(|claim| claim.raft_id != own);
         // A node that has run for long stores nothing while the holder renews in time.
         let may_be_lost = self.began.elapsed() < LEASE || counted >= 2 * RENEW;
         if waits && may_be_lost && stored < LEASE && counted >= stored + STEP {
-            let count = Counted { version: known.version, millis: counted.as_millis() as u64 };
+            let count = Counted {
+                version: known.version,
+                millis: counted.as_millis() as u64,
+            };
             // The next poll tries again.
             let _ = tokio::time::timeout(POLL_INTERVAL, notes::write(node, &key, &count)).await;
         }
@@ -88,9 +106,18 @@ mod tests {
         let start = Instant::now();
         let mut restarted = Silence::default();
         assert_eq!(restarted.advance(7, seconds(40), start), seconds(40));
-        assert_eq!(restarted.advance(7, seconds(40), start + seconds(5)), seconds(45));
+        assert_eq!(
+            restarted.advance(7, seconds(40), start + seconds(5)),
+            seconds(45)
+        );
         // Another node has counted and stored the same ten seconds.
-        assert_eq!(restarted.advance(7, seconds(50), start + seconds(10)), seconds(50));
-        assert_eq!(restarted.advance(8, Duration::ZERO, start + seconds(11)), Duration::ZERO);
+        assert_eq!(
+            restarted.advance(7, seconds(50), start + seconds(10)),
+            seconds(50)
+        );
+        assert_eq!(
+            restarted.advance(8, Duration::ZERO, start + seconds(11)),
+            Duration::ZERO
+        );
     }
 }

@@ -39,14 +39,37 @@ type TurnResult = Result<bool, RunError>;
 
 impl<'t> Turn<'t> {
     /// Claims the backup. Returns `None` if another node was first, or the transaction failed.
-    pub(super) async fn claim(node: &'t Node, target: &'t str, known: VersionedRecord) -> Option<Self> {
+    pub(super) async fn claim(
+        node: &'t Node,
+        target: &'t str,
+        known: VersionedRecord,
+    ) -> Option<Self> {
         let (renewed_at, began_micros) = (Instant::now(), now_micros());
         let identity = node.engine().identity();
-        let running = Some(Claim { raft_id: identity.raft_id.0, name: identity.name, renewed: 0 });
-        match known.replace(node, target, Record { running, ..known.record.clone() }).await {
-            Ok(claimed) => {
-                Some(Self { node, target, known: claimed?, renewed_at, began_micros, is_lost: Arc::default() })
-            }
+        let running = Some(Claim {
+            raft_id: identity.raft_id.0,
+            name: identity.name,
+            renewed: 0,
+        });
+        match known
+            .replace(
+                node,
+                target,
+                Record {
+                    running,
+                    ..known.record.clone()
+                },
+            )
+            .await
+        {
+            Ok(claimed) => Some(Self {
+                node,
+                target,
+                known: claimed?,
+                renewed_at,
+                began_micros,
+                is_lost: Arc::default(),
+            }),
             Err(error) => {
                 warn!(backup_target = target, why = %error, "cannot claim a scheduled backup; retrying");
                 None
@@ -67,7 +90,11 @@ impl<'t> Turn<'t> {
         self.release(|record| match &result {
             Ok(full) => {
                 record.success_micros = Some(began_micros);
-                record.full_micros = if *full { Some(began_micros) } else { record.full_micros };
+                record.full_micros = if *full {
+                    Some(began_micros)
+                } else {
+                    record.full_micros
+                };
                 record.made_by.clone_from(&name);
                 (record.failed_micros, record.error) = (0, String::new());
             }
@@ -79,28 +106,59 @@ impl<'t> Turn<'t> {
         result.map(|_| ())
     }
 
-    async fn run(&mut self, targets: &Targets, runs: &Runs, kind: RunKind, rate: Option<u64>) -> TurnResult {
-        let mut run = runs.begin_in(self.target, targets.place(self.target)?, kind, self.is_over())?;
-        let (engine, targets, target) = (self.node.engine().clone(), targets.clone(), self.target.to_owned());
+    async fn run(
+        &mut self,
+        targets: &Targets,
+        runs: &Runs,
+        kind: RunKind,
+        rate: Option<u64>,
+    ) -> TurnResult {
+        let mut run = runs.begin_in(
+            self.target,
+            targets.place(self.target)?,
+            kind,
+            self.is_over(),
+        )?;
+        let (engine, targets, target) = (
+            self.node.engine().clone(),
+            targets.clone(),
+            self.target.to_owned(),
+        );
         let back_up = move || {
             let mut full = false;
             let mut notify = |event: Event| {
                 if let Event::Done(done) = event {
-                    full = done.backup.is_some_and(|backup| backup.kind() == BackupKind::Full);
+                    full = done
+                        .backup
+                        .is_some_and(|backup| backup.kind() == BackupKind::Full);
                 }
             };
             let backups = targets.open(&target, rate);
-            let result =
-                backups.and_then(|backups| work(&mut run, &engine, &backups, kind, Duration::ZERO, &mut notify));
+            let result = backups.and_then(|backups| {
+                work(
+                    &mut run,
+                    &engine,
+                    &backups,
+                    kind,
+                    Duration::ZERO,
+                    &mut notify,
+                )
+            });
             result.inspect_err(|error| run.failed(error)).map(|()| full)
         };
-        self.hold_during(back_up).await.unwrap_or(Err(RunError::Broken))
+        self.hold_during(back_up)
+            .await
+            .unwrap_or(Err(RunError::Broken))
     }
 
     /// Returns a check for whether the claim is lost, or this turn was dropped. The work must then stop.
     pub(super) fn is_over(&self) -> impl Fn() -> bool + Send + use<> {
         let is_lost = Arc::downgrade(&self.is_lost);
-        move || is_lost.upgrade().is_none_or(|is_lost| is_lost.load(Ordering::Relaxed))
+        move || {
+            is_lost
+                .upgrade()
+                .is_none_or(|is_lost| is_lost.load(Ordering::Relaxed))
+        }
     }
 
     /// Runs `work` on a blocking thread, and renews the claim meanwhile. Returns `None` if it panics.
@@ -123,10 +181,13 @@ impl<'t> Turn<'t> {
     async fn renew(&mut self) -> bool {
         let asked_at = Instant::now();
         let mut record = self.known.record.clone();
-        let Some(running) = &mut record.running else { return false };
+        let Some(running) = &mut record.running else {
+            return false;
+        };
         running.renewed += 1;
         // A slower renewal would overlap the next one.
-        let renewing = tokio::time::timeout(RENEW, self.known.replace(self.node, self.target, record));
+        let renewing =
+            tokio::time::timeout(RENEW, self.known.replace(self.node, self.target, record));
         match renewing.await {
             Ok(Ok(Some(known))) => {
                 (self.known, self.renewed_at) = (known, asked_at);
@@ -142,7 +203,13 @@ impl<'t> Turn<'t> {
     async fn is_still_ours(&mut self) -> bool {
         let own = self.node.engine().identity().raft_id.0;
         match VersionedRecord::read(self.node, self.target).await {
-            Some(known) if known.record.running.as_ref().is_some_and(|running| running.raft_id == own) => {
+            Some(known)
+                if known
+                    .record
+                    .running
+                    .as_ref()
+                    .is_some_and(|running| running.raft_id == own) =>
+            {
                 self.known = known;
                 self.renewed_at.elapsed() < GIVE_UP
             }
@@ -154,14 +221,22 @@ impl<'t> Turn<'t> {
     pub(super) async fn release(&mut self, note: impl Fn(&mut Record)) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            let mut record = Record { running: None, ..self.known.record.clone() };
+            let mut record = Record {
+                running: None,
+                ..self.known.record.clone()
+            };
             note(&mut record);
             let recorded = self.known.replace(self.node, self.target, record).await;
-            if matches!(recorded, Ok(Some(_))) || (matches!(recorded, Ok(None)) && !self.is_still_ours().await) {
+            if matches!(recorded, Ok(Some(_)))
+                || (matches!(recorded, Ok(None)) && !self.is_still_ours().await)
+            {
                 return;
             }
             if Instant::now() >= until {
-                warn!(backup_target = self.target, "the result of a scheduled backup could not be recorded");
+                warn!(
+                    backup_target = self.target,
+                    "the result of a scheduled backup could not be recorded"
+                );
                 return;
             }
             tokio::time::sleep(RELEASE_RETRY).await;

@@ -6,7 +6,9 @@ mod user;
 use calamus_client::{Client, Options, Outcome, ReadError};
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::change_access_request::Change;
-use calamus_proto::v1::{DisableAccess, ListAccessResponse, NewPassword, SignInRequest, UserChange};
+use calamus_proto::v1::{
+    DisableAccess, ListAccessResponse, NewPassword, SignInRequest, UserChange,
+};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -53,11 +55,21 @@ pub fn run(args: AuthArgs) -> Result<Exit, Failure> {
     }
     args.credentials.apply()?;
     match args.command {
-        AuthCommand::Enable { name, password, client } => {
-            let first = UserChange { name, password: new_password(&password)?, ..UserChange::default() };
+        AuthCommand::Enable {
+            name,
+            password,
+            client,
+        } => {
+            let first = UserChange {
+                name,
+                password: new_password(&password)?,
+                ..UserChange::default()
+            };
             block_on(commit(&client, Change::Enable(first)))
         }
-        AuthCommand::Disable(client) => block_on(commit(&client, Change::Disable(DisableAccess {}))),
+        AuthCommand::Disable(client) => {
+            block_on(commit(&client, Change::Disable(DisableAccess {})))
+        }
         AuthCommand::Whoami(client) | AuthCommand::Token(client) => block_on(who_am_i(&client)),
     }
 }
@@ -85,22 +97,32 @@ async fn list(client: &ClientArgs) -> Result<ListAccessResponse, Failure> {
 
 /// The note below a list while access control is off.
 fn note_if_off(listed: &ListAccessResponse) -> &'static str {
-    if listed.enabled { "" } else { "Access control is off: `calamus auth enable` turns it on.\n" }
+    if listed.enabled {
+        ""
+    } else {
+        "Access control is off: `calamus auth enable` turns it on.\n"
+    }
 }
 
 async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
     let cluster = connect(client).await?.cluster();
     let enables = matches!(change, Change::Enable(_));
-    let what = if enables { "turn access control on".to_owned() } else { describe(&change) };
+    let what = if enables {
+        "turn access control on".to_owned()
+    } else {
+        describe(&change)
+    };
     let done = cluster.change_access(change).await.map_err(|error| {
         let (failure, unknown) = (error.failure(), error.outcome() == Outcome::Unknown);
         let word = if unknown { "unknown" } else { "not_committed" };
-        client.tell(&json!({ "outcome": word, "error": failure.reason, "message": failure.message }));
+        client
+            .tell(&json!({ "outcome": word, "error": failure.reason, "message": failure.message }));
         if !unknown {
             return Failure::new(format!("cannot {what}"), failure, "");
         }
         let next = "`calamus user list` and `calamus role list` show whether it was committed";
-        Failure::new(format!("{what}: the outcome is unknown"), failure, next).with_exit(Exit::Unknown)
+        Failure::new(format!("{what}: the outcome is unknown"), failure, next)
+            .with_exit(Exit::Unknown)
     })?;
     if !done.unconfirmed.is_empty() {
         warn(&format!(
@@ -110,8 +132,10 @@ async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
     }
     let mut text = format!("done: {what}\n");
     if client.json {
-        text =
-            format!("{}\n", json!({ "outcome": "committed", "txn_id": done.txn_id, "unconfirmed": done.unconfirmed }));
+        text = format!(
+            "{}\n",
+            json!({ "outcome": "committed", "txn_id": done.txn_id, "unconfirmed": done.unconfirmed })
+        );
     } else if enables && let Ok(listed) = cluster.access().await {
         // Users may have been added while access control was off.
         text += &user::table(&listed);
@@ -124,28 +148,50 @@ async fn who_am_i(client: &ClientArgs) -> Result<Exit, Failure> {
     let found = found.map_err(|error| read_failed(client, "cannot tell who you are", &error))?;
     if client.json {
         let roles: Vec<_> = found.roles.iter().map(role::to_json).collect();
-        let all = json!({ "name": found.name, "by": found.by, "enabled": found.enabled, "roles": roles });
+        let all =
+            json!({ "name": found.name, "by": found.by, "enabled": found.enabled, "roles": roles });
         return print(format!("{all}\n"), Exit::Done);
     }
     let rights = match (found.by.as_str(), found.enabled, found.roles.is_empty()) {
         ("node", ..) => "a node's certificate has every right\n".to_owned(),
         (_, false, _) => "every right, because access control is off\n".to_owned(),
         (_, _, true) => "no roles\n".to_owned(),
-        _ => found.roles.iter().map(|role| format!("{}: {}\n", role.name, describe_rights(role).join("; "))).collect(),
+        _ => found
+            .roles
+            .iter()
+            .map(|role| format!("{}: {}\n", role.name, describe_rights(role).join("; ")))
+            .collect(),
     };
-    print(format!("{}, by {}\n{rights}", found.name.escape_debug(), found.by), Exit::Done)
+    print(
+        format!("{}, by {}\n{rights}", found.name.escape_debug(), found.by),
+        Exit::Done,
+    )
 }
 
 async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Failure> {
     peer::act_as(flags.dialer()?.into());
-    let nameless = || Failure::new("cannot sign in", "no user is named", "pass --user NAME").with_exit(Exit::Usage);
+    let nameless = || {
+        Failure::new("cannot sign in", "no user is named", "pass --user NAME")
+            .with_exit(Exit::Usage)
+    };
     let (user, password) = flags.account()?.ok_or_else(nameless)?;
-    let (request, limit, mut why) = (SignInRequest { user, password }, Options::default().attempt_timeout, Vec::new());
+    let (request, limit, mut why) = (
+        SignInRequest { user, password },
+        Options::default().attempt_timeout,
+        Vec::new(),
+    );
     for endpoint in &client.endpoints {
-        let sign_in =
-            async { AuthClient::new(peer::channel(endpoint.as_str(), limit).await?).sign_in(request.clone()).await };
+        let sign_in = async {
+            AuthClient::new(peer::channel(endpoint.as_str(), limit).await?)
+                .sign_in(request.clone())
+                .await
+        };
         let answer = tokio::time::timeout(limit, sign_in).await;
-        match answer.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded(format!("{endpoint} does not answer")))) {
+        match answer.unwrap_or_else(|_| {
+            Err(tonic::Status::deadline_exceeded(format!(
+                "{endpoint} does not answer"
+            )))
+        }) {
             Ok(answer) => {
                 let (token, lifetime_ms) = (&answer.get_ref().token, answer.get_ref().lifetime_ms);
                 let text = if client.json {
@@ -162,5 +208,9 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
             }
         }
     }
-    Err(Failure::new("cannot sign in", why.join("; "), "name a running node with --endpoints HOST:PORT"))
+    Err(Failure::new(
+        "cannot sign in",
+        why.join("; "),
+        "name a running node with --endpoints HOST:PORT",
+    ))
 }

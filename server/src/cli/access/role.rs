@@ -91,15 +91,26 @@ struct Rights {
 
 impl Rights {
     fn to_role(&self) -> Result<AccessRole, Failure> {
-        let key = |text: &Option<String>, flag| parse(text.as_deref().unwrap_or(""), self.hex, flag).map(Into::into);
+        let key = |text: &Option<String>, flag| {
+            parse(text.as_deref().unwrap_or(""), self.hex, flag).map(Into::into)
+        };
         let range = Range {
             prefix: key(&self.prefix, "--prefix")?,
             start: key(&self.from, "--from")?,
             end: key(&self.to, "--to")?,
         };
-        let tree = self.tree.clone().or(self.tree_prefix.clone()).unwrap_or_default();
-        let grant =
-            Grant { read: self.read, write: self.write, tree, tree_is_prefix: self.tree.is_none(), range: Some(range) };
+        let tree = self
+            .tree
+            .clone()
+            .or(self.tree_prefix.clone())
+            .unwrap_or_default();
+        let grant = Grant {
+            read: self.read,
+            write: self.write,
+            tree,
+            tree_is_prefix: self.tree.is_none(),
+            range: Some(range),
+        };
         let privileges = [
             (self.status, Privilege::Status),
             (self.backup, Privilege::Backup),
@@ -108,8 +119,14 @@ impl Rights {
         ];
         Ok(AccessRole {
             name: self.name.clone(),
-            grants: (self.read || self.write).then_some(grant).into_iter().collect(),
-            privileges: privileges.into_iter().filter_map(|(given, one)| given.then_some(one.into())).collect(),
+            grants: (self.read || self.write)
+                .then_some(grant)
+                .into_iter()
+                .collect(),
+            privileges: privileges
+                .into_iter()
+                .filter_map(|(given, one)| given.then_some(one.into()))
+                .collect(),
         })
     }
 }
@@ -117,19 +134,34 @@ impl Rights {
 pub fn run(args: RoleArgs) -> Result<Exit, Failure> {
     args.credentials.apply()?;
     match args.command {
-        RoleCommand::Grant(rights) => block_on(commit(&rights.client, Change::Grant(rights.to_role()?))),
-        RoleCommand::Revoke(rights) => block_on(commit(&rights.client, Change::Revoke(rights.to_role()?))),
+        RoleCommand::Grant(rights) => {
+            block_on(commit(&rights.client, Change::Grant(rights.to_role()?)))
+        }
+        RoleCommand::Revoke(rights) => {
+            block_on(commit(&rights.client, Change::Revoke(rights.to_role()?)))
+        }
         RoleCommand::Remove { name, client } => block_on(commit(&client, Change::RemoveRole(name))),
         RoleCommand::List(client) => {
             let listed = block_on(list(&client))?;
             if client.json {
                 let roles: Vec<Value> = listed.roles.iter().map(to_json).collect();
-                return print(format!("{}\n", json!({ "enabled": listed.enabled, "roles": roles })), Exit::Done);
+                return print(
+                    format!("{}\n", json!({ "enabled": listed.enabled, "roles": roles })),
+                    Exit::Done,
+                );
             }
             let lines = |role: &AccessRole| {
-                format!("{}\n", [vec![role.name.clone()], describe_rights(role)].concat().join("\n  "))
+                format!(
+                    "{}\n",
+                    [vec![role.name.clone()], describe_rights(role)]
+                        .concat()
+                        .join("\n  ")
+                )
             };
-            print(listed.roles.iter().map(lines).collect::<String>() + note_if_off(&listed), Exit::Done)
+            print(
+                listed.roles.iter().map(lines).collect::<String>() + note_if_off(&listed),
+                Exit::Done,
+            )
         }
     }
 }

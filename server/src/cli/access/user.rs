@@ -61,7 +61,12 @@ enum UserCommand {
 impl Edit {
     fn change(&self) -> Result<UserChange, Failure> {
         let (name, add_roles) = (self.name.clone(), self.roles.clone());
-        Ok(UserChange { name, add_roles, password: new_password(&self.password)?, ..UserChange::default() })
+        Ok(UserChange {
+            name,
+            add_roles,
+            password: new_password(&self.password)?,
+            ..UserChange::default()
+        })
     }
 }
 
@@ -69,21 +74,43 @@ pub fn run(args: UserArgs) -> Result<Exit, Failure> {
     args.credentials.apply()?;
     match args.command {
         UserCommand::Add(edit) => block_on(commit(&edit.client, Change::AddUser(edit.change()?))),
-        UserCommand::Change { edit, remove_roles, remove_password } => {
-            let change = UserChange { remove_roles, remove_password, ..edit.change()? };
-            if change == (UserChange { name: edit.name, ..UserChange::default() }) {
+        UserCommand::Change {
+            edit,
+            remove_roles,
+            remove_password,
+        } => {
+            let change = UserChange {
+                remove_roles,
+                remove_password,
+                ..edit.change()?
+            };
+            if change
+                == (UserChange {
+                    name: edit.name,
+                    ..UserChange::default()
+                })
+            {
                 let next = "pass --role, --remove-role, --set-password or --remove-password";
-                return Err(Failure::new("nothing was changed", "no change is named", next).with_exit(Exit::Usage));
+                return Err(
+                    Failure::new("nothing was changed", "no change is named", next)
+                        .with_exit(Exit::Usage),
+                );
             }
             block_on(commit(&edit.client, Change::ChangeUser(change)))
         }
         UserCommand::Remove { name, client } => block_on(commit(&client, Change::RemoveUser(name))),
         UserCommand::List(client) => {
             let listed = block_on(list(&client))?;
-            let user =
-                |user: &User| json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password });
+            let user = |user: &User| json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password });
             let all = json!({ "enabled": listed.enabled, "users": listed.users.iter().map(user).collect::<Vec<_>>() });
-            print(if client.json { format!("{all}\n") } else { table(&listed) }, Exit::Done)
+            print(
+                if client.json {
+                    format!("{all}\n")
+                } else {
+                    table(&listed)
+                },
+                Exit::Done,
+            )
         }
     }
 }
@@ -91,7 +118,11 @@ pub fn run(args: UserArgs) -> Result<Exit, Failure> {
 pub fn table(listed: &ListAccessResponse) -> String {
     let mut rows = table::new(&["user", "password", "roles"]);
     for user in &listed.users {
-        rows.add_row([user.name.as_str(), if user.has_password { "yes" } else { "no" }, &user.roles.join(", ")]);
+        rows.add_row([
+            user.name.as_str(),
+            if user.has_password { "yes" } else { "no" },
+            &user.roles.join(", "),
+        ]);
     }
     format!("{rows}\n{}", note_if_off(listed))
 }

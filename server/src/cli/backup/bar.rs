@@ -20,23 +20,38 @@ impl Bar {
         if !wanted || !std::io::stderr().is_terminal() {
             return Self(ProgressBar::hidden());
         }
-        let style = ProgressStyle::with_template("{msg} [{bar:32}] {bytes}/{total_bytes}  {elapsed} elapsed");
-        Self(ProgressBar::new(0).with_style(style.expect("the template is well formed").progress_chars("=> ")))
+        let style = ProgressStyle::with_template(
+            "{msg} [{bar:32}] {bytes}/{total_bytes}  {elapsed} elapsed",
+        );
+        Self(
+            ProgressBar::new(0).with_style(
+                style
+                    .expect("the template is well formed")
+                    .progress_chars("=> "),
+            ),
+        )
     }
 
     /// A progress callback for the engine. It cancels after a signal ([`interrupt`]).
     pub fn show(&self, at: BackupProgress) -> ControlFlow<()> {
         self.update(&describe::progress(&at));
-        if interrupt::is_requested() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if interrupt::is_requested() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 
     /// Shows a progress message.
     pub fn update(&self, at: &v1::BackupProgress) {
         self.0.set_length(at.total_bytes);
         self.0.set_position(at.done_bytes);
-        let left = at.left_seconds.map_or_else(|| "?".to_owned(), |left| format!("{left}"));
+        let left = at
+            .left_seconds
+            .map_or_else(|| "?".to_owned(), |left| format!("{left}"));
         let rate = crate::cli::table::bytes(at.bytes_per_second);
-        self.0.set_message(format!("{}, {rate}/s, {left} s left", at.stage));
+        self.0
+            .set_message(format!("{}, {rate}/s, {left} s left", at.stage));
     }
 
     /// Replaces the text next to the bar.

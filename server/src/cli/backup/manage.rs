@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport};
+use calamus_engine::backup::{
+    BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport,
+};
 use calamus_engine::{Disk, RealDisk};
 use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
 use clap::Args;
@@ -29,7 +31,12 @@ use crate::scratch::ScratchDir;
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
-    #[arg(long, value_name = "URL", required_unless_present = "node", conflicts_with = "node")]
+    #[arg(
+        long,
+        value_name = "URL",
+        required_unless_present = "node",
+        conflicts_with = "node"
+    )]
     at: Option<PlaceUrl>,
     /// Ask this node to list the backups in its --target.
     #[arg(long, value_name = "HOST:PORT", requires = "target")]
@@ -49,27 +56,54 @@ pub struct ListArgs {
 /// Runs `backup list`.
 pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let found = match (&args.at, &args.node, &args.target) {
-        (Some(at), ..) => describe::catalog(&open(at, &args.key)?.list().map_err(|error| unreadable(at, &error))?),
-        (None, Some(node), Some(target)) => args.credentials.apply().and_then(|()| of_target(node, target))?,
+        (Some(at), ..) => describe::catalog(
+            &open(at, &args.key)?
+                .list()
+                .map_err(|error| unreadable(at, &error))?,
+        ),
+        (None, Some(node), Some(target)) => args
+            .credentials
+            .apply()
+            .and_then(|()| of_target(node, target))?,
         _ => unreachable!("clap requires --at, or --node with --target"),
     };
-    let text = if args.json { words::document(&words::list_json(&found)) } else { words::list(&found) };
-    let is_empty = found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty();
+    let text = if args.json {
+        words::document(&words::list_json(&found))
+    } else {
+        words::list(&found)
+    };
+    let is_empty =
+        found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty();
     if is_empty && let Some(at) = &args.at {
         warn_of_no_backup(at);
     }
-    print(text, if found.problems.is_empty() && !is_empty { Exit::Done } else { Exit::No })
+    print(
+        text,
+        if found.problems.is_empty() && !is_empty {
+            Exit::Done
+        } else {
+            Exit::No
+        },
+    )
 }
 
 /// Says why a location may have no backup.
 fn warn_of_no_backup(at: &PlaceUrl) {
     let is_missing = at.directory().is_some_and(|directory| !directory.is_dir());
-    let why = if is_missing { "there is no such directory" } else { "it holds no complete backup" };
-    warn(&format!("nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is mounted"));
+    let why = if is_missing {
+        "there is no such directory"
+    } else {
+        "it holds no complete backup"
+    };
+    warn(&format!(
+        "nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is mounted"
+    ));
 }
 
 fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
-    let request = ListBackupsRequest { target: target.to_owned() };
+    let request = ListBackupsRequest {
+        target: target.to_owned(),
+    };
     let found = block_on(async {
         let (mut client, request) = connect(address, request).await?;
         client.list(request).await
@@ -81,7 +115,11 @@ fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Fa
 }
 
 fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
-    Failure::new(format!("cannot read the backups at {at}"), error, advice(error))
+    Failure::new(
+        format!("cannot read the backups at {at}"),
+        error,
+        advice(error),
+    )
 }
 
 /// Options of `backup verify`.
@@ -109,10 +147,22 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     let bar = Bar::new(!args.json);
     let failed = |error: RestoreError| {
         if matches!(error, RestoreError::Stopped) {
-            return Failure::new("the verification was interrupted", "it received a signal", "run it again");
+            return Failure::new(
+                "the verification was interrupted",
+                "it received a signal",
+                "run it again",
+            );
         }
-        let next = if let RestoreError::Chain(error) = &error { advice(error) } else { CHECK_PLACE };
-        Failure::new(format!("cannot verify the backups at {}", args.at), error, next)
+        let next = if let RestoreError::Chain(error) = &error {
+            advice(error)
+        } else {
+            CHECK_PLACE
+        };
+        Failure::new(
+            format!("cannot verify the backups at {}", args.at),
+            error,
+            next,
+        )
     };
     let report = if args.deep {
         let parent = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
@@ -123,7 +173,11 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let directory = scratch.work_path();
         let _interrupt = interrupt::guard(interrupt::GRACE, scratch.remover());
-        backups.verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| bar.show(at)).map_err(failed)?
+        backups
+            .verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| {
+                bar.show(at)
+            })
+            .map_err(failed)?
     } else {
         let _interrupt = interrupt::guard(interrupt::GRACE, || {});
         backups.verify(&mut |at| bar.show(at)).map_err(failed)?
@@ -132,22 +186,52 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     if report.backups == 0 && report.problems.is_empty() {
         warn_of_no_backup(&args.at);
     }
-    let text = if args.json { verify_json(args, &report) } else { verify_text(args, &report) };
-    print(text, if report.is_sound() { Exit::Done } else { Exit::No })
+    let text = if args.json {
+        verify_json(args, &report)
+    } else {
+        verify_text(args, &report)
+    };
+    print(
+        text,
+        if report.is_sound() {
+            Exit::Done
+        } else {
+            Exit::No
+        },
+    )
 }
 
 fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
-    let mut lines: Vec<_> =
-        report.problems.iter().map(|problem| format!("PROBLEM {}: {}", problem.object, problem.what)).collect();
-    let how = if args.deep { "read, restored and checked" } else { "read" };
-    lines.push(format!("{} backups of {} {how}", report.backups, table::bytes(report.stored_bytes)));
-    lines.push(if report.is_sound() { "sound" } else { "NOT sound" }.to_owned());
+    let mut lines: Vec<_> = report
+        .problems
+        .iter()
+        .map(|problem| format!("PROBLEM {}: {}", problem.object, problem.what))
+        .collect();
+    let how = if args.deep {
+        "read, restored and checked"
+    } else {
+        "read"
+    };
+    lines.push(format!(
+        "{} backups of {} {how}",
+        report.backups,
+        table::bytes(report.stored_bytes)
+    ));
+    lines.push(
+        if report.is_sound() {
+            "sound"
+        } else {
+            "NOT sound"
+        }
+        .to_owned(),
+    );
     lines.join("\n") + "\n"
 }
 
 fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> String {
     let problems = report.problems.iter();
-    let problems = problems.map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
+    let problems = problems
+        .map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
     words::document(&json!({
         "sound": report.is_sound(), "deep": args.deep, "backups": report.backups, "stored_bytes": report.stored_bytes,
         "problems": problems.collect::<Vec<_>>(),
@@ -181,38 +265,82 @@ pub struct ExpireArgs {
 pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
     let mut keep = Keep::default();
     keep.chains = args.keep_chains.map(|chains| chains as usize);
-    keep.age = args.keep_days.map(|days| Duration::from_secs(u64::from(days) * 86_400));
+    keep.age = args
+        .keep_days
+        .map(|days| Duration::from_secs(u64::from(days) * 86_400));
     let backups = open(&args.at, &args.key)?;
     if let Some(kept) = keep.age {
-        let chains = backups.list().map_err(|error| unreadable(&args.at, &error))?.chains;
-        let made = chains.iter().flat_map(|chain| &chain.backups).map(|backup| backup.manifest.as_of_micros);
-        if let Some(days) = suspicious_pause(&made.chain([clock::now_micros()]).collect::<Vec<_>>(), kept) {
-            let advice =
-                "if a clock was wrong, --keep-days mistakes recent backups for old ones; --keep-chains does not";
-            let _ = writeln!(stderr(), "calamus: no backup seems to have been made for {days} days: {advice}");
+        let chains = backups
+            .list()
+            .map_err(|error| unreadable(&args.at, &error))?
+            .chains;
+        let made = chains
+            .iter()
+            .flat_map(|chain| &chain.backups)
+            .map(|backup| backup.manifest.as_of_micros);
+        if let Some(days) =
+            suspicious_pause(&made.chain([clock::now_micros()]).collect::<Vec<_>>(), kept)
+        {
+            let advice = "if a clock was wrong, --keep-days mistakes recent backups for old ones; --keep-chains does not";
+            let _ = writeln!(
+                stderr(),
+                "calamus: no backup seems to have been made for {days} days: {advice}"
+            );
         }
     }
-    let report = backups.expire(keep, args.dry_run).map_err(|error| unreadable(&args.at, &error))?;
+    let report = backups
+        .expire(keep, args.dry_run)
+        .map_err(|error| unreadable(&args.at, &error))?;
     if report.kept.is_empty() {
         warn_of_no_backup(&args.at);
     }
-    let text = if args.json { expire_json(args, &report) } else { expire_text(args, &report) };
-    print(text, if report.kept.is_empty() { Exit::No } else { Exit::Done })
+    let text = if args.json {
+        expire_json(args, &report)
+    } else {
+        expire_text(args, &report)
+    };
+    print(
+        text,
+        if report.kept.is_empty() {
+            Exit::No
+        } else {
+            Exit::Done
+        },
+    )
 }
 
 /// The longest gap between these times (microseconds since 1970), in days, if it exceeds both `kept` and a month.
 fn suspicious_pause(moments: &[u64], kept: Duration) -> Option<u64> {
-    let pause = Duration::from_micros(moments.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max()?);
+    let pause = Duration::from_micros(
+        moments
+            .windows(2)
+            .map(|pair| pair[1].saturating_sub(pair[0]))
+            .max()?,
+    );
     Some(pause.as_secs() / 86_400).filter(|days| pause > kept && *days > 31)
 }
 
 fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
-    let verb = if args.dry_run { "would remove" } else { "removed" };
-    let lines: String = report.removed.iter().map(|id| format!("{verb} {id}\n")).collect();
-    let (removed, size, kept) = (report.removed.len(), table::bytes(report.bytes), report.kept.len());
+    let verb = if args.dry_run {
+        "would remove"
+    } else {
+        "removed"
+    };
+    let lines: String = report
+        .removed
+        .iter()
+        .map(|id| format!("{verb} {id}\n"))
+        .collect();
+    let (removed, size, kept) = (
+        report.removed.len(),
+        table::bytes(report.bytes),
+        report.kept.len(),
+    );
     let mut text = format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n");
     if let Some(full) = &report.being_read {
-        text += &format!("{full} and the newer chains stay, because another process reads it; expire again later\n");
+        text += &format!(
+            "{full} and the newer chains stay, because another process reads it; expire again later\n"
+        );
     }
     text
 }
@@ -227,9 +355,16 @@ fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
 
 /// Runs `backup key`.
 pub fn create_key(file: &Path) -> Result<Exit, Failure> {
-    let old = if file.exists() { KeySource::File(file.to_owned()).load()? } else { Vec::new() };
-    let lines: String =
-        [&[rand::random::<Key>()], &old[..]].concat().iter().map(|key| hex::encode(key) + "\n").collect();
+    let old = if file.exists() {
+        KeySource::File(file.to_owned()).load()?
+    } else {
+        Vec::new()
+    };
+    let lines: String = [&[rand::random::<Key>()], &old[..]]
+        .concat()
+        .iter()
+        .map(|key| hex::encode(key) + "\n")
+        .collect();
     calamus_tls::pki::write(file, lines.as_bytes(), 0o600)?;
     let (file, older) = (file.display(), old.len());
     print(
@@ -246,7 +381,12 @@ mod tests {
 
     #[test]
     fn a_year_without_backups_is_suspicious_and_a_month_is_not() {
-        let of = |days: [u64; 3]| suspicious_pause(&days.map(|day| day * 86_400_000_000), Duration::from_secs(86_400));
+        let of = |days: [u64; 3]| {
+            suspicious_pause(
+                &days.map(|day| day * 86_400_000_000),
+                Duration::from_secs(86_400),
+            )
+        };
         assert_eq!([of([0, 365, 366]), of([0, 31, 62])], [Some(365), None]);
     }
 }

@@ -77,7 +77,12 @@ pub struct KeyFlags {
     #[arg(long, env = "CALAMUS_BACKUP_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// A shell command that prints that key.
-    #[arg(long, env = "CALAMUS_BACKUP_KEY_COMMAND", hide_env_values = true, value_name = "COMMAND")]
+    #[arg(
+        long,
+        env = "CALAMUS_BACKUP_KEY_COMMAND",
+        hide_env_values = true,
+        value_name = "COMMAND"
+    )]
     key_command: Option<String>,
 }
 
@@ -89,14 +94,23 @@ pub fn open(place: &PlaceUrl, key: &KeyFlags) -> Result<Backups, Failure> {
     let mut place = place.clone();
     place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
         .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
-    place.key.as_ref().and_then(KeySource::exposure).inspect(|warning| warn(warning));
+    place
+        .key
+        .as_ref()
+        .and_then(KeySource::exposure)
+        .inspect(|warning| warn(warning));
     Ok(Backups::new(place.open()?, BackupOptions::default()))
 }
 
 /// The advice for an unreadable location.
-const CHECK_PLACE: &str = "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
+const CHECK_PLACE: &str =
+    "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
 
 /// The advice for a location that gives this error. An error about the key has its own.
 pub fn advice(error: &ChainError) -> &'static str {
-    if matches!(error, ChainError::Store(StoreError::Key(_))) { "" } else { CHECK_PLACE }
+    if matches!(error, ChainError::Store(StoreError::Key(_))) {
+        ""
+    } else {
+        CHECK_PLACE
+    }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::backup_event::Event;
-use calamus_proto::v1::{BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind};
+use calamus_proto::v1::{
+    BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind,
+};
 use clap::Args;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -26,7 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The advice for a failed request.
-pub const CHECK_STATUS: &str = "`calamus backup status --node HOST:PORT` shows the node's targets and its current run";
+pub const CHECK_STATUS: &str =
+    "`calamus backup status --node HOST:PORT` shows the node's targets and its current run";
 
 /// Options of all commands that call a node.
 #[derive(Debug, Args)]
@@ -65,10 +68,16 @@ pub struct FollowArgs {
 }
 
 /// Connects to a node's `Backup` service, and wraps `message` for it.
-pub async fn connect<T>(address: &Endpoint, message: T) -> Result<(BackupClient<Channel>, tonic::Request<T>), Status> {
+pub async fn connect<T>(
+    address: &Endpoint,
+    message: T,
+) -> Result<(BackupClient<Channel>, tonic::Request<T>), Status> {
     let channel = peer::channel(address.as_str(), CONNECT_TIMEOUT).await?;
     let request = peer::credentials().request(&channel, message).await?;
-    Ok((BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES), request))
+    Ok((
+        BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
+        request,
+    ))
 }
 
 /// Runs `backup status`.
@@ -80,13 +89,26 @@ pub fn status(args: &NodeArgs) -> Result<Exit, Failure> {
         let response = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
         response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node does not respond")))
     });
-    let found = response.map_err(|error| Failure::new(what, error.message(), ""))?.into_inner();
-    print(if args.json { words::document(&status_json(&found)) } else { status_text(&found) }, Exit::Done)
+    let found = response
+        .map_err(|error| Failure::new(what, error.message(), ""))?
+        .into_inner();
+    print(
+        if args.json {
+            words::document(&status_json(&found))
+        } else {
+            status_text(&found)
+        },
+        Exit::Done,
+    )
 }
 
 /// Starts a run on the node, and shows its events until it ends.
 pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure> {
-    let NodeArgs { ref node, json, ref credentials } = args.node;
+    let NodeArgs {
+        ref node,
+        json,
+        ref credentials,
+    } = args.node;
     credentials.apply()?;
     let request = RunBackupRequest {
         target: args.target.clone(),
@@ -98,7 +120,11 @@ pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure
         if json {
             let _ = write(format!("{}\n", json!({ "error": error.message() })).as_bytes());
         }
-        Failure::new(format!("cannot back up {node} to `{}`", args.target), error.message(), CHECK_STATUS)
+        Failure::new(
+            format!("cannot back up {node} to `{}`", args.target),
+            error.message(),
+            CHECK_STATUS,
+        )
     };
     block_on(async {
         let (mut client, request) = connect(node, request).await.map_err(failed)?;
@@ -109,9 +135,15 @@ pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure
                 Some(Event::Progress(at)) => bar.update(&at),
                 Some(Event::Done(done)) if json => emit(format!("{}\n", done_json(&done)))?,
                 Some(Event::Done(done)) => emit(done_text(&done))?,
-                Some(Event::Saved(saved)) if json => emit(format!("{}\n", json!({ "saved_txn": saved.txn_id })))?,
-                Some(Event::Saved(saved)) => bar.set_message(format!("archived up to txn {}", saved.txn_id)),
-                Some(Event::Trouble(trouble)) => bar.line(&format!("calamus: retrying: {}", trouble.message)),
+                Some(Event::Saved(saved)) if json => {
+                    emit(format!("{}\n", json!({ "saved_txn": saved.txn_id })))?
+                }
+                Some(Event::Saved(saved)) => {
+                    bar.set_message(format!("archived up to txn {}", saved.txn_id))
+                }
+                Some(Event::Trouble(trouble)) => {
+                    bar.line(&format!("calamus: retrying: {}", trouble.message))
+                }
                 None => {}
             }
         }
@@ -166,9 +198,10 @@ fn status_text(found: &BackupStatusResponse) -> String {
             newest.map_or_else(|| "-".to_owned(), |newest| newest.id.clone()),
             newest.map_or_else(|| "-".to_owned(), |newest| words::kind(newest).to_owned()),
             newest.map_or_else(|| "-".to_owned(), |newest| newest.end_txn.to_string()),
-            target
-                .age_seconds
-                .map_or_else(|| newest.map_or("-", |_| "dated in the future").to_owned(), |age| format!("{age} s")),
+            target.age_seconds.map_or_else(
+                || newest.map_or("-", |_| "dated in the future").to_owned(),
+                |age| format!("{age} s"),
+            ),
             target.problems.to_string(),
         ]);
     }
@@ -177,27 +210,56 @@ fn status_text(found: &BackupStatusResponse) -> String {
         true => "its configuration names no target\n".to_owned(),
         false => format!("{rows}\n"),
     };
-    for target in found.targets.iter().filter(|target| !target.error.is_empty()) {
+    for target in found
+        .targets
+        .iter()
+        .filter(|target| !target.error.is_empty())
+    {
         text += &format!("{} cannot be read: {}\n", target.name, target.error);
     }
-    text += &found.running.as_ref().map_or_else(|| "nothing runs\n".to_owned(), running_text);
+    text += &found
+        .running
+        .as_ref()
+        .map_or_else(|| "nothing runs\n".to_owned(), running_text);
     if let Some(last) = &found.last {
-        let how = if last.error.is_empty() { "done" } else { &last.error };
-        let (at, kind) = (words::moment(last.ended_at * 1_000_000), kind_name(last.kind()));
-        text += &format!("the last run, {kind} to {}, ended at {at}: {how}\n", last.target);
+        let how = if last.error.is_empty() {
+            "done"
+        } else {
+            &last.error
+        };
+        let (at, kind) = (
+            words::moment(last.ended_at * 1_000_000),
+            kind_name(last.kind()),
+        );
+        text += &format!(
+            "the last run, {kind} to {}, ended at {at}: {how}\n",
+            last.target
+        );
     }
     text
 }
 
 fn running_text(run: &BackupRun) -> String {
     let at = match (&run.saved, &run.progress) {
-        (_, Some(at)) => format!("{} of {}", table::bytes(at.done_bytes), table::bytes(at.total_bytes)),
+        (_, Some(at)) => format!(
+            "{} of {}",
+            table::bytes(at.done_bytes),
+            table::bytes(at.total_bytes)
+        ),
         (Some(saved), None) => format!("archived up to txn {}", saved.txn_id),
         (None, None) => "starting".to_owned(),
     };
-    let trouble = if run.trouble.is_empty() { String::new() } else { format!("; retrying: {}", run.trouble) };
+    let trouble = if run.trouble.is_empty() {
+        String::new()
+    } else {
+        format!("; retrying: {}", run.trouble)
+    };
     let since = words::moment(run.since * 1_000_000);
-    format!("{} to {} runs since {since}: {at}{trouble}\n", kind_name(run.kind()), run.target)
+    format!(
+        "{} to {} runs since {since}: {at}{trouble}\n",
+        kind_name(run.kind()),
+        run.target
+    )
 }
 
 fn status_json(found: &BackupStatusResponse) -> Value {

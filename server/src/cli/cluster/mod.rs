@@ -15,7 +15,9 @@ mod wait;
 use std::time::{Duration, Instant};
 
 use calamus_client::{Client, Options, Outcome, TxnError};
-use calamus_proto::v1::{AddRequest, Aim, ChangeResponse, Member, NodeStatus, ReplaceRequest, SeedFromRequest};
+use calamus_proto::v1::{
+    AddRequest, Aim, ChangeResponse, Member, NodeStatus, ReplaceRequest, SeedFromRequest,
+};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -50,8 +52,13 @@ struct WaitTime {
 }
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=1e6).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0 to 1000000")
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.0..=1e6).contains(seconds));
+    seconds
+        .map(Duration::from_secs_f64)
+        .ok_or("expected a number of seconds from 0 to 1000000")
 }
 
 #[derive(Debug, Subcommand)]
@@ -155,28 +162,77 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
     super::block_on(async {
         match args.command {
             ClusterCommand::Status { wide, client } => status::status(&client, wide).await,
-            ClusterCommand::Add { address, observer, join_as, seed_from, client } => {
-                let aim = if observer { Some(JoinAs::Observer) } else { join_as };
+            ClusterCommand::Add {
+                address,
+                observer,
+                join_as,
+                seed_from,
+                client,
+            } => {
+                let aim = if observer {
+                    Some(JoinAs::Observer)
+                } else {
+                    join_as
+                };
                 add(&client, &address, aim, seed_from.as_ref()).await
             }
-            ClusterCommand::Promote { name, timeout, client } => {
+            ClusterCommand::Promote {
+                name,
+                timeout,
+                client,
+            } => {
                 let what = format!("cannot promote {name}");
                 let cluster = connect(&client, &what).await?.cluster();
-                until_done(&client, &what, &name, timeout, async || cluster.promote(&name).await).await
+                until_done(&client, &what, &name, timeout, async || {
+                    cluster.promote(&name).await
+                })
+                .await
             }
-            ClusterCommand::Observe { name, force, client } => {
+            ClusterCommand::Observe {
+                name,
+                force,
+                client,
+            } => {
                 let what = format!("cannot turn {name} into an observer");
-                let changed = connect(&client, &what).await?.cluster().observe(&name, &force).await;
-                show_members(&client, &changed.map_err(|error| change_failed(&client, &what, &error))?.members)
+                let changed = connect(&client, &what)
+                    .await?
+                    .cluster()
+                    .observe(&name, &force)
+                    .await;
+                show_members(
+                    &client,
+                    &changed
+                        .map_err(|error| change_failed(&client, &what, &error))?
+                        .members,
+                )
             }
-            ClusterCommand::Replace { old, address, old_may_be_alive, timeout, client } => {
-                replace(&client, old, &address, old_may_be_alive, timeout).await
-            }
-            ClusterCommand::Wait { until, timeout, client } => wait::wait(&client, &until, timeout).await,
-            ClusterCommand::Remove { name, force, client } => {
+            ClusterCommand::Replace {
+                old,
+                address,
+                old_may_be_alive,
+                timeout,
+                client,
+            } => replace(&client, old, &address, old_may_be_alive, timeout).await,
+            ClusterCommand::Wait {
+                until,
+                timeout,
+                client,
+            } => wait::wait(&client, &until, timeout).await,
+            ClusterCommand::Remove {
+                name,
+                force,
+                client,
+            } => {
                 let what = format!("cannot remove {name}");
-                let remaining = connect(&client, &what).await?.cluster().remove(&name, &force).await;
-                show_members(&client, &remaining.map_err(|error| change_failed(&client, &what, &error))?)
+                let remaining = connect(&client, &what)
+                    .await?
+                    .cluster()
+                    .remove(&name, &force)
+                    .await;
+                show_members(
+                    &client,
+                    &remaining.map_err(|error| change_failed(&client, &what, &error))?,
+                )
             }
             ClusterCommand::Recover(args) => recover::run(&args),
             ClusterCommand::Transfer { to, client } => transfer(&client, to).await,
@@ -186,16 +242,27 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
 
 /// Connects for a membership change. `what` becomes the first line of a failure.
 async fn connect(client: &ClientArgs, what: &str) -> Result<Client, Failure> {
-    let options = Options { deadline: CHANGE_TIMEOUT, ..Options::default() };
+    let options = Options {
+        deadline: CHANGE_TIMEOUT,
+        ..Options::default()
+    };
     client.connect(options).await.map_err(|error| {
-        client.tell(&json!({ "outcome": "not_committed", "error": "unreachable", "message": error.why }));
-        Failure { what: what.to_owned(), ..error }
+        client.tell(
+            &json!({ "outcome": "not_committed", "error": "unreachable", "message": error.why }),
+        );
+        Failure {
+            what: what.to_owned(),
+            ..error
+        }
     })
 }
 
 fn unreachable_advice(client: &ClientArgs) -> String {
     let endpoints: Vec<_> = client.endpoints.iter().map(Endpoint::as_str).collect();
-    format!("is a node running at one of {}? name others with --endpoints or CALAMUS_ENDPOINTS", endpoints.join(", "))
+    format!(
+        "is a node running at one of {}? name others with --endpoints or CALAMUS_ENDPOINTS",
+        endpoints.join(", ")
+    )
 }
 
 /// Reports a change that was rejected or whose outcome is unknown.
@@ -207,7 +274,11 @@ fn change_failed(client: &ClientArgs, what: &str, error: &TxnError) -> Failure {
     };
     client.tell(&json!({ "outcome": word, "error": failure.reason, "message": failure.message }));
     let next = "`calamus cluster status` shows the members and their roles";
-    let what = if exit == Exit::Unknown { format!("{what}: the outcome is unknown") } else { what.to_owned() };
+    let what = if exit == Exit::Unknown {
+        format!("{what}: the outcome is unknown")
+    } else {
+        what.to_owned()
+    };
     Failure::new(what, failure, next).with_exit(exit)
 }
 
@@ -221,25 +292,54 @@ async fn add(
     let node = new_node_status(client, address, &what).await?;
     // Set the source first: seeding may start as soon as the node is added.
     if let Some(wish) = seed_from {
-        let request = SeedFromRequest { from: wish.to_string() };
+        let request = SeedFromRequest {
+            from: wish.to_string(),
+        };
         if let Err(error) = peer::seed_from(address.as_str(), request, STATUS_TIMEOUT).await {
             client.tell(&json!({ "outcome": "not_committed", "error": "refused", "message": error.message() }));
             let next = "`calamus backup status` shows the targets of a node";
             return Err(Failure::new(what, error.message(), next));
         }
     }
-    let request = add_request(node, address.to_string(), join_as.map_or(Aim::Unspecified, Aim::from));
+    let request = add_request(
+        node,
+        address.to_string(),
+        join_as.map_or(Aim::Unspecified, Aim::from),
+    );
     let cluster = connect(client, &what).await?.cluster();
-    let answer = cluster.add(request).await.map_err(|error| change_failed(client, &what, &error))?;
+    let answer = cluster
+        .add(request)
+        .await
+        .map_err(|error| change_failed(client, &what, &error))?;
     show_members(client, &answer.members)
 }
 
-fn add_request(NodeStatus { name, raft_id, cluster_id, .. }: NodeStatus, address: String, aim: Aim) -> AddRequest {
-    AddRequest { name, raft_id, address, aim: aim.into(), replace: false, cluster_id }
+fn add_request(
+    NodeStatus {
+        name,
+        raft_id,
+        cluster_id,
+        ..
+    }: NodeStatus,
+    address: String,
+    aim: Aim,
+) -> AddRequest {
+    AddRequest {
+        name,
+        raft_id,
+        address,
+        aim: aim.into(),
+        replace: false,
+        cluster_id,
+    }
 }
 
 /// Fetches the status of the node to add.
-async fn new_node_status(client: &ClientArgs, address: &Endpoint, what: &str) -> Result<NodeStatus, Failure> {
+async fn new_node_status(
+    client: &ClientArgs,
+    address: &Endpoint,
+    what: &str,
+) -> Result<NodeStatus, Failure> {
     match peer::status(address.as_str(), false, STATUS_TIMEOUT).await {
         Ok(answer) => Ok(answer.node.unwrap_or_default()),
         Err(error) => {
@@ -261,10 +361,21 @@ async fn replace(
     let node = new_node_status(client, address, &what).await?;
     let name = node.name.clone();
     // Prefer the address that the cluster already knows: the argument may be an alias for it.
-    let address = if node.address.is_empty() { address.to_string() } else { node.address.clone() };
-    let request = ReplaceRequest { old, new: Some(add_request(node, address, Aim::Voter)), old_may_be_alive };
+    let address = if node.address.is_empty() {
+        address.to_string()
+    } else {
+        node.address.clone()
+    };
+    let request = ReplaceRequest {
+        old,
+        new: Some(add_request(node, address, Aim::Voter)),
+        old_may_be_alive,
+    };
     let cluster = connect(client, &what).await?.cluster();
-    until_done(client, &what, &name, timeout, async || cluster.replace(request.clone()).await).await
+    until_done(client, &what, &name, timeout, async || {
+        cluster.replace(request.clone()).await
+    })
+    .await
 }
 
 /// Repeats the request for a background change until the change completes or `timeout` expires.
@@ -277,13 +388,20 @@ async fn until_done(
 ) -> Result<Exit, Failure> {
     let end = Instant::now() + timeout.limit;
     loop {
-        let answer = ask().await.map_err(|error| change_failed(client, what, &error))?;
+        let answer = ask()
+            .await
+            .map_err(|error| change_failed(client, what, &error))?;
         if answer.done {
             return show_members(client, &answer.members);
         }
         if Instant::now() >= end {
-            let message = format!("{name} does not vote yet; it lacks {} entries", answer.behind);
-            client.tell(&json!({ "outcome": "under_way", "behind": answer.behind, "message": message }));
+            let message = format!(
+                "{name} does not vote yet; it lacks {} entries",
+                answer.behind
+            );
+            client.tell(
+                &json!({ "outcome": "under_way", "behind": answer.behind, "message": message }),
+            );
             let next = "the change completes in the background; `calamus cluster wait --voter NAME` waits for it";
             return Err(Failure::new(what, message, next).with_exit(Exit::No));
         }
@@ -294,8 +412,15 @@ async fn until_done(
 async fn transfer(client: &ClientArgs, to: String) -> Result<Exit, Failure> {
     let what = "cannot transfer leadership";
     let cluster = connect(client, what).await?.cluster();
-    let leader = cluster.transfer(&to).await.map_err(|error| change_failed(client, what, &error))?;
-    let text = if client.json { json!({ "leader": leader }).to_string() } else { format!("{leader} leads") };
+    let leader = cluster
+        .transfer(&to)
+        .await
+        .map_err(|error| change_failed(client, what, &error))?;
+    let text = if client.json {
+        json!({ "leader": leader }).to_string()
+    } else {
+        format!("{leader} leads")
+    };
     print_result(&format!("{text}\n"))
 }
 

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::EngineOptions;
-use calamus_engine::backup::{RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover};
+use calamus_engine::backup::{
+    RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover,
+};
 use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::{Value, json};
@@ -51,7 +53,8 @@ pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let mut found = Vec::new();
     for directory in &args.dir {
-        let report = examine(&disk, directory).map_err(|error| explain("cannot examine", directory, &error))?;
+        let report = examine(&disk, directory)
+            .map_err(|error| explain("cannot examine", directory, &error))?;
         found.push(Survivor { directory, report });
     }
     let chosen = choose(&found)?;
@@ -61,7 +64,10 @@ pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
         Some(typed) if *typed == cluster => run_recovery(args, &disk, chosen),
         Some(typed) => Err(Failure::new(
             "nothing was done",
-            format!("--i-accept-loss is `{typed}`, but {} is in cluster {cluster}", chosen.directory.display()),
+            format!(
+                "--i-accept-loss is `{typed}`, but {} is in cluster {cluster}",
+                chosen.directory.display()
+            ),
             "run it without --i-accept-loss and read the report",
         )),
     }
@@ -72,36 +78,61 @@ fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
     let first = found.first().expect("the flag is required");
     let cluster = |survivor: &Survivor<'_>| survivor.report.identity.cluster_id;
     if let Some(other) = found.iter().find(|other| cluster(other) != cluster(first)) {
-        let describe = |it: &Survivor<'_>| format!("{} belongs to cluster {}", it.directory.display(), cluster(it));
+        let describe = |it: &Survivor<'_>| {
+            format!(
+                "{} belongs to cluster {}",
+                it.directory.display(),
+                cluster(it)
+            )
+        };
         return Err(Failure::new(
             "cannot choose between directories of two clusters",
             format!("{}, and {}", describe(first), describe(other)),
             "pass directories of one cluster only; a directory that was already recovered belongs to a new cluster",
         ));
     }
-    Ok(found.iter().rev().max_by_key(|found| found.report.rank()).expect("the flag is required"))
+    Ok(found
+        .iter()
+        .rev()
+        .max_by_key(|found| found.report.rank())
+        .expect("the flag is required"))
 }
 
 fn explain(what: &str, directory: &Path, error: &RestoreError) -> Failure {
     let next = match error {
         RestoreError::Locked(_) => "stop the node that runs there first",
         RestoreError::Stopped => "run the same command again",
-        RestoreError::Differs(_) => "run again without --i-accept-loss; `calamus check DIR` says what is damaged",
-        RestoreError::Open(_) => "check the path given to --dir; `calamus check DIR` says what is damaged",
+        RestoreError::Differs(_) => {
+            "run again without --i-accept-loss; `calamus check DIR` says what is damaged"
+        }
+        RestoreError::Open(_) => {
+            "check the path given to --dir; `calamus check DIR` says what is damaged"
+        }
         _ => "check the disk and its free space; the directory is unchanged",
     };
     Failure::new(format!("{what} {}", directory.display()), error, next)
 }
 
 fn members(report: &SurvivorReport) -> Vec<String> {
-    let membership = report.membership.as_ref().and_then(|bytes| membership::codec::decode(bytes).ok());
+    let membership = report
+        .membership
+        .as_ref()
+        .and_then(|bytes| membership::codec::decode(bytes).ok());
     membership.map_or_else(Vec::new, |found| {
-        membership::members(&found).into_iter().filter(|member| member.voter).map(|member| member.name).collect()
+        membership::members(&found)
+            .into_iter()
+            .filter(|member| member.voter)
+            .map(|member| member.name)
+            .collect()
     })
 }
 
 /// Prints the recovery plan and the possible loss.
-fn show(args: &RecoverArgs, found: &[Survivor<'_>], chosen: &Survivor<'_>) -> Result<Exit, Failure> {
+fn show(
+    args: &RecoverArgs,
+    found: &[Survivor<'_>],
+    chosen: &Survivor<'_>,
+) -> Result<Exit, Failure> {
     let report = &chosen.report;
     let cluster = report.identity.cluster_id;
     if args.json {
@@ -109,7 +140,15 @@ fn show(args: &RecoverArgs, found: &[Survivor<'_>], chosen: &Survivor<'_>) -> Re
             "voters": members(report), "directories": found.iter().map(json).collect::<Vec<_>>(), "recovered": Value::Null });
         return print(format!("{all}\n"), Exit::No);
     }
-    let mut rows = table::new(&["directory", "node", "last log", "committed", "checkpoint", "txn", "newest txn of"]);
+    let mut rows = table::new(&[
+        "directory",
+        "node",
+        "last log",
+        "committed",
+        "checkpoint",
+        "txn",
+        "newest txn of",
+    ]);
     for Survivor { directory, report } in found {
         rows.add_row([
             directory.display().to_string(),
@@ -153,7 +192,11 @@ fn json(found: &Survivor<'_>) -> Value {
     })
 }
 
-fn run_recovery(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Survivor<'_>) -> Result<Exit, Failure> {
+fn run_recovery(
+    args: &RecoverArgs,
+    disk: &Arc<dyn Disk>,
+    chosen: &Survivor<'_>,
+) -> Result<Exit, Failure> {
     let Survivor { directory, report } = chosen;
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let bar = Bar::new(!args.json);
@@ -167,12 +210,21 @@ fn run_recovery(args: &RecoverArgs, disk: &Arc<dyn Disk>, chosen: &Survivor<'_>)
         &mut |at| bar.show(at),
     );
     drop(bar);
-    let done = recovered.map_err(|error| explain("cannot create a new cluster from", directory, &error))?;
+    let done = recovered
+        .map_err(|error| explain("cannot create a new cluster from", directory, &error))?;
     refill::abandon(&**disk, directory).map_err(|error| {
-        let what = format!("{} is recovered, but still holds `first-start` or `setting-aside`", directory.display());
-        Failure::new(what, error, "remove that file before the node is started").with_exit(Exit::Unknown)
+        let what = format!(
+            "{} is recovered, but still holds `first-start` or `setting-aside`",
+            directory.display()
+        );
+        Failure::new(what, error, "remove that file before the node is started")
+            .with_exit(Exit::Unknown)
     })?;
-    super::print_result(&if args.json { done_json(chosen, &done) } else { done_text(directory, &done) })
+    super::print_result(&if args.json {
+        done_json(chosen, &done)
+    } else {
+        done_text(directory, &done)
+    })
 }
 
 fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
@@ -186,7 +238,16 @@ fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
 }
 
 fn done_text(directory: &Path, done: &RecoverReport) -> String {
-    let (RecoverReport { identity, timeline, forked_from, before, .. }, directory) = (done, directory.display());
+    let (
+        RecoverReport {
+            identity,
+            timeline,
+            forked_from,
+            before,
+            ..
+        },
+        directory,
+    ) = (done, directory.display());
     format!(
         "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from {forked_from}, after txn {})\n\
          start it:          calamus serve --dir {directory}\n\

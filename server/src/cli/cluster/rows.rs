@@ -17,7 +17,10 @@ const NARROW: [&str; 7] = ["node", "role", "state", "lag", "address", "free", "t
 
 /// Draws the narrow table, followed by the details that do not fit into it.
 pub(super) fn narrow(members: &[NodeStatus]) -> String {
-    let cells: Vec<_> = members.iter().map(|node| narrow_row(node, members)).collect();
+    let cells: Vec<_> = members
+        .iter()
+        .map(|node| narrow_row(node, members))
+        .collect();
     let draw = |columns: usize| {
         let mut rows = table::new(&NARROW[..columns]);
         for cells in &cells {
@@ -25,13 +28,19 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
         }
         rows.to_string()
     };
-    let fits = |text: &String| text.lines().all(|line| line.trim_end().chars().count() <= WIDTH);
+    let fits = |text: &String| {
+        text.lines()
+            .all(|line| line.trim_end().chars().count() <= WIDTH)
+    };
     let (columns, text) = (4..=NARROW.len())
         .rev()
         .map(|columns| (columns, draw(columns)))
         .find(|(columns, text)| *columns == 4 || fits(text))
         .expect("four columns are always accepted");
-    let mut text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
+    let mut text: String = text
+        .lines()
+        .flat_map(|line| [line.trim_end(), "\n"])
+        .collect();
     for node in members {
         if columns < 5 && !node.address.is_empty() {
             text += &format!("{} is at {}\n", node.name, node.address);
@@ -50,7 +59,12 @@ pub(in crate::cli) fn remarks(node: &NodeStatus) -> String {
         text += &format!("{}: {}\n", node.name, state(node));
     }
     if !matches!(node.space_level.as_str(), "normal" | "") {
-        text += &format!("{} is short of space ({}): {} free\n", node.name, node.space_level, free(node));
+        text += &format!(
+            "{} is short of space ({}): {} free\n",
+            node.name,
+            node.space_level,
+            free(node)
+        );
     }
     text
 }
@@ -72,11 +86,25 @@ pub(in crate::cli) fn fold(text: &str) -> String {
 
 /// The cells of [`NARROW`].
 pub(in crate::cli) fn narrow_row(node: &NodeStatus, members: &[NodeStatus]) -> [String; 7] {
-    let if_reachable = |text: String| if node.unreachable { "-".to_owned() } else { text };
+    let if_reachable = |text: String| {
+        if node.unreachable {
+            "-".to_owned()
+        } else {
+            text
+        }
+    };
     [
         node.name.clone(),
-        if node.unreachable { "?".to_owned() } else { role(node).to_owned() },
-        if node.unreachable { "no answer".to_owned() } else { brief(&state(node)) },
+        if node.unreachable {
+            "?".to_owned()
+        } else {
+            role(node).to_owned()
+        },
+        if node.unreachable {
+            "no answer".to_owned()
+        } else {
+            brief(&state(node))
+        },
         table::or_dash(lag(node, members)),
         node.address.clone(),
         if_reachable(free(node)),
@@ -100,7 +128,11 @@ fn brief(state: &str) -> String {
 }
 
 fn state(node: &NodeStatus) -> String {
-    if node.frozen { format!("{}, frozen", node.state) } else { node.state.clone() }
+    if node.frozen {
+        format!("{}, frozen", node.state)
+    } else {
+        node.state.clone()
+    }
 }
 
 /// Draws the table with all columns, followed by the errors of unreachable nodes.
@@ -132,7 +164,10 @@ pub(super) fn wide(members: &[NodeStatus]) -> String {
 fn wide_row(node: &NodeStatus, members: &[NodeStatus]) -> Vec<String> {
     let name_and_address = [node.name.clone(), node.address.clone()];
     if node.unreachable {
-        return name_and_address.into_iter().chain(["?".to_owned(), "no answer".to_owned()]).collect();
+        return name_and_address
+            .into_iter()
+            .chain(["?".to_owned(), "no answer".to_owned()])
+            .collect();
     }
     let rest = [
         role(node).to_owned(),
@@ -178,10 +213,14 @@ mod tests {
         let text = format!("short\n{}{}\n", "wörd ".repeat(30), "x".repeat(200));
         let folded = fold(&text);
         assert!(
-            folded.starts_with("short\nwörd ") && folded.lines().all(|line| line.chars().count() <= WIDTH),
+            folded.starts_with("short\nwörd ")
+                && folded.lines().all(|line| line.chars().count() <= WIDTH),
             "{folded}"
         );
-        assert_eq!(folded.replace([' ', '\n'], ""), text.replace([' ', '\n'], ""));
+        assert_eq!(
+            folded.replace([' ', '\n'], ""),
+            text.replace([' ', '\n'], "")
+        );
     }
 
     fn node(name: &str, address: &str, state: &str) -> NodeStatus {
@@ -197,18 +236,34 @@ mod tests {
     }
 
     fn widest(text: &str) -> usize {
-        text.lines().map(|line| line.chars().count()).max().unwrap_or(0)
+        text.lines()
+            .map(|line| line.chars().count())
+            .max()
+            .unwrap_or(0)
     }
 
     #[test]
     fn lines_fit_80_columns_however_long_a_name_an_address_or_a_number_is() {
-        let usual = [node("n1", "127.0.0.1:7001", "ready"), node("n2", "127.0.0.1:7002", "no leader known")];
+        let usual = [
+            node("n1", "127.0.0.1:7001", "ready"),
+            node("n2", "127.0.0.1:7002", "no leader known"),
+        ];
         let text = narrow(&usual);
-        assert!(widest(&text) <= WIDTH && text.contains("TXN") && text.contains("127.0.0.1:7002"), "{text}");
+        assert!(
+            widest(&text) <= WIDTH && text.contains("TXN") && text.contains("127.0.0.1:7002"),
+            "{text}"
+        );
         let host = "calamus-0.calamus.production.svc.cluster.local:7001";
         let text = narrow(&[node("calamus-0", host, "ready")]);
-        assert!(widest(&text) <= WIDTH && text.contains(&format!("calamus-0 is at {host}\n")), "{text}");
-        let held = NodeStatus { role: Role::Learner.into(), aim: Aim::Learner.into(), ..usual[0].clone() };
+        assert!(
+            widest(&text) <= WIDTH && text.contains(&format!("calamus-0 is at {host}\n")),
+            "{text}"
+        );
+        let held = NodeStatus {
+            role: Role::Learner.into(),
+            aim: Aim::Learner.into(),
+            ..usual[0].clone()
+        };
         assert!(narrow(&[held]).contains("learner, held"));
     }
 
@@ -222,11 +277,20 @@ mod tests {
         for state in states {
             let text = narrow(&[node("n1", "127.0.0.1:7001", state)]);
             assert!(text.ends_with(&format!("n1: {state}\n")), "{text}");
-            assert!(text.lines().nth(1).expect("a row").chars().count() <= WIDTH, "{text}");
+            assert!(
+                text.lines().nth(1).expect("a row").chars().count() <= WIDTH,
+                "{text}"
+            );
         }
-        let silent = NodeStatus { unreachable: true, ..node("n1", "127.0.0.1:7001", "Connection refused") };
+        let silent = NodeStatus {
+            unreachable: true,
+            ..node("n1", "127.0.0.1:7001", "Connection refused")
+        };
         assert!(narrow(&[silent]).ends_with("n1 does not answer: Connection refused\n"));
-        let short = NodeStatus { space_level: "no growth".to_owned(), ..node("n1", "127.0.0.1:7001", "ready") };
+        let short = NodeStatus {
+            space_level: "no growth".to_owned(),
+            ..node("n1", "127.0.0.1:7001", "ready")
+        };
         assert!(narrow(&[short]).ends_with("n1 is short of space (no growth): 500 GiB free\n"));
     }
 }

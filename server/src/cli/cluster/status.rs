@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use calamus_proto::v1::{
-    Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security,
+    Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse,
+    security,
 };
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
@@ -26,8 +27,16 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
     let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
-    if let Some(relay) = found.node.as_ref().filter(|asked| asked.version.is_empty()).map(|asked| asked.raft_id) {
-        let others = found.members.iter_mut().filter(|node| node.raft_id != relay && !node.unreachable);
+    if let Some(relay) = found
+        .node
+        .as_ref()
+        .filter(|asked| asked.version.is_empty())
+        .map(|asked| asked.raft_id)
+    {
+        let others = found
+            .members
+            .iter_mut()
+            .filter(|node| node.raft_id != relay && !node.unreachable);
         futures::future::join_all(others.map(ask_version)).await;
     }
     show(client, found, wide)
@@ -35,8 +44,13 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
 
 /// Asks a member itself, because a node of version 0.1.0 drops the versions of the others.
 async fn ask_version(member: &mut NodeStatus) {
-    let own = peer::status(&member.address, false, NOTICE_DELAY).await.ok().and_then(|answer| answer.node);
-    member.version = own.filter(|own| own.raft_id == member.raft_id).map_or("unknown".to_owned(), |own| own.version);
+    let own = peer::status(&member.address, false, NOTICE_DELAY)
+        .await
+        .ok()
+        .and_then(|answer| answer.node);
+    member.version = own
+        .filter(|own| own.raft_id == member.raft_id)
+        .map_or("unknown".to_owned(), |own| own.version);
 }
 
 /// Reports that no endpoint gave the status.
@@ -47,18 +61,30 @@ pub(in crate::cli) fn failed(client: &ClientArgs, error: &Status) -> Failure {
     client.tell(&json!({ "error": "unreachable", "message": error.message() }));
     let usual = unreachable_advice(client);
     let next = crate::cli::unreachable::advice(error.message(), &usual);
-    Failure::new("cannot get the status of the cluster", error.message(), next)
+    Failure::new(
+        "cannot get the status of the cluster",
+        error.message(),
+        next,
+    )
 }
 
 /// Reports that the credentials do not give the status.
 pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
     client.tell(&json!({ "error": "refused", "message": error.message() }));
-    Failure::new("cannot get the status of the cluster", error.message(), CHECK_CREDENTIALS)
+    Failure::new(
+        "cannot get the status of the cluster",
+        error.message(),
+        CHECK_CREDENTIALS,
+    )
 }
 
 /// Fetches the status from any endpoint, and says so if that takes long.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
-    let mut first = std::pin::pin!(first_answer(client, |address| peer::status(address, true, STATUS_TIMEOUT)));
+    let mut first = std::pin::pin!(first_answer(client, |address| peer::status(
+        address,
+        true,
+        STATUS_TIMEOUT
+    )));
     match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
         Ok(answer) => answer,
         Err(_) => {
@@ -82,11 +108,15 @@ pub(in crate::cli) async fn first_answer<'c, T, F: Future<Output = Result<T, Sta
         Box::pin(async move {
             tokio::time::sleep(STAGGER * at).await;
             let answer = call(endpoint.as_str()).await;
-            answer.inspect_err(|error| drop(peer::is_refusal(error).then(|| refusal.set(error.clone()))))
+            answer.inspect_err(|error| {
+                drop(peer::is_refusal(error).then(|| refusal.set(error.clone())))
+            })
         })
     });
     let answer = futures::future::select_ok(asked).await;
-    answer.map(|(found, _)| found).map_err(|last| refusal.get().cloned().unwrap_or(last))
+    answer
+        .map(|(found, _)| found)
+        .map_err(|last| refusal.get().cloned().unwrap_or(last))
 }
 
 /// The number of entries by which a node lags the leader; `None` if either is unreachable.
@@ -97,7 +127,10 @@ pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
 
 /// The leader with the highest term among the nodes that responded.
 pub(in crate::cli) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
-    members.iter().filter(|node| node.role() == Role::Leader).max_by_key(|node| node.term)
+    members
+        .iter()
+        .filter(|node| node.role() == Role::Leader)
+        .max_by_key(|node| node.term)
 }
 
 /// The index of a node's last log entry, or 0 if its log is empty.
@@ -120,15 +153,25 @@ pub(in crate::cli) fn quorum_line(quorum: &Quorum) -> String {
         1 => format!("{voters}: tolerates 1 more failure\n"),
         more if more > 0 => format!("{voters}: tolerates {more} more failures\n"),
         -1 => format!("{voters}: no quorum, 1 is missing\n"),
-        missing => format!("{voters}: no quorum, {} are missing\n", missing.unsigned_abs()),
+        missing => format!(
+            "{voters}: no quorum, {} are missing\n",
+            missing.unsigned_abs()
+        ),
     }
 }
 
 fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, Failure> {
     let asked = found.node.clone().unwrap_or_default();
-    let members = if found.members.is_empty() { vec![asked.clone()] } else { found.members.clone() };
+    let members = if found.members.is_empty() {
+        vec![asked.clone()]
+    } else {
+        found.members.clone()
+    };
     if client.json {
-        let nodes: Vec<Value> = members.iter().map(|node| node_json(node, &members)).collect();
+        let nodes: Vec<Value> = members
+            .iter()
+            .map(|node| node_json(node, &members))
+            .collect();
         let quorum = found.quorum.map(|quorum| {
             json!({ "voters": quorum.voters, "answer": quorum.answer, "working": working(&quorum), "tolerates": quorum.tolerates })
         });
@@ -137,12 +180,21 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
         return print(format!("{all:#}\n"), Exit::Done);
     }
     let mut text = match wide {
-        true => format!("cluster {}, database {}\n{}", asked.cluster_id, asked.database_id, rows::wide(&members)),
+        true => format!(
+            "cluster {}, database {}\n{}",
+            asked.cluster_id,
+            asked.database_id,
+            rows::wide(&members)
+        ),
         false => format!("cluster {}\n{}", asked.cluster_id, rows::narrow(&members)),
     };
     text += &found.quorum.as_ref().map(quorum_line).unwrap_or_default();
     for node in &members {
-        text.extend(node.damage.iter().map(|damage| format!("{}: {damage}\n", node.name)));
+        text.extend(
+            node.damage
+                .iter()
+                .map(|damage| format!("{}: {damage}\n", node.name)),
+        );
     }
     text += &version_line(&members);
     text += &clock_lines(&members);
@@ -152,19 +204,32 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
 }
 
 pub(super) fn version(node: &NodeStatus) -> &str {
-    if node.version.is_empty() { "0.1.0" } else { &node.version }
+    if node.version.is_empty() {
+        "0.1.0"
+    } else {
+        &node.version
+    }
 }
 
 /// The versions of the nodes that answer and, if they differ, what that means.
 fn version_line(members: &[NodeStatus]) -> String {
     let mut names = BTreeMap::<_, Vec<_>>::new();
     for node in members.iter().filter(|node| !node.unreachable) {
-        names.entry(version(node)).or_default().push(node.name.as_str());
+        names
+            .entry(version(node))
+            .or_default()
+            .push(node.name.as_str());
     }
     if names.len() <= 1 {
-        return names.keys().map(|version| format!("version {version}\n")).collect();
+        return names
+            .keys()
+            .map(|version| format!("version {version}\n"))
+            .collect();
     }
-    let versions: Vec<_> = names.iter().map(|(version, names)| format!("{version} on {}", names.join(", "))).collect();
+    let versions: Vec<_> = names
+        .iter()
+        .map(|(version, names)| format!("{version} on {}", names.join(", ")))
+        .collect();
     format!(
         "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; finish the upgrade before \
          you use a newer feature\n",
@@ -174,19 +239,32 @@ fn version_line(members: &[NodeStatus]) -> String {
 
 /// A line for each node whose clock differs from the majority's, or from this machine's where there is no majority.
 fn clock_lines(members: &[NodeStatus]) -> String {
-    let clocks: Vec<u64> = members.iter().filter_map(|node| node.clock_micros).collect();
+    let clocks: Vec<u64> = members
+        .iter()
+        .filter_map(|node| node.clock_micros)
+        .collect();
     let right = clock::majority(&clocks, clocks.len()).unwrap_or_else(clock::now_micros);
     let line = |node: &NodeStatus| {
         let error = clock::describe_offset(node.clock_micros?, right)?;
-        Some(format!("{}: its clock is {error}; check its time service\n", node.name))
+        Some(format!(
+            "{}: its clock is {error}; check its time service\n",
+            node.name
+        ))
     };
     members.iter().filter_map(line).collect()
 }
 
 /// The state of access control if any node has TLS, and a line for each open port and each expiring certificate.
 fn security_lines(members: &[NodeStatus]) -> String {
-    let all = || members.iter().filter_map(|node| Some((&node.name, node.security.as_ref()?)));
-    let (has_tls, mut text) = (all().any(|(_, one)| one.tls() != security::Tls::Off), String::new());
+    let all = || {
+        members
+            .iter()
+            .filter_map(|node| Some((&node.name, node.security.as_ref()?)))
+    };
+    let (has_tls, mut text) = (
+        all().any(|(_, one)| one.tls() != security::Tls::Off),
+        String::new(),
+    );
     if has_tls {
         let is_on = all().any(|(_, one)| one.access_control);
         text += if is_on {
@@ -197,12 +275,18 @@ fn security_lines(members: &[NodeStatus]) -> String {
     }
     for (name, one) in all() {
         if one.exposed {
-            text += &format!("{name}: open to the network without TLS; see docs/operations/security.md\n");
+            text += &format!(
+                "{name}: open to the network without TLS; see docs/operations/security.md\n"
+            );
         } else if has_tls && one.tls() != security::Tls::Required {
             text += &format!("{name}: takes connections without TLS\n");
         }
-        let expires = one.expires_at.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
-        if let Some(expires) = expires.filter(|expires| *expires < SystemTime::now() + WARN_BEFORE_EXPIRY) {
+        let expires = one
+            .expires_at
+            .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
+        if let Some(expires) =
+            expires.filter(|expires| *expires < SystemTime::now() + WARN_BEFORE_EXPIRY)
+        {
             text += &format!(
                 "{name}: the certificate of {} {}\n",
                 one.expires_first,
@@ -214,17 +298,32 @@ fn security_lines(members: &[NodeStatus]) -> String {
 }
 
 fn security_json(one: &Security) -> Value {
-    let tls = one.tls().as_str_name().trim_start_matches("TLS_").to_lowercase();
+    let tls = one
+        .tls()
+        .as_str_name()
+        .trim_start_matches("TLS_")
+        .to_lowercase();
     json!({ "tls": tls, "exposed": one.exposed, "access_control": one.access_control, "expires_at": one.expires_at })
 }
 
 /// The state of all scheduled backups, with their tests and expiry.
 pub(in crate::cli) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -> String {
     let mut text: String = found.backups.iter().map(backup_line).collect();
-    for BackupCare { target, tested_at, tested_by, test_error, expiry_error } in &asked.backup_care {
+    for BackupCare {
+        target,
+        tested_at,
+        tested_by,
+        test_error,
+        expiry_error,
+    } in &asked.backup_care
+    {
         if let Some(at) = tested_at {
             let age = (asked.clock_micros() / 1_000_000).saturating_sub(*at);
-            let result = if test_error.is_empty() { "passed".to_owned() } else { format!("FAILED: {test_error}") };
+            let result = if test_error.is_empty() {
+                "passed".to_owned()
+            } else {
+                format!("FAILED: {test_error}")
+            };
             text += &format!("test restore from {target}, {age} s ago on {tested_by}: {result}\n");
         }
         if !expiry_error.is_empty() {
@@ -237,9 +336,15 @@ pub(in crate::cli) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -
 /// Summarizes the scheduled backups of one target.
 fn backup_line(backup: &ScheduledBackup) -> String {
     let mut line = match backup.age_seconds {
-        Some(age) => format!("backups to {}: the newest {age} s ago, by {}", backup.target, backup.made_by),
+        Some(age) => format!(
+            "backups to {}: the newest {age} s ago, by {}",
+            backup.target, backup.made_by
+        ),
         None if backup.last_success_at.is_some() => {
-            format!("backups to {}: the newest is dated in the future, by {}", backup.target, backup.made_by)
+            format!(
+                "backups to {}: the newest is dated in the future, by {}",
+                backup.target, backup.made_by
+            )
         }
         None => format!("backups to {}: none yet", backup.target),
     };
@@ -253,7 +358,12 @@ fn backup_line(backup: &ScheduledBackup) -> String {
 }
 
 fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
-    let care = asked.backup_care.iter().find(|care| care.target == backup.target).cloned().unwrap_or_default();
+    let care = asked
+        .backup_care
+        .iter()
+        .find(|care| care.target == backup.target)
+        .cloned()
+        .unwrap_or_default();
     let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     json!({
         "target": backup.target, "running_on": word(&backup.running_on), "last_success_at": backup.last_success_at,
@@ -264,7 +374,11 @@ fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
 }
 
 fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
-    let at = |position: &Option<Position>| position.as_ref().map(|at| json!({ "term": at.term, "index": at.index }));
+    let at = |position: &Option<Position>| {
+        position
+            .as_ref()
+            .map(|at| json!({ "term": at.term, "index": at.index }))
+    };
     let mut all = json!({
         "name": node.name, "raft_id": format!("{:016x}", node.raft_id), "address": node.address, "role": role_word(node.role()),
         "voter": node.voter, "unreachable": node.unreachable, "state": node.state, "frozen": node.frozen,
@@ -312,13 +426,37 @@ mod tests {
 
     #[test]
     fn the_quorum_line_reports_tolerated_failures_or_missing_voters() {
-        let line = |voters, answer, tolerates| quorum_line(&Quorum { voters, answer, tolerates });
-        assert_eq!(line(5, 5, 2), "5 of 5 voters answer: tolerates 2 more failures\n");
-        assert_eq!(line(3, 3, 1), "3 of 3 voters answer: tolerates 1 more failure\n");
-        assert_eq!(line(3, 2, 0), "2 of 3 voters answer: tolerates no more failure\n");
-        assert_eq!(line(5, 1, -2), "1 of 5 voters answer: no quorum, 2 are missing\n");
-        assert_eq!(line(3, 1, -1), "1 of 3 voters answer: no quorum, 1 is missing\n");
-        assert_eq!(line(3, 3, 0), "3 of 3 voters answer, and 2 work: tolerates no more failure\n");
+        let line = |voters, answer, tolerates| {
+            quorum_line(&Quorum {
+                voters,
+                answer,
+                tolerates,
+            })
+        };
+        assert_eq!(
+            line(5, 5, 2),
+            "5 of 5 voters answer: tolerates 2 more failures\n"
+        );
+        assert_eq!(
+            line(3, 3, 1),
+            "3 of 3 voters answer: tolerates 1 more failure\n"
+        );
+        assert_eq!(
+            line(3, 2, 0),
+            "2 of 3 voters answer: tolerates no more failure\n"
+        );
+        assert_eq!(
+            line(5, 1, -2),
+            "1 of 5 voters answer: no quorum, 2 are missing\n"
+        );
+        assert_eq!(
+            line(3, 1, -1),
+            "1 of 3 voters answer: no quorum, 1 is missing\n"
+        );
+        assert_eq!(
+            line(3, 3, 0),
+            "3 of 3 voters answer, and 2 work: tolerates no more failure\n"
+        );
     }
 
     #[test]
@@ -328,10 +466,19 @@ mod tests {
             version: version.into(),
             ..NodeStatus::default()
         };
-        let silent = NodeStatus { unreachable: true, ..node("n3", "") };
-        assert_eq!(version_line(&[node("n1", "0.1.1"), silent]), "version 0.1.1\n");
+        let silent = NodeStatus {
+            unreachable: true,
+            ..node("n3", "")
+        };
+        assert_eq!(
+            version_line(&[node("n1", "0.1.1"), silent]),
+            "version 0.1.1\n"
+        );
         let mixed = version_line(&[node("n1", "0.1.1"), node("n2", ""), node("n3", "")]);
-        assert!(mixed.starts_with("mixed versions: 0.1.0 on n2, n3; 0.1.1 on n1."), "{mixed}");
+        assert!(
+            mixed.starts_with("mixed versions: 0.1.0 on n2, n3; 0.1.1 on n1."),
+            "{mixed}"
+        );
     }
 
     #[test]
@@ -345,8 +492,18 @@ mod tests {
         };
         let (old, leader) = (node(Role::Leader, 3, 90), node(Role::Leader, 4, 100));
         let follower = node(Role::Follower, 4, 93);
-        let silent = NodeStatus { unreachable: true, ..NodeStatus::default() };
+        let silent = NodeStatus {
+            unreachable: true,
+            ..NodeStatus::default()
+        };
         let all = [old, leader, follower.clone(), silent.clone()];
-        assert_eq!((lag(&follower, &all), lag(&silent, &all), lag(&follower, &[])), (Some(7), None, None));
+        assert_eq!(
+            (
+                lag(&follower, &all),
+                lag(&silent, &all),
+                lag(&follower, &[])
+            ),
+            (Some(7), None, None)
+        );
     }
 }

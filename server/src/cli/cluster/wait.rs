@@ -38,7 +38,11 @@ impl Conditions {
     /// Returns the default conditions if none were given.
     fn or_default(&self) -> Conditions {
         if *self == Conditions::default() {
-            Conditions { leader: true, ready: true, ..Conditions::default() }
+            Conditions {
+                leader: true,
+                ready: true,
+                ..Conditions::default()
+            }
         } else {
             self.clone()
         }
@@ -50,20 +54,36 @@ impl Conditions {
     /// follower never reaches the leader's current index.
     fn missing(&self, found: &StatusResponse, target: &mut Option<u64>) -> Vec<String> {
         let members = &found.members;
-        let called = |name: &String| members.iter().filter(|node| node.name == *name).collect::<Vec<_>>();
+        let called = |name: &String| {
+            members
+                .iter()
+                .filter(|node| node.name == *name)
+                .collect::<Vec<_>>()
+        };
         let mut missing = Vec::new();
-        if self.leader && !members.iter().any(|node| node.role() == Role::Leader && node.state == "ready") {
+        if self.leader
+            && !members
+                .iter()
+                .any(|node| node.role() == Role::Leader && node.state == "ready")
+        {
             missing.push("no leader is ready".to_owned());
         }
         if self.ready {
-            let late = members.iter().filter(|node| node.unreachable || node.state != "ready");
+            let late = members
+                .iter()
+                .filter(|node| node.unreachable || node.state != "ready");
             missing.extend(late.map(|node| format!("{}: {}", node.name, node.state)));
         }
         if let Some(wanted) = self.voters {
             let there = members.iter().filter(|node| node.voter);
-            let (all, answer) = (there.clone().count(), there.filter(|node| !node.unreachable).count());
+            let (all, answer) = (
+                there.clone().count(),
+                there.filter(|node| !node.unreachable).count(),
+            );
             if (all, answer) != (wanted, wanted) {
-                missing.push(format!("{all} voters, {answer} reachable, {wanted} expected"));
+                missing.push(format!(
+                    "{all} voters, {answer} reachable, {wanted} expected"
+                ));
             }
         }
         for name in &self.voter {
@@ -95,10 +115,15 @@ impl Conditions {
 ///
 /// # Errors
 /// [`Exit::No`] with the unmet conditions, on a timeout.
-pub(super) async fn wait(client: &ClientArgs, until: &Conditions, timeout: WaitTime) -> Result<Exit, Failure> {
+pub(super) async fn wait(
+    client: &ClientArgs,
+    until: &Conditions,
+    timeout: WaitTime,
+) -> Result<Exit, Failure> {
     let until = until.or_default();
     let end = Instant::now() + timeout.limit;
-    let (mut target, mut reported, mut report_at) = (None, Vec::new(), Instant::now() + NOTICE_DELAY);
+    let (mut target, mut reported, mut report_at) =
+        (None, Vec::new(), Instant::now() + NOTICE_DELAY);
     loop {
         let missing = match ask(client).await {
             Ok(found) => until.missing(&found, &mut target),
@@ -120,7 +145,10 @@ pub(super) async fn wait(client: &ClientArgs, until: &Conditions, timeout: WaitT
             return Err(Failure::new(what, missing.join("; "), next).with_exit(Exit::No));
         }
         if Instant::now() >= report_at && missing != reported {
-            waits_for(missing.join("; "), "start the nodes that are down; `calamus cluster status` shows more");
+            waits_for(
+                missing.join("; "),
+                "start the nodes that are down; `calamus cluster status` shows more",
+            );
             (reported, report_at) = (missing, Instant::now() + 4 * NOTICE_DELAY);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -150,20 +178,36 @@ mod tests {
     }
 
     fn met_since(until: &Conditions, members: &[NodeStatus], target: &mut Option<u64>) -> bool {
-        let found = StatusResponse { members: members.to_vec(), ..StatusResponse::default() };
+        let found = StatusResponse {
+            members: members.to_vec(),
+            ..StatusResponse::default()
+        };
         until.or_default().missing(&found, target).is_empty()
     }
 
     #[test]
     fn caught_up_ignores_writes_after_the_wait_began() {
-        let until = Conditions { caught_up: vec!["n2".to_owned()], ..Conditions::default() };
-        let at =
-            |leader, follower| [node("n1", Role::Leader, true, leader), node("n2", Role::Follower, true, follower)];
+        let until = Conditions {
+            caught_up: vec!["n2".to_owned()],
+            ..Conditions::default()
+        };
+        let at = |leader, follower| {
+            [
+                node("n1", Role::Leader, true, leader),
+                node("n2", Role::Follower, true, follower),
+            ]
+        };
         let mut target = None;
-        assert!(!met_since(&until, &at(9, 5)[1..], &mut target), "there is no target without a leader");
+        assert!(
+            !met_since(&until, &at(9, 5)[1..], &mut target),
+            "there is no target without a leader"
+        );
         assert!(!met_since(&until, &at(9, 5), &mut target));
         assert!(!met_since(&until, &at(20, 8), &mut target));
-        assert!(met_since(&until, &at(30, 9), &mut target), "later writes do not move the target");
+        assert!(
+            met_since(&until, &at(30, 9), &mut target),
+            "later writes do not move the target"
+        );
         let mut silent = at(30, 9);
         silent[1].unreachable = true;
         assert!(!met_since(&until, &silent, &mut target));
@@ -178,28 +222,54 @@ mod tests {
         ];
         let silent = |at: usize| {
             let mut members = good.to_vec();
-            members[at] = NodeStatus { unreachable: true, state: "no answer".into(), ..members[at].clone() };
+            members[at] = NodeStatus {
+                unreachable: true,
+                state: "no answer".into(),
+                ..members[at].clone()
+            };
             members
         };
         let name = |name: &str| vec![name.to_owned()];
         let default = Conditions::default();
         assert!(met(&default, &good) && !met(&default, &silent(1)) && !met(&default, &good[1..]));
-        let leader = Conditions { leader: true, ..Conditions::default() };
+        let leader = Conditions {
+            leader: true,
+            ..Conditions::default()
+        };
         assert!(met(&leader, &silent(1)) && !met(&leader, &good[1..]));
-        let voters = |voters| Conditions { voters: Some(voters), ..Conditions::default() };
+        let voters = |voters| Conditions {
+            voters: Some(voters),
+            ..Conditions::default()
+        };
         assert!(
             met(&voters(2), &good)
                 && !met(&voters(3), &good)
                 && !met(&voters(1), &good)
                 && !met(&voters(2), &silent(1))
         );
-        let voter = |of: &str| Conditions { voter: name(of), ..Conditions::default() };
+        let voter = |of: &str| Conditions {
+            voter: name(of),
+            ..Conditions::default()
+        };
         assert!(met(&voter("n2"), &good) && !met(&voter("n3"), &good) && !met(&voter("n4"), &good));
         let replaced = [good.to_vec(), vec![node("n2", Role::Learner, false, 9)]].concat();
-        assert!(!met(&voter("n2"), &replaced), "its successor does not vote yet");
-        let caught_up = |of: &str| Conditions { caught_up: name(of), ..Conditions::default() };
-        assert!(met(&caught_up("n2"), &good) && !met(&caught_up("n3"), &good) && !met(&caught_up("n4"), &good));
-        let gone = |of: &str| Conditions { gone: name(of), ..Conditions::default() };
+        assert!(
+            !met(&voter("n2"), &replaced),
+            "its successor does not vote yet"
+        );
+        let caught_up = |of: &str| Conditions {
+            caught_up: name(of),
+            ..Conditions::default()
+        };
+        assert!(
+            met(&caught_up("n2"), &good)
+                && !met(&caught_up("n3"), &good)
+                && !met(&caught_up("n4"), &good)
+        );
+        let gone = |of: &str| Conditions {
+            gone: name(of),
+            ..Conditions::default()
+        };
         assert!(met(&gone("n4"), &good) && !met(&gone("n3"), &good));
     }
 }

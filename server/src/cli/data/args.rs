@@ -38,7 +38,9 @@ impl RangeArgs {
     pub(super) fn range_to_delete(&self, hex: bool) -> Result<KeyRange, Failure> {
         if self.to.as_deref() == Some("") {
             let next = "give --to a key; to delete to the end of the tree, omit it";
-            return Err(Failure::new("nothing was deleted", "--to is empty", next).with_exit(Exit::Usage));
+            return Err(
+                Failure::new("nothing was deleted", "--to is empty", next).with_exit(Exit::Usage)
+            );
         }
         self.range(hex)
     }
@@ -47,16 +49,30 @@ impl RangeArgs {
     pub(super) fn bounds(&self, hex: bool) -> Result<Range, Failure> {
         for (text, warning) in [
             (&self.prefix, EMPTY_PREFIX),
-            (&self.from, "--from is empty, so the range begins at the first key"),
-            (&self.to, "--to is empty, so the range ends with the last key"),
+            (
+                &self.from,
+                "--from is empty, so the range begins at the first key",
+            ),
+            (
+                &self.to,
+                "--to is empty, so the range ends with the last key",
+            ),
         ] {
             if text.as_deref() == Some("") {
                 warn(warning);
             }
         }
-        let parse = |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
-        let (start, end) = (parse(&self.from, "--from")?.into(), parse(&self.to, "--to")?.into());
-        Ok(Range { start, end, prefix: parse(&self.prefix, "--prefix")?.into() })
+        let parse =
+            |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
+        let (start, end) = (
+            parse(&self.from, "--from")?.into(),
+            parse(&self.to, "--to")?.into(),
+        );
+        Ok(Range {
+            start,
+            end,
+            prefix: parse(&self.prefix, "--prefix")?.into(),
+        })
     }
 }
 
@@ -79,10 +95,21 @@ impl ReadArgs {
     /// Returns a handle that reads with these options. Warns concurrently if `--at-least-txn` does not exist yet.
     pub(super) fn tree(&self, client: &Client, name: &str) -> Tree {
         let at_least = self.at_least_txn.map(|txn_id| {
-            tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, "the read waits for it; check --at-least-txn"));
-            Position { timeline: self.timeline.unwrap_or(0), ..Position::after_txn(txn_id) }
+            tokio::spawn(say_if_not_there_yet(
+                client.clone(),
+                txn_id,
+                "the read waits for it; check --at-least-txn",
+            ));
+            Position {
+                timeline: self.timeline.unwrap_or(0),
+                ..Position::after_txn(txn_id)
+            }
         });
-        if self.local { client.tree(name).local(at_least) } else { client.tree(name) }
+        if self.local {
+            client.tree(name).local(at_least)
+        } else {
+            client.tree(name)
+        }
     }
 
     /// These options for the client's low-level calls.

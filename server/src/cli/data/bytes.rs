@@ -14,8 +14,12 @@ pub(in crate::cli) fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>
     }
     from_hex(text).map_err(|why| {
         let what = format!("{what} `{}` is not hex digits", shorten(text));
-        Failure::new(what, why, "use two digits per byte, for example 00ff; without --hex it is taken as text")
-            .with_exit(Exit::Usage)
+        Failure::new(
+            what,
+            why,
+            "use two digits per byte, for example 00ff; without --hex it is taken as text",
+        )
+        .with_exit(Exit::Usage)
     })
 }
 
@@ -53,10 +57,16 @@ pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     if all < 16 && odd.is_empty() {
         return Ok(bytes);
     }
-    Err(match text.chars().enumerate().find(|(_, c)| !c.is_ascii_hexdigit()) {
-        Some((at, c)) => format!("`{c}` at position {at} is not a hex digit"),
-        None => format!("{} digits are not a whole number of bytes", text.len()),
-    })
+    Err(
+        match text
+            .chars()
+            .enumerate()
+            .find(|(_, c)| !c.is_ascii_hexdigit())
+        {
+            Some((at, c)) => format!("`{c}` at position {at} is not a hex digit"),
+            None => format!("{} digits are not a whole number of bytes", text.len()),
+        },
+    )
 }
 
 pub(in crate::cli) fn to_hex(bytes: &[u8]) -> String {
@@ -83,13 +93,17 @@ pub(super) fn push_json_string(out: &mut Vec<u8>, text: &str) {
 pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
     let push_escaped = |line: &mut String, bytes: &[u8]| {
-        bytes.iter().for_each(|byte| write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail"));
+        bytes.iter().for_each(|byte| {
+            write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail")
+        });
     };
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
                 '\\' | '\t' | '\n' | '\r' => line.extend(c.escape_default()),
-                c if c.is_control() => push_escaped(&mut line, c.encode_utf8(&mut [0; 4]).as_bytes()),
+                c if c.is_control() => {
+                    push_escaped(&mut line, c.encode_utf8(&mut [0; 4]).as_bytes())
+                }
                 c => line.push(c),
             }
         }
@@ -100,7 +114,12 @@ pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
 
 /// Sets `NAME_hex` to the hex digits. Without `hex`, also sets `NAME` to the text, or to null if the bytes are not
 /// UTF-8, so that the set of fields does not depend on the data.
-pub(in crate::cli) fn set_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8], hex: bool) {
+pub(in crate::cli) fn set_json(
+    object: &mut Map<String, Value>,
+    name: &str,
+    bytes: &[u8],
+    hex: bool,
+) {
     if !hex {
         object.insert(name.to_owned(), std::str::from_utf8(bytes).ok().into());
     }
@@ -109,20 +128,37 @@ pub(in crate::cli) fn set_json(object: &mut Map<String, Value>, name: &str, byte
 
 /// Returns `object` with the fields of [`set_json`] added.
 pub(super) fn with_bytes(mut object: Value, name: &str, bytes: &[u8], hex: bool) -> Value {
-    set_json(object.as_object_mut().expect("the caller passes an object"), name, bytes, hex);
+    set_json(
+        object.as_object_mut().expect("the caller passes an object"),
+        name,
+        bytes,
+        hex,
+    );
     object
 }
 
 pub(super) fn entry_json(entry: &KeyValue, keys_only: bool, hex: bool) -> Value {
     let object = with_bytes(json!({ "version": entry.version }), "key", &entry.key, hex);
-    if keys_only { object } else { with_bytes(object, "value", &entry.value, hex) }
+    if keys_only {
+        object
+    } else {
+        with_bytes(object, "value", &entry.value, hex)
+    }
 }
 
 /// Decodes the fields `NAME` and `NAME_hex`, or returns `None` if both are absent. If both are present, they must agree.
-pub(super) fn from_json(name: &str, text: Option<String>, hex: Option<String>) -> Result<Option<Vec<u8>>, String> {
-    let hex = hex.map(|hex| from_hex(&hex).map_err(|why| format!("`{name}_hex`: {why}"))).transpose()?;
+pub(super) fn from_json(
+    name: &str,
+    text: Option<String>,
+    hex: Option<String>,
+) -> Result<Option<Vec<u8>>, String> {
+    let hex = hex
+        .map(|hex| from_hex(&hex).map_err(|why| format!("`{name}_hex`: {why}")))
+        .transpose()?;
     match (text.map(String::into_bytes), hex) {
-        (Some(text), Some(hex)) if text != hex => Err(format!("`{name}` and `{name}_hex` differ; remove one of them")),
+        (Some(text), Some(hex)) if text != hex => Err(format!(
+            "`{name}` and `{name}_hex` differ; remove one of them"
+        )),
         (text, hex) => Ok(text.or(hex)),
     }
 }
@@ -153,12 +189,23 @@ mod tests {
 
     #[test]
     fn different_bytes_have_different_lines_without_control_characters() {
-        let samples: [&[u8]; 8] =
-            [b"a", b"\\x00", b"\0", b"a\tb", b"\xff", "caf\u{e9}".as_bytes(), b"\xe9", "\u{85}".as_bytes()];
+        let samples: [&[u8]; 8] = [
+            b"a",
+            b"\\x00",
+            b"\0",
+            b"a\tb",
+            b"\xff",
+            "caf\u{e9}".as_bytes(),
+            b"\xe9",
+            "\u{85}".as_bytes(),
+        ];
         let lines: Vec<String> = samples.iter().map(|s| escape(s)).collect();
         let distinct: std::collections::BTreeSet<&String> = lines.iter().collect();
         assert_eq!(distinct.len(), samples.len(), "{lines:?}");
-        assert!(lines.iter().all(|line| !line.contains(char::is_control)), "{lines:?}");
+        assert!(
+            lines.iter().all(|line| !line.contains(char::is_control)),
+            "{lines:?}"
+        );
         assert_eq!(lines[3], "a\\tb");
         assert_eq!(lines[5], "café");
     }
@@ -167,7 +214,11 @@ mod tests {
     fn text_and_hex_fields_must_agree() {
         let read = |text: &str| from_json("key", Some(text.to_owned()), Some("61".to_owned()));
         assert_eq!(read("a"), Ok(Some(b"a".to_vec())));
-        assert!(read("edited").unwrap_err().contains("`key` and `key_hex` differ"));
+        assert!(
+            read("edited")
+                .unwrap_err()
+                .contains("`key` and `key_hex` differ")
+        );
     }
 
     #[test]
@@ -175,7 +226,10 @@ mod tests {
         let mut object = Map::new();
         set_json(&mut object, "key", b"a", false);
         set_json(&mut object, "value", b"\xff", false);
-        assert_eq!(Value::Object(object).to_string(), r#"{"key":"a","key_hex":"61","value":null,"value_hex":"ff"}"#);
+        assert_eq!(
+            Value::Object(object).to_string(),
+            r#"{"key":"a","key_hex":"61","value":null,"value_hex":"ff"}"#
+        );
         let mut object = Map::new();
         set_json(&mut object, "key", b"a", true);
         assert_eq!(Value::Object(object).to_string(), r#"{"key_hex":"61"}"#);

@@ -27,7 +27,14 @@ pub struct CountArgs {
 pub(crate) async fn run(args: CountArgs) -> Result<Exit, Failure> {
     let range = args.range.range(args.hex)?;
     let tree = args.read.tree(&args.data.connect().await?, &args.tree);
-    let keys = tree.count(range).await.map_err(|error| args.data.read_failed("count", &error))?;
-    let line = if args.data.json() { json!({ "tree": args.tree, "keys": keys }) } else { keys.into() };
+    let keys = tree
+        .count(range)
+        .await
+        .map_err(|error| args.data.read_failed("count", &error))?;
+    let line = if args.data.json() {
+        json!({ "tree": args.tree, "keys": keys })
+    } else {
+        keys.into()
+    };
     print(format!("{line}\n"), Exit::Done)
 }

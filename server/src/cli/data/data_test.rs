@@ -33,28 +33,67 @@ async fn values_round_trip_with_the_documented_exit_codes() {
     let fake = Fake::start().await;
     assert_eq!(exit(run(&fake, &["get", "t", "k"]).await), Exit::No);
     assert_eq!(exit(run(&fake, &["put", "t", "k", "-v"]).await), Exit::Done);
-    assert_eq!(exit(run(&fake, &["put", "t", "00ff", "ff00", "--hex"]).await), Exit::Done);
+    assert_eq!(
+        exit(run(&fake, &["put", "t", "00ff", "ff00", "--hex"]).await),
+        Exit::Done
+    );
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("value");
     fs::write(&file, [0, 1, 255]).unwrap();
-    assert_eq!(exit(run(&fake, &["put", "t", "file", "--value-file", file.to_str().unwrap()]).await), Exit::Done);
-    let values: Vec<Vec<u8>> = fake.state.lock().unwrap().map.values().map(|(value, _)| value.to_vec()).collect();
+    assert_eq!(
+        exit(
+            run(
+                &fake,
+                &["put", "t", "file", "--value-file", file.to_str().unwrap()]
+            )
+            .await
+        ),
+        Exit::Done
+    );
+    let values: Vec<Vec<u8>> = fake
+        .state
+        .lock()
+        .unwrap()
+        .map
+        .values()
+        .map(|(value, _)| value.to_vec())
+        .collect();
     assert_eq!(values, [vec![255, 0], vec![0, 1, 255], b"-v".to_vec()]);
     assert_eq!(exit(run(&fake, &["get", "t", "k"]).await), Exit::Done);
     assert_eq!(exit(run(&fake, &["del", "t", "k"]).await), Exit::Done);
     assert_eq!(exit(run(&fake, &["del", "t", "k"]).await), Exit::No);
-    assert_eq!(exit(run(&fake, &["get", "t", "0g", "--hex"]).await), Exit::Usage);
-    assert_eq!(exit(run(&fake, &["put", "t", "k", "--value-file", "/no/such"]).await), Exit::Failed);
+    assert_eq!(
+        exit(run(&fake, &["get", "t", "0g", "--hex"]).await),
+        Exit::Usage
+    );
+    assert_eq!(
+        exit(run(&fake, &["put", "t", "k", "--value-file", "/no/such"]).await),
+        Exit::Failed
+    );
 }
 
 #[tokio::test]
 async fn not_committed_and_unknown_have_exit_codes_of_their_own_and_unknown_is_not_repeated() {
     let fake = Fake::start().await;
-    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::Refused { retryable: false }));
-    assert_eq!(exit(run(&fake, &["put", "t", "k", "v"]).await), Exit::Failed);
-    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .push_back(Some(InjectedFault::Refused { retryable: false }));
+    assert_eq!(
+        exit(run(&fake, &["put", "t", "k", "v"]).await),
+        Exit::Failed
+    );
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .push_back(Some(InjectedFault::UnknownButDone));
     let failure = run(&fake, &["put", "t", "k", "v"]).await.unwrap_err();
-    assert!(failure.exit == Exit::Unknown && failure.to_string().contains("read before you try again"), "{failure}");
+    assert!(
+        failure.exit == Exit::Unknown && failure.to_string().contains("read before you try again"),
+        "{failure}"
+    );
     assert_eq!(fake.state.lock().unwrap().txns, 2);
 }
 
@@ -67,9 +106,18 @@ async fn guards_that_fail_after_an_unknown_attempt_leave_the_outcome_unknown() {
                    "operations": [{"put": {"tree": "t", "key": "k", "value": "v"}}]}"#;
     fs::write(&path, text).unwrap();
     // The first attempt commits but reports an unknown outcome. The retry finds its write.
-    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
-    let failure = run(&fake, &["txn", path.to_str().unwrap(), "--idempotent"]).await.unwrap_err();
-    assert!(failure.exit == Exit::Unknown && failure.to_string().contains("earlier attempt"), "{failure}");
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .push_back(Some(InjectedFault::UnknownButDone));
+    let failure = run(&fake, &["txn", path.to_str().unwrap(), "--idempotent"])
+        .await
+        .unwrap_err();
+    assert!(
+        failure.exit == Exit::Unknown && failure.to_string().contains("earlier attempt"),
+        "{failure}"
+    );
     assert_eq!(fake.state.lock().unwrap().txns, 2);
 }
 
@@ -94,14 +142,35 @@ fn malformed_lines_are_refused() {
 async fn a_scan_has_a_line_for_each_entry() {
     let fake = Fake::start().await;
     for (key, value) in [("a1", "00"), ("a2", "6869"), ("b", "ff")] {
-        run(&fake, &["put", "t", &bytes::to_hex(key.as_bytes()), value, "--hex"]).await.unwrap();
+        run(
+            &fake,
+            &["put", "t", &bytes::to_hex(key.as_bytes()), value, "--hex"],
+        )
+        .await
+        .unwrap();
     }
-    let DataCommand::Scan(args) = parse(&["scan", "t", "--endpoints", &fake.address]).unwrap() else { panic!() };
+    let DataCommand::Scan(args) = parse(&["scan", "t", "--endpoints", &fake.address]).unwrap()
+    else {
+        panic!()
+    };
     let mut out = Vec::new();
     assert_eq!(scan::scan(&args, &mut out).await.unwrap(), 3);
-    assert_eq!(String::from_utf8(out).unwrap(), "a1\t\\x00\na2\thi\nb\t\\xff\n");
-    let line = ["scan", "t", "--json", "--prefix", "a2", "--endpoints", &fake.address];
-    let DataCommand::Scan(args) = parse(&line).unwrap() else { panic!() };
+    assert_eq!(
+        String::from_utf8(out).unwrap(),
+        "a1\t\\x00\na2\thi\nb\t\\xff\n"
+    );
+    let line = [
+        "scan",
+        "t",
+        "--json",
+        "--prefix",
+        "a2",
+        "--endpoints",
+        &fake.address,
+    ];
+    let DataCommand::Scan(args) = parse(&line).unwrap() else {
+        panic!()
+    };
     let mut out = Vec::new();
     scan::scan(&args, &mut out).await.unwrap();
     assert_eq!(
@@ -111,7 +180,9 @@ async fn a_scan_has_a_line_for_each_entry() {
 }
 
 async fn args_client(fake: &Fake) -> Client {
-    Client::connect([fake.address.clone()], Options::default()).await.unwrap()
+    Client::connect([fake.address.clone()], Options::default())
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -130,7 +201,9 @@ async fn a_transaction_from_json_runs_and_says_whether_its_guards_held() {
     let done = args_client(&fake).await.txn(txn).await.unwrap();
     let answer = serde_json::to_string(&txn_json::answer(&done, false)).unwrap();
     assert!(
-        answer.contains(r#"[{"get":{"key":"k","key_hex":"6b","value":null,"value_hex":"ff","version":1}}]"#),
+        answer.contains(
+            r#"[{"get":{"key":"k","key_hex":"6b","value":null,"value_hex":"ff","version":1}}]"#
+        ),
         "{answer}"
     );
 }
@@ -148,39 +221,83 @@ fn every_form_of_a_transaction_is_understood_and_bad_ones_are_named() {
         ("{", "has no end"),
         ("", "is empty"),
         ("{}\n{}", "line 2: a second transaction"),
-        ("{\n\"guards\": [\n{\"tree\": 7, \"key\": \"k\"}]}", "line 3: invalid type: integer `7`"),
+        (
+            "{\n\"guards\": [\n{\"tree\": 7, \"key\": \"k\"}]}",
+            "line 3: invalid type: integer `7`",
+        ),
         ("{\"guards\": [],\n// why\n}", "line 2: a comment"),
         (r#"{"operation":[]}"#, "operation"),
         (r#"{"guards":[{"tree":"t","key":"k"}]}"#, "guards[0]"),
-        (r#"{"guards":[{"tree":"t","key":"k","exists":true,"value":"v"}]}"#, "exactly one"),
-        (r#"{"operations":[{"put":{"tree":"t","key":"k"}}]}"#, "operations[0]: `value`"),
-        (r#"{"operations":[{"put":{"tree":"t","key":"k","key_hex":"00","value":""}}]}"#, "differ"),
-        (r#"{"otherwise":[{"get":{"tree":"t","key_hex":"0"}}]}"#, "otherwise[0]: `key_hex`"),
-        (r#"{"operations":[{"get":{"tree":"t","key":"k","value":"v"}}]}"#, "`get` takes no `value`"),
-        (r#"{"operations":[{"scan":{"tree":"t","prefix":"p","end":"b"}}]}"#, "`prefix` excludes"),
-        (r#"{"operations":[{"delete_range":{"tree":"t","key":"k"}}]}"#, "`delete_range` takes no `key`"),
+        (
+            r#"{"guards":[{"tree":"t","key":"k","exists":true,"value":"v"}]}"#,
+            "exactly one",
+        ),
+        (
+            r#"{"operations":[{"put":{"tree":"t","key":"k"}}]}"#,
+            "operations[0]: `value`",
+        ),
+        (
+            r#"{"operations":[{"put":{"tree":"t","key":"k","key_hex":"00","value":""}}]}"#,
+            "differ",
+        ),
+        (
+            r#"{"otherwise":[{"get":{"tree":"t","key_hex":"0"}}]}"#,
+            "otherwise[0]: `key_hex`",
+        ),
+        (
+            r#"{"operations":[{"get":{"tree":"t","key":"k","value":"v"}}]}"#,
+            "`get` takes no `value`",
+        ),
+        (
+            r#"{"operations":[{"scan":{"tree":"t","prefix":"p","end":"b"}}]}"#,
+            "`prefix` excludes",
+        ),
+        (
+            r#"{"operations":[{"delete_range":{"tree":"t","key":"k"}}]}"#,
+            "`delete_range` takes no `key`",
+        ),
         (r#"{"operations":[{"fly":{"tree":"t"}}]}"#, "fly"),
     ];
     for (text, named) in bad {
         let failure = txn::parse("x.json", text.as_bytes()).unwrap_err();
-        assert!(failure.exit == Exit::Usage && failure.to_string().contains(named), "{text}: {failure}");
+        assert!(
+            failure.exit == Exit::Usage && failure.to_string().contains(named),
+            "{text}: {failure}"
+        );
     }
 }
 
 fn documents(path: &Path, count: usize) {
-    let lines: String = (0..count).map(|n| format!("{{\"id\":\"k{n:05}\",\"n\":{n}}}\n")).collect();
+    let lines: String = (0..count)
+        .map(|n| format!("{{\"id\":\"k{n:05}\",\"n\":{n}}}\n"))
+        .collect();
     fs::write(path, lines).unwrap();
 }
 
 fn acknowledged(path: &Path) -> BTreeSet<String> {
-    fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+    fs::read_to_string(path)
+        .unwrap()
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Loads `dir/in`, with a position file and a file of acknowledged keys.
 async fn load(fake: &Fake, dir: &Path, more: &[&str]) -> Result<Exit, Failure> {
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let (input, position, acknowledged) = (file("in"), file("position"), file("acknowledged"));
-    let line = ["load", &input, "--tree", "t", "--key", "id", "--position", &position, "--acknowledged", &acknowledged];
+    let line = [
+        "load",
+        &input,
+        "--tree",
+        "t",
+        "--key",
+        "id",
+        "--position",
+        &position,
+        "--acknowledged",
+        &acknowledged,
+    ];
     run(fake, &[&line[..], more].concat()).await
 }
 
@@ -195,11 +312,23 @@ async fn a_load_retries_unknown_outcomes_and_temporary_rejections() {
         Some(InjectedFault::Refused { retryable: true }),
         Some(InjectedFault::UnknownAndNotDone),
     ];
-    fake.state.lock().unwrap().faults.extend(faults.iter().cycle().take(24));
-    assert_eq!(load(&fake, dir.path(), &["--batch", "10", "--clients", "4"]).await.unwrap(), Exit::Done);
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .extend(faults.iter().cycle().take(24));
+    assert_eq!(
+        load(&fake, dir.path(), &["--batch", "10", "--clients", "4"])
+            .await
+            .unwrap(),
+        Exit::Done
+    );
     let state = fake.state.lock().unwrap();
     assert_eq!(state.map.len(), 1000);
-    assert_eq!(state.map[&("t".to_owned(), "k00007".into())].0, "{\"id\":\"k00007\",\"n\":7}");
+    assert_eq!(
+        state.map[&("t".to_owned(), "k00007".into())].0,
+        "{\"id\":\"k00007\",\"n\":7}"
+    );
     assert_eq!(state.txns, 100 + 18, "each failure is one more transaction");
     assert_eq!(acknowledged(&dir.path().join("acknowledged")).len(), 1000);
 }
@@ -210,18 +339,42 @@ async fn a_stopped_load_resumes_at_the_first_unacknowledged_batch() {
     let dir = tempfile::tempdir().unwrap();
     documents(&dir.path().join("in"), 500);
     fake.state.lock().unwrap().refuse_after = Some(17);
-    let failure = load(&fake, dir.path(), &["--batch", "10", "--clients", "3"]).await.unwrap_err();
-    assert!(failure.exit == Exit::Failed && failure.to_string().contains("170 documents"), "{failure}");
+    let failure = load(&fake, dir.path(), &["--batch", "10", "--clients", "3"])
+        .await
+        .unwrap_err();
+    assert!(
+        failure.exit == Exit::Failed && failure.to_string().contains("170 documents"),
+        "{failure}"
+    );
     let keys = acknowledged(&dir.path().join("acknowledged"));
     assert_eq!(keys.len(), 170);
-    assert!(keys.iter().all(|key| fake.state.lock().unwrap().map.contains_key(&("t".to_owned(), key.clone().into()))));
-    let position: Value = serde_json::from_slice(&fs::read(dir.path().join("position")).unwrap()).unwrap();
+    assert!(keys.iter().all(|key| {
+        fake.state
+            .lock()
+            .unwrap()
+            .map
+            .contains_key(&("t".to_owned(), key.clone().into()))
+    }));
+    let position: Value =
+        serde_json::from_slice(&fs::read(dir.path().join("position")).unwrap()).unwrap();
     let lines = position["lines"].as_u64().unwrap();
-    assert!(lines <= 170 && (0..lines).all(|n| keys.contains(&format!("k{n:05}"))), "{position}");
+    assert!(
+        lines <= 170 && (0..lines).all(|n| keys.contains(&format!("k{n:05}"))),
+        "{position}"
+    );
     fake.state.lock().unwrap().refuse_after = None;
     let before = fake.state.lock().unwrap().txns;
-    assert_eq!(load(&fake, dir.path(), &["--batch", "10", "--clients", "3"]).await.unwrap(), Exit::Done);
-    assert_eq!(fake.state.lock().unwrap().txns - before, (500 - lines) / 10, "acknowledged batches are not resent");
+    assert_eq!(
+        load(&fake, dir.path(), &["--batch", "10", "--clients", "3"])
+            .await
+            .unwrap(),
+        Exit::Done
+    );
+    assert_eq!(
+        fake.state.lock().unwrap().txns - before,
+        (500 - lines) / 10,
+        "acknowledged batches are not resent"
+    );
     assert_eq!(fake.state.lock().unwrap().map.len(), 500);
     // Nothing is left to do.
     assert_eq!(load(&fake, dir.path(), &[]).await.unwrap(), Exit::Done);
@@ -241,11 +394,27 @@ async fn a_bad_line_is_named_and_nothing_of_its_batch_is_sent() {
     let dir = tempfile::tempdir().unwrap();
     let input = dir.path().join("in");
     documents(&input, 50);
-    let text = fs::read_to_string(&input).unwrap().replace("\"id\":\"k00034\"", "\"ID\":\"k00034\"");
+    let text = fs::read_to_string(&input)
+        .unwrap()
+        .replace("\"id\":\"k00034\"", "\"ID\":\"k00034\"");
     fs::write(&input, text).unwrap();
-    let failure = load(&fake, dir.path(), &["--batch", "10"]).await.unwrap_err();
-    assert!(failure.to_string().contains("line 35: there is no field `id`"), "{failure}");
-    let keys: Vec<_> = fake.state.lock().unwrap().map.keys().map(|(_, key)| key.clone()).collect();
+    let failure = load(&fake, dir.path(), &["--batch", "10"])
+        .await
+        .unwrap_err();
+    assert!(
+        failure
+            .to_string()
+            .contains("line 35: there is no field `id`"),
+        "{failure}"
+    );
+    let keys: Vec<_> = fake
+        .state
+        .lock()
+        .unwrap()
+        .map
+        .keys()
+        .map(|(_, key)| key.clone())
+        .collect();
     assert_eq!((keys.len(), &keys[29][..]), (30, &b"k00029"[..]));
 }
 
@@ -254,8 +423,14 @@ async fn an_outcome_that_stays_unknown_ends_the_load_as_unknown() {
     let fake = Fake::start().await;
     let dir = tempfile::tempdir().unwrap();
     documents(&dir.path().join("in"), 10);
-    fake.state.lock().unwrap().faults.extend(vec![Some(InjectedFault::UnknownAndNotDone); 100_000]);
-    let failure = load(&fake, dir.path(), &["--give-up", "1"]).await.unwrap_err();
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .extend(vec![Some(InjectedFault::UnknownAndNotDone); 100_000]);
+    let failure = load(&fake, dir.path(), &["--give-up", "1"])
+        .await
+        .unwrap_err();
     assert_eq!(failure.exit, Exit::Unknown, "{failure}");
 }
 
@@ -266,10 +441,17 @@ async fn an_input_that_cannot_be_read_is_named() {
     let failure = load(&fake, dir.path(), &[]).await.unwrap_err();
     assert!(failure.to_string().contains("/in"), "{failure}");
     let folder = dir.path().to_str().unwrap();
-    let failure = run(&fake, &["load", folder, "--tree", "t", "--key", "id"]).await.unwrap_err();
+    let failure = run(&fake, &["load", folder, "--tree", "t", "--key", "id"])
+        .await
+        .unwrap_err();
     assert!(failure.to_string().contains("is a folder"), "{failure}");
-    let failure = run(&fake, &["load", "a", "b", "--tree", "t", "--key", "id"]).await.unwrap_err();
-    assert!(failure.exit == Exit::Usage && failure.to_string().contains("cat FILES"), "{failure}");
+    let failure = run(&fake, &["load", "a", "b", "--tree", "t", "--key", "id"])
+        .await
+        .unwrap_err();
+    assert!(
+        failure.exit == Exit::Usage && failure.to_string().contains("cat FILES"),
+        "{failure}"
+    );
     File::create(dir.path().join("in")).unwrap();
     assert_eq!(load(&fake, dir.path(), &[]).await.unwrap(), Exit::Done);
 }
@@ -279,9 +461,15 @@ fn at_least_txn_requires_local() {
     for command in [&["get", "t", "k"][..], &["scan", "t"]] {
         let with = |flags: &[&str]| parse(&[command, flags].concat()).is_ok();
         assert!(
-            with(&["--local", "--at-least-txn", "7"]) && with(&["--local", "--at-least-txn", "7", "--timeline", "1"])
+            with(&["--local", "--at-least-txn", "7"])
+                && with(&["--local", "--at-least-txn", "7", "--timeline", "1"])
         );
-        assert!(!with(&["--at-least-txn", "7"]), "a linearizable read shows it anyway");
-        assert!(!with(&["--local", "--timeline", "1"]) && !with(&["--local", "--at-least-txn", "x"]));
+        assert!(
+            !with(&["--at-least-txn", "7"]),
+            "a linearizable read shows it anyway"
+        );
+        assert!(
+            !with(&["--local", "--timeline", "1"]) && !with(&["--local", "--at-least-txn", "x"])
+        );
     }
 }

@@ -51,15 +51,33 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
     let op = match &args.key {
         Some(key) => Op::delete(&args.tree, bytes::parse(key, args.hex, "key")?),
         None => {
-            assert!(args.range.is_given() || args.all, "clap requires a key or a range");
+            assert!(
+                args.range.is_given() || args.all,
+                "clap requires a key or a range"
+            );
             let range = args.range.range_to_delete(args.hex)?;
             if !args.atomic && !args.session.is_given() {
-                return in_parts(&args, args.data.connect().await?.tree(&args.tree).delete_range(range)).await;
+                return in_parts(
+                    &args,
+                    args.data
+                        .connect()
+                        .await?
+                        .tree(&args.tree)
+                        .delete_range(range),
+                )
+                .await;
             }
             Op::delete_range(&args.tree, range)
         }
     };
-    session::run(&args.data, &args.session, "del", Txn::new().then(op), |done| report(&args, done)).await
+    session::run(
+        &args.data,
+        &args.session,
+        "del",
+        Txn::new().then(op),
+        |done| report(&args, done),
+    )
+    .await
 }
 
 /// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write errors there are ignored.
@@ -76,7 +94,11 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
         }
         if reported.elapsed() >= PROGRESS_EVERY {
             (reported, line_is_open) = (Instant::now(), stderr().is_terminal());
-            let (before, after) = if line_is_open { ("\r", "") } else { ("", " so far\n") };
+            let (before, after) = if line_is_open {
+                ("\r", "")
+            } else {
+                ("", " so far\n")
+            };
             let _ = write!(stderr(), "{before}{} deleted{after}", delete.deleted());
         }
     };
@@ -85,7 +107,13 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
     }
     ended.map_err(|error| stopped(args, &delete, error.as_ref()))?;
     let txn_id = delete.txn_id().unwrap_or(0);
-    let line = summary(args, txn_id, delete.deleted(), delete.attempts(), Some(delete.parts()));
+    let line = summary(
+        args,
+        txn_id,
+        delete.deleted(),
+        delete.attempts(),
+        Some(delete.parts()),
+    );
     print_done(&format!("{line}\n"), txn_id, Exit::Done)
 }
 
@@ -96,7 +124,11 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
         return args.data.txn_failed("del", error);
     }
     let (reason, message, attempts) = match error {
-        Some(error) => (&*error.failure().reason, error.to_string(), error.failure().attempts),
+        Some(error) => (
+            &*error.failure().reason,
+            error.to_string(),
+            error.failure().attempts,
+        ),
         None => ("interrupted", "it was interrupted".to_owned(), 0),
     };
     let mut document = json!({
@@ -112,23 +144,53 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
         _ => format!("{message}; up to 100000 more keys may be deleted"),
     };
     let advice = next_step(reason);
-    let also = if advice.is_empty() { String::new() } else { format!("; {advice}") };
+    let also = if advice.is_empty() {
+        String::new()
+    } else {
+        format!("; {advice}")
+    };
     let next = format!("run the same command again: it deletes the rest{also}");
-    Failure::new(format!("del: stopped after {deleted} keys, which stay deleted"), why, next).with_exit(Exit::Unknown)
+    Failure::new(
+        format!("del: stopped after {deleted} keys, which stay deleted"),
+        why,
+        next,
+    )
+    .with_exit(Exit::Unknown)
 }
 
 fn report(args: &DelArgs, done: &Committed) -> (String, Exit) {
     let deleted = match done.result(0) {
-        Some(OpResult::Delete { previous_version: Some(_) }) => 1,
+        Some(OpResult::Delete {
+            previous_version: Some(_),
+        }) => 1,
         Some(OpResult::DeleteRange { deleted }) => deleted,
         _ => 0,
     };
     // An empty range is normal, but a missing key has its own exit code.
-    let exit = if done.txn_id == 0 && deleted == 0 && args.key.is_some() { Exit::No } else { Exit::Done };
-    (summary(args, done.txn_id, deleted, (done.attempts, done.unknown_attempts), None), exit)
+    let exit = if done.txn_id == 0 && deleted == 0 && args.key.is_some() {
+        Exit::No
+    } else {
+        Exit::Done
+    };
+    (
+        summary(
+            args,
+            done.txn_id,
+            deleted,
+            (done.attempts, done.unknown_attempts),
+            None,
+        ),
+        exit,
+    )
 }
 
-fn summary(args: &DelArgs, txn_id: u64, deleted: u64, attempts: (u32, u32), parts: Option<u32>) -> String {
+fn summary(
+    args: &DelArgs,
+    txn_id: u64,
+    deleted: u64,
+    attempts: (u32, u32),
+    parts: Option<u32>,
+) -> String {
     // A delete that finds nothing has a txn id only if the node withholds its result.
     let is_withheld = deleted == 0 && txn_id != 0;
     if args.data.json() {
@@ -142,7 +204,9 @@ fn summary(args: &DelArgs, txn_id: u64, deleted: u64, attempts: (u32, u32), part
     match (deleted, parts) {
         _ if is_withheld => format!("committed as txn {txn_id}; {WITHHELD}"),
         (0, _) => "nothing to delete".to_owned(),
-        (_, Some(parts @ 2..)) => format!("{deleted} deleted in {parts} parts, the last committed as txn {txn_id}"),
+        (_, Some(parts @ 2..)) => {
+            format!("{deleted} deleted in {parts} parts, the last committed as txn {txn_id}")
+        }
         _ => format!("{deleted} deleted, committed as txn {txn_id}"),
     }
 }

@@ -14,7 +14,12 @@ async fn filled() -> Fake {
     let fake = Fake::start().await;
     let mut state = fake.state.lock().unwrap();
     state.range_part = 10;
-    state.map.extend((0..95).map(|key| (("t".to_owned(), format!("k{key:02}").into()), ("v".into(), 1))));
+    state.map.extend((0..95).map(|key| {
+        (
+            ("t".to_owned(), format!("k{key:02}").into()),
+            ("v".into(), 1),
+        )
+    }));
     drop(state);
     fake
 }
@@ -46,7 +51,10 @@ async fn a_failed_delete_reports_its_progress_and_the_same_command_deletes_the_r
     let failure = del(&fake, &["--all"]).await.unwrap_err();
     assert_eq!((failure.exit, left(&fake).0), (Exit::Unknown, 65));
     let text = failure.to_string();
-    assert!(text.contains("stopped after 30 keys") && text.contains("run the same command again"), "{text}");
+    assert!(
+        text.contains("stopped after 30 keys") && text.contains("run the same command again"),
+        "{text}"
+    );
     fake.state.lock().unwrap().refuse_after = None;
     assert_eq!(del(&fake, &["--all"]).await, Ok(Exit::Done));
     assert_eq!(left(&fake), (0, 7));
@@ -69,13 +77,20 @@ async fn a_rejected_first_part_is_not_committed() {
     let fake = filled().await;
     fake.state.lock().unwrap().refuse_after = Some(0);
     let failure = del(&fake, &["--all"]).await.unwrap_err();
-    assert!(failure.exit == Exit::Failed && failure.to_string().contains("nothing was changed"), "{failure}");
+    assert!(
+        failure.exit == Exit::Failed && failure.to_string().contains("nothing was changed"),
+        "{failure}"
+    );
 }
 
 #[tokio::test]
 async fn a_delete_outside_a_session_is_never_sent_twice() {
     let fake = filled().await;
-    fake.state.lock().unwrap().faults.push_back(Some(InjectedFault::UnknownButDone));
+    fake.state
+        .lock()
+        .unwrap()
+        .faults
+        .push_back(Some(InjectedFault::UnknownButDone));
     let failure = del(&fake, &["--prefix", "k1"]).await.unwrap_err();
     assert_eq!((failure.exit, left(&fake)), (Exit::Unknown, (85, 1)));
 }
@@ -91,7 +106,9 @@ async fn a_node_that_cannot_split_deletes_the_range_at_once() {
 #[tokio::test]
 async fn a_delete_whose_session_has_expired_continues_in_another() {
     let fake = filled().await;
-    let client = Client::connect([&fake.address], Options::default()).await.unwrap();
+    let client = Client::connect([&fake.address], Options::default())
+        .await
+        .unwrap();
     let mut delete = client.tree("t").delete_range(..);
     delete.next_part().await.unwrap();
     fake.state.lock().unwrap().expired = 1;

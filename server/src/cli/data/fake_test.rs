@@ -75,10 +75,15 @@ impl Fake {
     /// Serves until the test's runtime ends.
     pub async fn start() -> Fake {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let fake = Fake { address: listener.local_addr().unwrap().to_string(), ..Fake::default() };
+        let fake = Fake {
+            address: listener.local_addr().unwrap().to_string(),
+            ..Fake::default()
+        };
         let kv = KvServer::new(fake.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let kv = kv.max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let server = tonic::transport::Server::builder().add_service(kv).add_service(ClusterServer::new(fake.clone()));
+        let server = tonic::transport::Server::builder()
+            .add_service(kv)
+            .add_service(ClusterServer::new(fake.clone()));
         let server = server.add_service(ranges_server::RangesServer::new(fake.clone()));
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         tokio::spawn(server.serve_with_incoming(incoming));
@@ -94,21 +99,31 @@ impl Fake {
                     panic!("the fake node has no multi-value trees")
                 }
                 guard::Condition::Exists(exists) => found.is_some() == *exists,
-                guard::Condition::ValueEquals(value) => found.is_some_and(|(found, _)| found == value),
+                guard::Condition::ValueEquals(value) => {
+                    found.is_some_and(|(found, _)| found == value)
+                }
                 guard::Condition::Version(_) => panic!("the fake node does not compare versions"),
             }
         };
         let guards_held = txn.guards.iter().all(holds);
-        let operations = if guards_held { txn.operations } else { txn.otherwise };
+        let operations = if guards_held {
+            txn.operations
+        } else {
+            txn.otherwise
+        };
         let one = |operation: Operation| {
             let kind = match operation.kind.unwrap() {
                 Kind::Put(put) => {
                     let previous = state.map.insert((put.tree, put.key), (put.value, txn_id));
-                    ResultKind::Put(PutResult { previous_version: previous.map_or(0, |(_, version)| version) })
+                    ResultKind::Put(PutResult {
+                        previous_version: previous.map_or(0, |(_, version)| version),
+                    })
                 }
                 Kind::Delete(del) => {
                     let previous = state.map.remove(&(del.tree, del.key));
-                    ResultKind::Delete(DeleteResult { previous_version: previous.map_or(0, |(_, version)| version) })
+                    ResultKind::Delete(DeleteResult {
+                        previous_version: previous.map_or(0, |(_, version)| version),
+                    })
                 }
                 Kind::Get(get) => {
                     let found = state.map.get(&(get.tree, get.key.clone()));
@@ -117,12 +132,16 @@ impl Fake {
                         value: value.clone(),
                         version: *version,
                     };
-                    ResultKind::Get(GetResult { entry: found.map(entry) })
+                    ResultKind::Get(GetResult {
+                        entry: found.map(entry),
+                    })
                 }
                 Kind::DeleteRange(delete) => {
                     let keys = state.keys_in(&delete.tree, delete.range.as_ref().unwrap());
                     keys.iter().for_each(|key| drop(state.map.remove(key)));
-                    ResultKind::DeleteRange(DeleteRangeResult { deleted: keys.len() as u64 })
+                    ResultKind::DeleteRange(DeleteRangeResult {
+                        deleted: keys.len() as u64,
+                    })
                 }
                 other => panic!("the fake node does not support {other:?}"),
             };
@@ -130,28 +149,63 @@ impl Fake {
         };
         let results: Vec<_> = operations.into_iter().map(one).collect();
         // As on a node, a delete that finds nothing has no txn id.
-        let found_nothing = [OperationResult { kind: Some(ResultKind::Delete(DeleteResult::default())) }];
+        let found_nothing = [OperationResult {
+            kind: Some(ResultKind::Delete(DeleteResult::default())),
+        }];
         let txn_id = if results == found_nothing { 0 } else { txn_id };
         let outcome = Outcome::Committed.into();
-        TxnResponse { outcome, guards_held, txn_id, results, timeline: 1, results_dropped: false }
+        TxnResponse {
+            outcome,
+            guards_held,
+            txn_id,
+            results,
+            timeline: 1,
+            results_dropped: false,
+        }
     }
 }
 
 fn status(unknown: bool, retryable: bool) -> Status {
-    let outcome = if unknown { OutcomeClass::Unknown } else { OutcomeClass::NotCommitted }.into();
+    let outcome = if unknown {
+        OutcomeClass::Unknown
+    } else {
+        OutcomeClass::NotCommitted
+    }
+    .into();
     let (message, reason) = ("injected by the test".to_owned(), "test".to_owned());
-    let detail = ErrorDetail { outcome, message, reason, leader: String::new(), retryable };
+    let detail = ErrorDetail {
+        outcome,
+        message,
+        reason,
+        leader: String::new(),
+        retryable,
+    };
     let mut status = Status::new(Code::Unavailable, "test");
-    status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
+    status.metadata_mut().insert_bin(
+        ERROR_DETAIL_METADATA,
+        MetadataValue::from_bytes(&detail.encode_to_vec()),
+    );
     status
 }
 
 fn gone() -> Status {
-    let (reason, message) = ("no_such_session".to_owned(), "injected by the test".to_owned());
+    let (reason, message) = (
+        "no_such_session".to_owned(),
+        "injected by the test".to_owned(),
+    );
     let outcome = OutcomeClass::Unknown.into();
-    let detail = ErrorDetail { outcome, message, reason, leader: String::new(), retryable: false };
+    let detail = ErrorDetail {
+        outcome,
+        message,
+        reason,
+        leader: String::new(),
+        retryable: false,
+    };
     let mut status = Status::new(Code::NotFound, "test");
-    status.metadata_mut().insert_bin(ERROR_DETAIL_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
+    status.metadata_mut().insert_bin(
+        ERROR_DETAIL_METADATA,
+        MetadataValue::from_bytes(&detail.encode_to_vec()),
+    );
     status
 }
 
@@ -172,15 +226,23 @@ impl Kv for Fake {
         let end = state.faults.pop_front().flatten();
         if matches!(end, None | Some(InjectedFault::UnknownButDone)) {
             let request = request.into_inner();
-            let named = request.session.map(|session| (session.id, session.sequence));
+            let named = request
+                .session
+                .map(|session| (session.id, session.sequence));
             if named.is_some_and(|(id, _)| id <= state.expired) {
                 return Err(gone());
             }
             let kept = named.and_then(|named| state.answers.get(&named).cloned());
             let response = kept.unwrap_or_else(|| Fake::apply(&mut state, request));
-            state.answers.extend(named.map(|named| (named, response.clone())));
+            state
+                .answers
+                .extend(named.map(|named| (named, response.clone())));
             self.answered.notify_one();
-            return if end.is_none() { Ok(Response::new(response)) } else { Err(status(true, false)) };
+            return if end.is_none() {
+                Ok(Response::new(response))
+            } else {
+                Err(status(true, false))
+            };
         }
         match end {
             Some(InjectedFault::Refused { retryable }) => Err(status(false, retryable)),
@@ -194,7 +256,10 @@ impl Kv for Fake {
     ) -> Result<Response<OpenSessionResponse>, Status> {
         let mut state = self.state.lock().unwrap();
         state.sessions += 1;
-        Ok(Response::new(OpenSessionResponse { session_id: state.sessions, ttl_ms: request.into_inner().ttl_ms }))
+        Ok(Response::new(OpenSessionResponse {
+            session_id: state.sessions,
+            ttl_ms: request.into_inner().ttl_ms,
+        }))
     }
 
     async fn close_session(
@@ -207,9 +272,18 @@ impl Kv for Fake {
         Ok(Response::new(CloseSessionResponse { closed }))
     }
 
-    async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveResponse>, Status> {
+    async fn resolve(
+        &self,
+        request: Request<ResolveRequest>,
+    ) -> Result<Response<ResolveResponse>, Status> {
         let named = request.into_inner().transaction.unwrap();
-        let committed = self.state.lock().unwrap().answers.get(&(named.id, named.sequence)).cloned();
+        let committed = self
+            .state
+            .lock()
+            .unwrap()
+            .answers
+            .get(&(named.id, named.sequence))
+            .cloned();
         Ok(Response::new(ResolveResponse { committed }))
     }
 
@@ -217,37 +291,78 @@ impl Kv for Fake {
         let GetRequest { tree, key, .. } = request.into_inner();
         let state = self.state.lock().unwrap();
         let found = state.map.get(&(tree, key.clone())).cloned();
-        let entry = found.map(|(value, version)| Entry { key, value, version });
-        Ok(Response::new(GetResponse { entry, read_point: Some(ReadPoint::default()) }))
+        let entry = found.map(|(value, version)| Entry {
+            key,
+            value,
+            version,
+        });
+        Ok(Response::new(GetResponse {
+            entry,
+            read_point: Some(ReadPoint::default()),
+        }))
     }
 
-    async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(
+        &self,
+        request: Request<ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
         let mut state = self.state.lock().unwrap();
         let broken_after = state.broken_scans.pop_front();
         let entry = |place: (String, Bytes)| {
             let (value, version) = state.map[&place].clone();
-            Entry { key: place.1, value, version }
+            Entry {
+                key: place.1,
+                value,
+                version,
+            }
         };
         let keys = state.keys_in(&request.tree, &request.range.unwrap_or_default());
-        let entries: Vec<Entry> = keys.into_iter().take(broken_after.unwrap_or(usize::MAX)).map(entry).collect();
+        let entries: Vec<Entry> = keys
+            .into_iter()
+            .take(broken_after.unwrap_or(usize::MAX))
+            .map(entry)
+            .collect();
         state.scanned += entries.len();
-        let read_point = Some(ReadPoint { txn_id: state.txns, ..ReadPoint::default() });
+        let read_point = Some(ReadPoint {
+            txn_id: state.txns,
+            ..ReadPoint::default()
+        });
         let failure = futures::stream::iter(broken_after).then(|_| async {
             // Lets the server send the chunk first.
             tokio::task::yield_now().await;
             Err(status(false, true))
         });
-        Ok(Response::new(futures::stream::iter([Ok(ScanResponse { entries, read_point })]).chain(failure).boxed()))
+        Ok(Response::new(
+            futures::stream::iter([Ok(ScanResponse {
+                entries,
+                read_point,
+            })])
+            .chain(failure)
+            .boxed(),
+        ))
     }
 
-    async fn list_trees(&self, _: Request<ListTreesRequest>) -> Result<Response<ListTreesResponse>, Status> {
+    async fn list_trees(
+        &self,
+        _: Request<ListTreesRequest>,
+    ) -> Result<Response<ListTreesResponse>, Status> {
         let mut entries = BTreeMap::new();
         for (tree, _) in self.state.lock().unwrap().map.keys() {
             *entries.entry(tree.clone()).or_default() += 1;
         }
-        let trees = entries.into_iter().map(|(name, entries)| TreeInfo { name, entries, pages: 1 }).collect();
-        Ok(Response::new(ListTreesResponse { trees, read_point: Some(ReadPoint::default()) }))
+        let trees = entries
+            .into_iter()
+            .map(|(name, entries)| TreeInfo {
+                name,
+                entries,
+                pages: 1,
+            })
+            .collect();
+        Ok(Response::new(ListTreesResponse {
+            trees,
+            read_point: Some(ReadPoint::default()),
+        }))
     }
 }
 
@@ -263,7 +378,11 @@ impl Cluster for Fake {
             cluster_id: "c1".into(),
             ..NodeStatus::default()
         };
-        Ok(Response::new(StatusResponse { node: Some(node.clone()), members: vec![node], ..StatusResponse::default() }))
+        Ok(Response::new(StatusResponse {
+            node: Some(node.clone()),
+            members: vec![node],
+            ..StatusResponse::default()
+        }))
     }
 
     async fn add(&self, _: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
@@ -274,19 +393,31 @@ impl Cluster for Fake {
         Err(Status::unimplemented("not needed here"))
     }
 
-    async fn promote(&self, _: Request<PromoteRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn promote(
+        &self,
+        _: Request<PromoteRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
 
-    async fn observe(&self, _: Request<ObserveRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn observe(
+        &self,
+        _: Request<ObserveRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
 
-    async fn replace(&self, _: Request<ReplaceRequest>) -> Result<Response<ChangeResponse>, Status> {
+    async fn replace(
+        &self,
+        _: Request<ReplaceRequest>,
+    ) -> Result<Response<ChangeResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
 
-    async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<TransferResponse>, Status> {
+    async fn transfer(
+        &self,
+        _: Request<TransferRequest>,
+    ) -> Result<Response<TransferResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
 
@@ -294,23 +425,39 @@ impl Cluster for Fake {
         Err(Status::unimplemented("not needed here"))
     }
 
-    async fn seed_from(&self, _: Request<SeedFromRequest>) -> Result<Response<SeedFromResponse>, Status> {
+    async fn seed_from(
+        &self,
+        _: Request<SeedFromRequest>,
+    ) -> Result<Response<SeedFromResponse>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
 }
 
 #[tonic::async_trait]
 impl ranges_server::Ranges for Fake {
-    async fn split(&self, request: Request<SplitRequest>) -> Result<Response<SplitResponse>, Status> {
+    async fn split(
+        &self,
+        request: Request<SplitRequest>,
+    ) -> Result<Response<SplitResponse>, Status> {
         let (state, request) = (self.state.lock().unwrap(), request.into_inner());
         if state.range_part == 0 {
             return Err(Status::unimplemented("as a node of version 0.1.0"));
         }
         let range = request.range.unwrap();
-        let next = state.keys_in(&request.tree, &range).into_iter().nth(state.range_part).map(|(_, key)| key);
-        let rest = next.clone().map(|start| Range { start, ..range.clone() });
+        let next = state
+            .keys_in(&request.tree, &range)
+            .into_iter()
+            .nth(state.range_part)
+            .map(|(_, key)| key);
+        let rest = next.clone().map(|start| Range {
+            start,
+            ..range.clone()
+        });
         Ok(Response::new(SplitResponse {
-            first: Some(Range { end: next.unwrap_or(range.end), ..range }),
+            first: Some(Range {
+                end: next.unwrap_or(range.end),
+                ..range
+            }),
             rest,
             values: None,
         }))

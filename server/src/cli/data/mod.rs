@@ -99,16 +99,27 @@ impl DataArgs {
     /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that node.
     async fn connect(&self) -> Result<Client, Failure> {
         self.credentials.apply()?;
-        let (deadline, topology_file) = (Duration::from_secs_f64(self.timeout), self.topology.clone());
-        let options = Options { deadline, topology_file, read_from: ReadFrom::Endpoints, ..Options::default() };
+        let (deadline, topology_file) =
+            (Duration::from_secs_f64(self.timeout), self.topology.clone());
+        let options = Options {
+            deadline,
+            topology_file,
+            read_from: ReadFrom::Endpoints,
+            ..Options::default()
+        };
         self.client.connect(options).await
     }
 
     /// Converts a read error. With `--json`, also prints it.
     fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
-        self.client.tell(&json!({ "error": error.0.reason, "message": error.0.message }));
+        self.client
+            .tell(&json!({ "error": error.0.reason, "message": error.0.message }));
         let failure = Failure::new(format!("{what} failed"), error, next_step(&error.0.reason));
-        if error.0.reason == "no_such_tree" { failure.with_exit(Exit::No) } else { failure }
+        if error.0.reason == "no_such_tree" {
+            failure.with_exit(Exit::No)
+        } else {
+            failure
+        }
     }
 
     /// Converts a transaction error. With `--json`, also prints it.
@@ -118,19 +129,28 @@ impl DataArgs {
         let failure = error.failure();
         let attempts = failure.attempts;
         let (error, message) = (&failure.reason, &failure.message);
-        self.client.tell(&json!({ "outcome": word, "error": error, "message": message, "attempts": attempts }));
+        self.client.tell(
+            &json!({ "outcome": word, "error": error, "message": message, "attempts": attempts }),
+        );
         if unknown {
             let next = "it may have been committed: read before you try again";
-            return Failure::new(format!("{what}: the outcome is unknown"), failure, next).with_exit(Exit::Unknown);
+            return Failure::new(format!("{what}: the outcome is unknown"), failure, next)
+                .with_exit(Exit::Unknown);
         }
-        Failure::new(format!("{what}: not committed, nothing was changed"), failure, next_step(&failure.reason))
+        Failure::new(
+            format!("{what}: not committed, nothing was changed"),
+            failure,
+            next_step(&failure.reason),
+        )
     }
 }
 
 fn next_step(reason: &str) -> &'static str {
     match reason {
         "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
-        "tree_kind" => "`calamus values` reads and changes a multi-value tree; get, put and scan are for plain trees",
+        "tree_kind" => {
+            "`calamus values` reads and changes a multi-value tree; get, put and scan are for plain trees"
+        }
         "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
             "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
         }
@@ -156,10 +176,14 @@ fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> 
 fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
     write(text.as_bytes()).map(|()| exit).map_err(|error| {
         let what = match txn_id {
-            0 => "done, nothing had to be changed; but the answer cannot be written to stdout".to_owned(),
-            txn_id => format!("committed as txn {txn_id}; but the answer cannot be written to stdout"),
+            0 => "done, nothing had to be changed; but the answer cannot be written to stdout"
+                .to_owned(),
+            txn_id => {
+                format!("committed as txn {txn_id}; but the answer cannot be written to stdout")
+            }
         };
-        Failure::new(what, error, "do not run it again only because of this").with_exit(Exit::Unknown)
+        Failure::new(what, error, "do not run it again only because of this")
+            .with_exit(Exit::Unknown)
     })
 }
 

@@ -21,13 +21,21 @@ pub struct KeepPreviousArgs {
 
 pub(crate) async fn run(args: KeepPreviousArgs) -> Result<Exit, Failure> {
     let txn = Txn::new().then(Op::keep_previous(&args.tree, !args.off));
-    session::run(&args.data, &SessionArgs::default(), "keep-previous", txn, |done| {
-        let line = match done.txn_id {
-            txn_id if args.data.json() => committed_json(txn_id, (done.attempts, done.unknown_attempts)).to_string(),
-            0 => "nothing to change".to_owned(),
-            txn_id => format!("committed as txn {txn_id}"),
-        };
-        (line, Exit::Done)
-    })
+    session::run(
+        &args.data,
+        &SessionArgs::default(),
+        "keep-previous",
+        txn,
+        |done| {
+            let line = match done.txn_id {
+                txn_id if args.data.json() => {
+                    committed_json(txn_id, (done.attempts, done.unknown_attempts)).to_string()
+                }
+                0 => "nothing to change".to_owned(),
+                txn_id => format!("committed as txn {txn_id}"),
+            };
+            (line, Exit::Done)
+        },
+    )
     .await
 }

@@ -20,7 +20,11 @@ pub struct PutArgs {
     /// The key.
     key: String,
     /// The value; `-` reads it from stdin, byte for byte.
-    #[arg(required_unless_present = "value_file", conflicts_with = "value_file", allow_hyphen_values = true)]
+    #[arg(
+        required_unless_present = "value_file",
+        conflicts_with = "value_file",
+        allow_hyphen_values = true
+    )]
     value: Option<String>,
     /// Read the value from this file, byte for byte.
     #[arg(long, value_name = "FILE")]
@@ -44,18 +48,28 @@ pub(super) async fn run(args: PutArgs) -> Result<Exit, Failure> {
         (None, Some("-")) => read_all(&mut io::stdin().lock(), "stdin")?,
         (None, text) => bytes::parse(text.expect("required by clap"), args.hex, "value")?,
     };
-    let put = if args.tree_must_exist { Op::put_existing_tree } else { Op::put };
+    let put = if args.tree_must_exist {
+        Op::put_existing_tree
+    } else {
+        Op::put
+    };
     let txn = Txn::new().then(put(&args.tree, key, value));
-    session::run(&args.data, &args.session, "put", txn, |done| match args.data.json() {
-        true => (committed_json(done.txn_id, (done.attempts, done.unknown_attempts)).to_string(), Exit::Done),
-        false => (format!("committed as txn {}", done.txn_id), Exit::Done),
+    session::run(&args.data, &args.session, "put", txn, |done| {
+        match args.data.json() {
+            true => (
+                committed_json(done.txn_id, (done.attempts, done.unknown_attempts)).to_string(),
+                Exit::Done,
+            ),
+            false => (format!("committed as txn {}", done.txn_id), Exit::Done),
+        }
     })
     .await
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     let name = path.display().to_string();
-    let mut file = File::open(path).map_err(|e| Failure::new(format!("cannot open {name}"), e, "check the path"))?;
+    let mut file = File::open(path)
+        .map_err(|e| Failure::new(format!("cannot open {name}"), e, "check the path"))?;
     read_all(&mut file, &name)
 }
 
@@ -67,7 +81,11 @@ pub(super) fn read_all(source: &mut impl Read, name: &str) -> Result<Vec<u8>, Fa
     read.map_err(|e| Failure::new(format!("cannot read {name}"), e, ""))?;
     if bytes.len() as u64 > limit {
         let next = "a transaction takes at most 16 MiB, a value 8 MiB; split it";
-        return Err(Failure::new(format!("{name} is too large"), format!("it has more than {limit} bytes"), next));
+        return Err(Failure::new(
+            format!("{name} is too large"),
+            format!("it has more than {limit} bytes"),
+            next,
+        ));
     }
     Ok(bytes)
 }

@@ -53,15 +53,27 @@ fn flush(out: &mut impl Write) -> Result<(), Failure> {
 pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, Failure> {
     let range = args.range.range(args.hex)?;
     let tree = args.read.tree(&args.data.connect().await?, &args.tree);
-    let scan = if args.limit == 0 { tree.scan(range) } else { tree.scan(range).limit(args.limit) };
+    let scan = if args.limit == 0 {
+        tree.scan(range)
+    } else {
+        tree.scan(range).limit(args.limit)
+    };
     let scan = if args.reverse { scan.reverse() } else { scan };
     let scan = if args.keys { scan.keys_only() } else { scan };
     let failed = |error| args.data.read_failed("scan", &error);
     let mut entries = scan.await.map_err(failed)?;
     let (mut count, mut others, mut first_other) = (0, 0, None);
     // If the scan breaks, the entries so far are printed before the error.
-    while let Some(entry) = entries.next_entry().await.or_else(|error| flush(out).and_then(|()| Err(failed(error))))? {
-        let line = if args.jsonl { document(&entry.value) } else { Some(line(args, &entry).into_bytes()) };
+    while let Some(entry) = entries
+        .next_entry()
+        .await
+        .or_else(|error| flush(out).and_then(|()| Err(failed(error))))?
+    {
+        let line = if args.jsonl {
+            document(&entry.value)
+        } else {
+            Some(line(args, &entry).into_bytes())
+        };
         let Some(line) = line else {
             others += 1;
             first_other.get_or_insert(entry.key);
@@ -75,10 +87,16 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
         }
         count += 1;
     }
-    let Some(key) = first_other else { return Ok(count) };
+    let Some(key) = first_other else {
+        return Ok(count);
+    };
     flush(out)?;
-    let what = format!("not all values are JSON documents: {count} were printed, {others} were left out");
-    let why = format!("the first of them is under the key `{}`", bytes::shorten(&bytes::escape(&key)));
+    let what =
+        format!("not all values are JSON documents: {count} were printed, {others} were left out");
+    let why = format!(
+        "the first of them is under the key `{}`",
+        bytes::shorten(&bytes::escape(&key))
+    );
     let next = "`calamus dump` writes every entry, and `calamus load` reads that format";
     Err(Failure::new(what, why, next))
 }
@@ -94,7 +112,11 @@ fn line(args: &ScanArgs, entry: &KeyValue) -> String {
     if args.data.json() {
         return format!("{}\n", bytes::entry_json(entry, args.keys, args.hex));
     }
-    let show = if args.hex { bytes::to_hex } else { bytes::escape };
+    let show = if args.hex {
+        bytes::to_hex
+    } else {
+        bytes::escape
+    };
     match args.keys {
         true => format!("{}\n", show(&entry.key)),
         false => format!("{}\t{}\n", show(&entry.key), show(&entry.value)),

@@ -77,14 +77,19 @@ pub(super) async fn run(
 ) -> Result<Exit, Failure> {
     let client = data.connect().await?;
     let Some(path) = &session.session else {
-        let done = client.txn(txn).await.map_err(|error| data.txn_failed(what, &error))?;
+        let done = client
+            .txn(txn)
+            .await
+            .map_err(|error| data.txn_failed(what, &error))?;
         let (line, exit) = report(&done);
         return print_done(&(line + "\n"), done.txn_id, exit);
     };
     let file = SessionFile { path, data, what };
     let _lock = file.lock()?;
     let (saved, saved_answer) = file.load(&client)?.unzip();
-    let unanswered = saved.as_ref().and_then(|saved| saved.unanswered().into_iter().next());
+    let unanswered = saved
+        .as_ref()
+        .and_then(|saved| saved.unanswered().into_iter().next());
     let ((session, pending), answer) = match (saved, unanswered) {
         // The same command runs again, and may already have its answer in the file.
         (Some(saved), Some(pending)) if pending.request().as_ref() == Some(txn.request()) => {
@@ -92,8 +97,13 @@ pub(super) async fn run(
         }
         (_, Some(_)) => {
             let why = "its outcome is unknown, and its result would be lost";
-            let next = "run that command again with this file, or use another file for this command";
-            return Err(Failure::new(format!("{} holds a transaction of another command", path.display()), why, next));
+            let next =
+                "run that command again with this file, or use another file for this command";
+            return Err(Failure::new(
+                format!("{} holds a transaction of another command", path.display()),
+                why,
+                next,
+            ));
         }
         (saved, None) => (file.begin(&client, saved, txn).await?, None),
     };
@@ -101,7 +111,11 @@ pub(super) async fn run(
         Some(answer) => answer,
         None => file.answer(&session, &pending, report).await?,
     };
-    let exit = if answer.exit == Exit::Done as u8 { Exit::Done } else { Exit::No };
+    let exit = if answer.exit == Exit::Done as u8 {
+        Exit::Done
+    } else {
+        Exit::No
+    };
     let printed = print_done(&answer.text, answer.txn_id, exit)?;
     session.answered(pending.sequence());
     file.save(&session, None)?;
@@ -117,14 +131,18 @@ struct SessionFile<'a> {
 impl SessionFile<'_> {
     /// Locks `FILE.lock`. Two commands that shared a file would send each other's transactions.
     fn lock(&self) -> Result<File, Failure> {
-        let file =
-            calamus_disk::private::options().write(true).create(true).open(self.path.with_added_extension("lock"));
+        let file = calamus_disk::private::options()
+            .write(true)
+            .create(true)
+            .open(self.path.with_added_extension("lock"));
         let file = file.map_err(|error| self.unusable(error).with_next("check the path"))?;
         file.try_lock().map(|()| file).map_err(|error| match error {
-            TryLockError::WouldBlock => {
-                self.unusable("another command uses it now").with_next("wait, or use another file")
-            }
-            TryLockError::Error(error) => self.unusable(error).with_next("use a file system that supports locks"),
+            TryLockError::WouldBlock => self
+                .unusable("another command uses it now")
+                .with_next("wait, or use another file"),
+            TryLockError::Error(error) => self
+                .unusable(error)
+                .with_next("use a file system that supports locks"),
         })
     }
 
@@ -135,25 +153,53 @@ impl SessionFile<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.unusable(error)),
         };
-        let content: SessionContent = serde_json::from_slice(&bytes).map_err(|error| self.unusable(error))?;
+        let content: SessionContent =
+            serde_json::from_slice(&bytes).map_err(|error| self.unusable(error))?;
         if content.format != FORMAT {
-            return Err(self.unusable(format!("it has format {}, but this program supports {FORMAT}", content.format)));
+            return Err(self.unusable(format!(
+                "it has format {}, but this program supports {FORMAT}",
+                content.format
+            )));
         }
-        Ok(Some((client.resume(&content.session).map_err(|error| self.unusable(error))?, content.answer)))
+        Ok(Some((
+            client
+                .resume(&content.session)
+                .map_err(|error| self.unusable(error))?,
+            content.answer,
+        )))
     }
 
     /// Replaces the file durably.
     fn save(&self, session: &Session, answer: Option<SavedAnswer>) -> Result<(), Failure> {
-        let content = SessionContent { format: FORMAT, session: session.state(), answer };
-        let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        replace_file(self.path, &content).and_then(|()| File::open(directory)?.sync_all()).map_err(|error| {
-            let next = "free disk space or use another path; the output so far is valid";
-            Failure::new(format!("cannot write the session file {}", self.path.display()), error, next)
-        })
+        let content = SessionContent {
+            format: FORMAT,
+            session: session.state(),
+            answer,
+        };
+        let directory = self
+            .path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
+        replace_file(self.path, &content)
+            .and_then(|()| File::open(directory)?.sync_all())
+            .map_err(|error| {
+                let next = "free disk space or use another path; the output so far is valid";
+                Failure::new(
+                    format!("cannot write the session file {}", self.path.display()),
+                    error,
+                    next,
+                )
+            })
     }
 
     /// Assigns a sequence to a new transaction and records it. Opens a new session unless `session` is still alive.
-    async fn begin(&self, client: &Client, session: Option<Session>, txn: Txn) -> Result<(Session, Pending), Failure> {
+    async fn begin(
+        &self,
+        client: &Client,
+        session: Option<Session>,
+        txn: Txn,
+    ) -> Result<(Session, Pending), Failure> {
         let failed = |error| self.data.txn_failed(self.what, &error);
         let session = match session {
             Some(session) if is_alive(&session).await => session,
@@ -174,7 +220,11 @@ impl SessionFile<'_> {
         match pending.run().await {
             Ok(done) => {
                 let (line, exit) = report(&done);
-                let answer = SavedAnswer { text: line + "\n", txn_id: done.txn_id, exit: exit as u8 };
+                let answer = SavedAnswer {
+                    text: line + "\n",
+                    txn_id: done.txn_id,
+                    exit: exit as u8,
+                };
                 self.save(session, Some(answer.clone()))?;
                 Ok(answer)
             }
@@ -190,7 +240,10 @@ impl SessionFile<'_> {
                         self.path.display()
                     )
                 } else {
-                    format!("run the same command again: with {} it runs at most once", self.path.display())
+                    format!(
+                        "run the same command again: with {} it runs at most once",
+                        self.path.display()
+                    )
                 };
                 Err(self.data.txn_failed(self.what, &error).with_next(next))
             }
@@ -199,7 +252,11 @@ impl SessionFile<'_> {
 
     fn unusable(&self, why: impl Display) -> Failure {
         let next = "use another file, or remove this one if you do not need the outcome of its transaction";
-        Failure::new(format!("the session file {} cannot be used", self.path.display()), why, next)
+        Failure::new(
+            format!("the session file {} cannot be used", self.path.display()),
+            why,
+            next,
+        )
     }
 }
 
@@ -241,31 +298,68 @@ pub struct CloseArgs {
 
 /// Closes the session, then removes the file. After a crash in between, closing again is not an error.
 pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
-    let SessionCommand::Close(CloseArgs { file: path, abandon, data }) = args.command;
-    let failed = |why, next| Failure::new(format!("the session of {} is not closed", path.display()), why, next);
+    let SessionCommand::Close(CloseArgs {
+        file: path,
+        abandon,
+        data,
+    }) = args.command;
+    let failed = |why, next| {
+        Failure::new(
+            format!("the session of {} is not closed", path.display()),
+            why,
+            next,
+        )
+    };
     if !path.exists() {
-        return Err(failed("there is no such file", "name the file that was passed to --session"));
+        return Err(failed(
+            "there is no such file",
+            "name the file that was passed to --session",
+        ));
     }
-    let file = SessionFile { path: &path, data: &data, what: "session close" };
+    let file = SessionFile {
+        path: &path,
+        data: &data,
+        what: "session close",
+    };
     let _lock = file.lock()?;
     let saved = file.load(&data.connect().await?)?;
-    let (session, _) = saved.ok_or_else(|| failed("the file is gone", "another command has closed it"))?;
+    let (session, _) =
+        saved.ok_or_else(|| failed("the file is gone", "another command has closed it"))?;
     if !abandon && !session.unanswered().is_empty() {
         let next = "run that command again with this file, or discard its outcome with --abandon";
-        return Err(failed("it holds a transaction whose answer was not printed", next));
+        return Err(failed(
+            "it holds a transaction whose answer was not printed",
+            next,
+        ));
     }
     let id = session.id();
-    let closed = session.close().await.map_err(|error| data.txn_failed("session close", &error))?;
+    let closed = session
+        .close()
+        .await
+        .map_err(|error| data.txn_failed("session close", &error))?;
     // The lock file stays: a process that has already opened it must lock the same file as later processes.
     fs::remove_file(&path).map_err(|error| {
-        Failure::new(format!("session {id} is closed, and {} cannot be removed", path.display()), error, "remove it")
+        Failure::new(
+            format!(
+                "session {id} is closed, and {} cannot be removed",
+                path.display()
+            ),
+            error,
+            "remove it",
+        )
     })?;
     let text = match (data.json(), closed) {
         (true, _) => format!("{}\n", json!({ "session_id": id, "closed": closed })),
         (false, true) => format!("session {id} is closed\n"),
         (false, false) => format!("session {id} was gone already\n"),
     };
-    write(text.as_bytes()).map(|()| Exit::Done).map_err(|error| {
-        Failure::new(format!("session {id} is closed; but that cannot be written to stdout"), error, "")
-    })
+    write(text.as_bytes())
+        .map(|()| Exit::Done)
+        .map_err(|error| {
+            Failure::new(
+                format!("session {id} is closed; but that cannot be written to stdout"),
+                error,
+                "",
+            )
+        })
 }

@@ -17,10 +17,15 @@ pub(super) fn separator(text: &str) -> Result<u8, String> {
 
 /// Whether the cell gets an apostrophe.
 pub(super) fn needs_guard(cell: &[u8]) -> bool {
-    matches!(cell.iter().find(|byte| **byte != b'\''), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r' | b'\n'))
+    matches!(
+        cell.iter().find(|byte| **byte != b'\''),
+        Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r' | b'\n')
+    )
 }
 
 /// Removes the apostrophe that a guarded cell got.
 pub(super) fn unguard(cell: &[u8]) -> &[u8] {
-    cell.strip_prefix(b"'").filter(|rest| needs_guard(rest)).unwrap_or(cell)
+    cell.strip_prefix(b"'")
+        .filter(|rest| needs_guard(rest))
+        .unwrap_or(cell)
 }

@@ -28,11 +28,27 @@ pub struct TreesArgs {
 
 pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
-    let trees = describe(&client, &args).await.map_err(|error| args.data.read_failed("trees", &error))?;
-    let rights = limited_rights(&client, &trees).await.map_err(|error| args.data.read_failed("trees", &error))?;
-    let is_told = |tree: &str| rights.as_ref().is_none_or(|rights| rights.range(Action::Read, tree, None).is_ok());
+    let trees = describe(&client, &args)
+        .await
+        .map_err(|error| args.data.read_failed("trees", &error))?;
+    let rights = limited_rights(&client, &trees)
+        .await
+        .map_err(|error| args.data.read_failed("trees", &error))?;
+    let is_told = |tree: &str| {
+        rights
+            .as_ref()
+            .is_none_or(|rights| rights.range(Action::Read, tree, None).is_ok())
+    };
     if args.data.json() {
-        let line = |(TreeDescription { name, entries, bytes, .. }, depth): &Described| {
+        let line = |(
+            TreeDescription {
+                name,
+                entries,
+                bytes,
+                ..
+            },
+            depth,
+        ): &Described| {
             let pages = bytes / PAGE_BYTES as u64;
             let document = if is_told(name) {
                 json!({ "tree": name, "entries": entries, "pages": pages, "bytes": bytes, "depth": depth })
@@ -51,20 +67,30 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     for (tree, depth) in trees {
         let name = super::bytes::escape(tree.name.as_bytes());
         if is_told(&tree.name) {
-            shown.add_row([name, tree.entries.to_string(), table::bytes(tree.bytes), table::or_dash(depth)]);
+            shown.add_row([
+                name,
+                tree.entries.to_string(),
+                table::bytes(tree.bytes),
+                table::or_dash(depth),
+            ]);
         } else {
             shown.add_row([name.as_str(), "-", "-", "-"]);
         }
     }
     for column in [1, 2, 3] {
-        shown.column_mut(column).expect("the table has four columns").set_cell_alignment(CellAlignment::Right);
+        shown
+            .column_mut(column)
+            .expect("the table has four columns")
+            .set_cell_alignment(CellAlignment::Right);
     }
     print(format!("{shown}\n"), Exit::Done)
 }
 
 /// The user's rights, if they may be why a tree looks empty: the node sends 0 for the sizes that it withholds.
 async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<Rights>, ReadError> {
-    if !crate::peer::credentials().dialer().is_secure() || trees.iter().all(|(tree, _)| tree.entries > 0) {
+    if !crate::peer::credentials().dialer().is_secure()
+        || trees.iter().all(|(tree, _)| tree.entries > 0)
+    {
         return Ok(None);
     }
     let who = match client.cluster().who_am_i().await {
@@ -83,13 +109,38 @@ async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<R
 type Described = (TreeDescription, Option<u32>);
 
 async fn describe(client: &Client, args: &TreesArgs) -> Result<Vec<Described>, ReadError> {
-    match client.describe_trees(args.read.read_as(), args.system).await {
+    match client
+        .describe_trees(args.read.read_as(), args.system)
+        .await
+    {
         Err(error) if error.0.code == Code::Unimplemented => {
-            let without_depth = |TreeInfo { name, entries, pages }| {
-                (TreeDescription { name, entries, bytes: pages * PAGE_BYTES as u64, depth: 0 }, None)
+            let without_depth = |TreeInfo {
+                                     name,
+                                     entries,
+                                     pages,
+                                 }| {
+                (
+                    TreeDescription {
+                        name,
+                        entries,
+                        bytes: pages * PAGE_BYTES as u64,
+                        depth: 0,
+                    },
+                    None,
+                )
             };
-            Ok(client.trees(args.read.read_as(), args.system).await?.trees.into_iter().map(without_depth).collect())
+            Ok(client
+                .trees(args.read.read_as(), args.system)
+                .await?
+                .trees
+                .into_iter()
+                .map(without_depth)
+                .collect())
         }
-        described => Ok(described?.trees.into_iter().map(|tree| (tree.clone(), Some(tree.depth))).collect()),
+        described => Ok(described?
+            .trees
+            .into_iter()
+            .map(|tree| (tree.clone(), Some(tree.depth)))
+            .collect()),
     }
 }

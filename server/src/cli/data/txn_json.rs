@@ -61,7 +61,8 @@ struct List<F: Form>(Result<LinkedList<F::Converted>, (usize, String)>);
 
 impl<F: Form> List<F> {
     fn entries(self, name: &str) -> Result<LinkedList<F::Converted>, String> {
-        self.0.map_err(|(index, why)| format!("{name}[{index}]: {why}"))
+        self.0
+            .map_err(|(index, why)| format!("{name}[{index}]: {why}"))
     }
 }
 
@@ -202,13 +203,22 @@ impl Form for GuardForm {
         let (tree, key) = (self.tree, required("key", self.key, self.key_hex)?);
         let version = |form| match form {
             VersionForm::Equal(version) => Guard::version(&tree, &key, Compare::Equal, version),
-            VersionForm::NotEqual(version) => Guard::version(&tree, &key, Compare::NotEqual, version),
+            VersionForm::NotEqual(version) => {
+                Guard::version(&tree, &key, Compare::NotEqual, version)
+            }
             VersionForm::Less(version) => Guard::version(&tree, &key, Compare::Less, version),
             VersionForm::Greater(version) => Guard::version(&tree, &key, Compare::Greater, version),
         };
         let given = [
-            self.exists.map(|exists| if exists { Guard::exists(&tree, &key) } else { Guard::missing(&tree, &key) }),
-            from_json("value", self.value, self.value_hex)?.map(|value| Guard::value(&tree, &key, value)),
+            self.exists.map(|exists| {
+                if exists {
+                    Guard::exists(&tree, &key)
+                } else {
+                    Guard::missing(&tree, &key)
+                }
+            }),
+            from_json("value", self.value, self.value_hex)?
+                .map(|value| Guard::value(&tree, &key, value)),
             self.version.map(version),
             from_json("has_value", self.has_value, self.has_value_hex)?
                 .map(|value| Guard::has_value(&tree, &key, value)),
@@ -229,42 +239,93 @@ impl Form for OperationForm {
     fn convert(mut self) -> Result<Op, String> {
         let (name, op, unused) = match &mut self {
             Self::Put(f) => {
-                let put = if f.tree_must_exist.take() == Some(true) { Op::put_existing_tree } else { Op::put };
+                let put = if f.tree_must_exist.take() == Some(true) {
+                    Op::put_existing_tree
+                } else {
+                    Op::put
+                };
                 ("put", put(f.tree(), f.key()?, f.value()?), f)
             }
             Self::Delete(f) => ("delete", Op::delete(f.tree(), f.key()?), f),
-            Self::DeleteRange(f) => ("delete_range", Op::delete_range(f.tree(), f.range_to_delete()?), f),
+            Self::DeleteRange(f) => (
+                "delete_range",
+                Op::delete_range(f.tree(), f.range_to_delete()?),
+                f,
+            ),
             Self::Get(f) => ("get", Op::get(f.tree(), f.key()?), f),
             Self::Scan(f) => {
-                let (limit, reverse) = (f.limit.take().and_then(NonZeroU32::new), f.reverse.take() == Some(true));
+                let (limit, reverse) = (
+                    f.limit.take().and_then(NonZeroU32::new),
+                    f.reverse.take() == Some(true),
+                );
                 ("scan", Op::scan(f.tree(), f.range()?, limit, reverse), f)
             }
-            Self::Add(f) => ("add", Op::add(f.tree(), f.key()?, f.amount.take().ok_or("`amount` is missing")?), f),
+            Self::Add(f) => (
+                "add",
+                Op::add(
+                    f.tree(),
+                    f.key()?,
+                    f.amount.take().ok_or("`amount` is missing")?,
+                ),
+                f,
+            ),
             Self::PutNext(f) => {
                 let prefix = required("prefix", f.prefix.take(), f.prefix_hex.take())?;
                 ("put_next", Op::put_next(f.tree(), prefix, f.value()?), f)
             }
             Self::PutLeased(f) => {
                 let lease = f.lease.take().ok_or("`lease` is missing")?;
-                ("put_leased", Op::put_leased(f.tree(), f.key()?, f.value()?, lease), f)
+                (
+                    "put_leased",
+                    Op::put_leased(f.tree(), f.key()?, f.value()?, lease),
+                    f,
+                )
             }
-            Self::KeepPrevious(f) => {
-                ("keep_previous", Op::keep_previous(f.tree(), f.keep.take().ok_or("`keep` is missing")?), f)
-            }
-            Self::AddValue(f) => ("add_value", Op::add_value(f.tree(), f.key()?, f.value()?), f),
-            Self::RemoveValue(f) => ("remove_value", Op::remove_value(f.tree(), f.key()?, f.value()?), f),
-            Self::RemoveValues(f) => ("remove_values", Op::remove_values(f.tree(), f.key()?, f.range_to_delete()?), f),
+            Self::KeepPrevious(f) => (
+                "keep_previous",
+                Op::keep_previous(f.tree(), f.keep.take().ok_or("`keep` is missing")?),
+                f,
+            ),
+            Self::AddValue(f) => (
+                "add_value",
+                Op::add_value(f.tree(), f.key()?, f.value()?),
+                f,
+            ),
+            Self::RemoveValue(f) => (
+                "remove_value",
+                Op::remove_value(f.tree(), f.key()?, f.value()?),
+                f,
+            ),
+            Self::RemoveValues(f) => (
+                "remove_values",
+                Op::remove_values(f.tree(), f.key()?, f.range_to_delete()?),
+                f,
+            ),
             Self::GetValues(f) => {
-                let (limit, reverse) = (f.limit.take().and_then(NonZeroU32::new), f.reverse.take() == Some(true));
-                ("get_values", Op::get_values(f.tree(), f.key()?, f.range()?, limit, reverse), f)
+                let (limit, reverse) = (
+                    f.limit.take().and_then(NonZeroU32::new),
+                    f.reverse.take() == Some(true),
+                );
+                (
+                    "get_values",
+                    Op::get_values(f.tree(), f.key()?, f.range()?, limit, reverse),
+                    f,
+                )
             }
             Self::CreateTree(f) => ("create_tree", Op::create_tree(f.tree()), f),
             Self::DropTree(f) => ("drop_tree", Op::drop_tree(f.tree()), f),
-            Self::RenameTree(f) => {
-                ("rename_tree", Op::rename_tree(f.tree(), f.new_name.take().ok_or("`new_name` is missing")?), f)
-            }
+            Self::RenameTree(f) => (
+                "rename_tree",
+                Op::rename_tree(f.tree(), f.new_name.take().ok_or("`new_name` is missing")?),
+                f,
+            ),
         };
-        match json!(unused).as_object().into_iter().flatten().find(|(_, value)| !value.is_null()) {
+        match json!(unused)
+            .as_object()
+            .into_iter()
+            .flatten()
+            .find(|(_, value)| !value.is_null())
+        {
             Some((field, _)) => Err(format!("`{name}` takes no `{field}`")),
             None => Ok(op),
         }
@@ -287,7 +348,9 @@ impl OperationFields {
     /// As [`Self::range`], but refuses an empty upper bound, which a node would take as none.
     fn range_to_delete(&mut self) -> Result<Range, String> {
         if is_empty(&self.end, &self.end_hex) {
-            return Err("`end` is empty; give it a value, or omit it to delete to the end".to_owned());
+            return Err(
+                "`end` is empty; give it a value, or omit it to delete to the end".to_owned(),
+            );
         }
         self.range()
     }
@@ -299,17 +362,25 @@ impl OperationFields {
             ("end", &self.end, &self.end_hex),
         ] {
             if is_empty(text, hex) {
-                warn(&format!("`{name}` is empty, so it does not limit its range"));
+                warn(&format!(
+                    "`{name}` is empty, so it does not limit its range"
+                ));
             }
         }
-        let start = from_json("start", self.start.take(), self.start_hex.take())?.unwrap_or_default();
+        let start =
+            from_json("start", self.start.take(), self.start_hex.take())?.unwrap_or_default();
         let end = from_json("end", self.end.take(), self.end_hex.take())?.unwrap_or_default();
-        let prefix = from_json("prefix", self.prefix.take(), self.prefix_hex.take())?.unwrap_or_default();
+        let prefix =
+            from_json("prefix", self.prefix.take(), self.prefix_hex.take())?.unwrap_or_default();
         let bounded = !start.is_empty() || !end.is_empty();
         if bounded && !prefix.is_empty() {
             return Err("`prefix` excludes `start` and `end`".to_owned());
         }
-        Ok(Range { start: start.into(), end: end.into(), prefix: prefix.into() })
+        Ok(Range {
+            start: start.into(),
+            end: end.into(),
+            prefix: prefix.into(),
+        })
     }
 }
 
@@ -321,7 +392,10 @@ pub(super) fn answer(done: &Committed, hex: bool) -> impl Serialize {
     if done.results_dropped {
         document["results_dropped"] = true.into();
     }
-    Answer { document, results: Results { done, hex } }
+    Answer {
+        document,
+        results: Results { done, hex },
+    }
 }
 
 /// The field `results` of the document only marks their place.
@@ -352,15 +426,21 @@ struct Results<'a> {
 impl Serialize for Results<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let indexes = 0..self.done.results.len();
-        serializer.collect_seq(indexes.map(|index| self.done.result(index).map(|one| result(one, self.hex))))
+        serializer.collect_seq(
+            indexes.map(|index| self.done.result(index).map(|one| result(one, self.hex))),
+        )
     }
 }
 
 fn result(result: OpResult, hex: bool) -> Value {
     let entry = |entry| entry_json(&entry, false, hex);
     match result {
-        OpResult::Put { previous_version: old } => json!({ "put": { "previous_version": old.unwrap_or(0) } }),
-        OpResult::Delete { previous_version: old } => json!({ "delete": { "previous_version": old.unwrap_or(0) } }),
+        OpResult::Put {
+            previous_version: old,
+        } => json!({ "put": { "previous_version": old.unwrap_or(0) } }),
+        OpResult::Delete {
+            previous_version: old,
+        } => json!({ "delete": { "previous_version": old.unwrap_or(0) } }),
         OpResult::DeleteRange { deleted } => json!({ "delete_range": { "deleted": deleted } }),
         OpResult::Get(found) => json!({ "get": found.map(entry) }),
         OpResult::Scan { entries, more } => {
@@ -373,7 +453,11 @@ fn result(result: OpResult, hex: bool) -> Value {
         OpResult::Tree { changed } => json!({ "tree": { "changed": changed } }),
         OpResult::ValuesChanged { count } => json!({ "values_changed": { "count": count } }),
         OpResult::Values { found, more } => {
-            let values: Value = found.values.iter().map(|value| with_bytes(json!({}), "value", value, hex)).collect();
+            let values: Value = found
+                .values
+                .iter()
+                .map(|value| with_bytes(json!({}), "value", value, hex))
+                .collect();
             json!({ "get_values": { "values": values, "more": more, "count": found.count, "version": found.version } })
         }
         _ => Value::Null,

@@ -77,11 +77,23 @@ pub(crate) async fn run(args: ValuesArgs) -> Result<Exit, Failure> {
 }
 
 async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
-    let (what, verb) = if adds { ("values add", "added") } else { ("values remove", "removed") };
+    let (what, verb) = if adds {
+        ("values add", "added")
+    } else {
+        ("values remove", "removed")
+    };
     let (key, mut txn) = (bytes::parse(&args.key, args.hex, "key")?, Txn::new());
     for value in &args.values {
-        let op = if adds { Op::add_value } else { Op::remove_value };
-        txn = txn.then(op(&args.tree, &key, bytes::parse(value, args.hex, "value")?));
+        let op = if adds {
+            Op::add_value
+        } else {
+            Op::remove_value
+        };
+        txn = txn.then(op(
+            &args.tree,
+            &key,
+            bytes::parse(value, args.hex, "value")?,
+        ));
     }
     session::run(&args.data, &args.session, what, txn, |done| {
         let changed = |at: &usize| done.result(*at) == Some(OpResult::ValuesChanged { count: 1 });
@@ -102,13 +114,25 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let range = match args.key.as_deref().map(|key| bytes::parse(key, args.hex, "key")).transpose()? {
+    let range = match args
+        .key
+        .as_deref()
+        .map(|key| bytes::parse(key, args.hex, "key"))
+        .transpose()?
+    {
         Some(key) => KeyRange::from(&key..=&key),
         None => args.range.range(args.hex)?,
     };
-    let pages = args.read.tree(&args.data.connect().await?, &args.tree).list_values(range);
+    let pages = args
+        .read
+        .tree(&args.data.connect().await?, &args.tree)
+        .list_values(range);
     let (mut pages, mut found) = (if args.keys { pages.keys_only() } else { pages }, false);
-    while let Some(page) = pages.next_page().await.map_err(|error| args.data.read_failed("values list", &error))? {
+    while let Some(page) = pages
+        .next_page()
+        .await
+        .map_err(|error| args.data.read_failed("values list", &error))?
+    {
         found |= !page.is_empty();
         let text: String = page.iter().map(|key| lines(args, key)).collect();
         match std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes()) {
@@ -119,20 +143,39 @@ async fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     // An empty range is normal, but a missing key has its own exit code.
-    Ok(if found || args.key.is_none() { Exit::Done } else { Exit::No })
+    Ok(if found || args.key.is_none() {
+        Exit::Done
+    } else {
+        Exit::No
+    })
 }
 
 fn lines(args: &ListArgs, listed: &KeyValues) -> String {
-    let show = if args.hex { bytes::to_hex } else { bytes::escape };
+    let show = if args.hex {
+        bytes::to_hex
+    } else {
+        bytes::escape
+    };
     let object = json!({ "version": listed.version, "count": listed.count });
-    let (object, key) = (bytes::with_bytes(object, "key", &listed.key, args.hex), show(&listed.key));
+    let (object, key) = (
+        bytes::with_bytes(object, "key", &listed.key, args.hex),
+        show(&listed.key),
+    );
     if args.keys {
-        return if args.data.json() { format!("{object}\n") } else { format!("{key}\t{}\n", listed.count) };
+        return if args.data.json() {
+            format!("{object}\n")
+        } else {
+            format!("{key}\t{}\n", listed.count)
+        };
     }
     let mut text = String::new();
     for value in &listed.values {
         let written = match args.data.json() {
-            true => writeln!(text, "{}", bytes::with_bytes(object.clone(), "value", value, args.hex)),
+            true => writeln!(
+                text,
+                "{}",
+                bytes::with_bytes(object.clone(), "value", value, args.hex)
+            ),
             false => writeln!(text, "{key}\t{}", show(value)),
         };
         written.expect("writing to a string cannot fail");

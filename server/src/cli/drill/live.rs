@@ -31,19 +31,40 @@ impl Live {
         let all = MultiProgress::new();
         let shown = enabled && std::io::stderr().is_terminal();
         let line = |length: u64, template: &str| {
-            let bar = if shown { all.add(ProgressBar::new(length)) } else { ProgressBar::hidden() };
-            bar.set_style(ProgressStyle::with_template(template).expect("the template is well formed"));
+            let bar = if shown {
+                all.add(ProgressBar::new(length))
+            } else {
+                ProgressBar::hidden()
+            };
+            bar.set_style(
+                ProgressStyle::with_template(template).expect("the template is well formed"),
+            );
             bar
         };
-        let head = line(scenarios as u64, "drill [{bar:24}] {pos}/{len}  {elapsed} elapsed  {msg}");
+        let head = line(
+            scenarios as u64,
+            "drill [{bar:24}] {pos}/{len}  {elapsed} elapsed  {msg}",
+        );
         let now = line(0, "  {spinner} {msg}");
         let nodes = line(0, "    {msg}");
-        Live { enabled, all, head, now, nodes, ticking: Mutex::new(None) }
+        Live {
+            enabled,
+            all,
+            head,
+            now,
+            nodes,
+            ticking: Mutex::new(None),
+        }
     }
 
     pub(super) fn begin(&self, scenario: &Scenario, rounds: u32) {
-        let times = if rounds == 1 { String::new() } else { format!(", {rounds} times") };
-        self.head.set_message(format!("{}: {}{times}", scenario.name, scenario.about));
+        let times = if rounds == 1 {
+            String::new()
+        } else {
+            format!(", {rounds} times")
+        };
+        self.head
+            .set_message(format!("{}: {}{times}", scenario.name, scenario.about));
         self.now.set_message("starting a scratch cluster");
     }
 
@@ -61,7 +82,9 @@ impl Live {
                 tick.tick().await;
                 let at = timeline.now_us();
                 let so_far = timeline.so_far(at.saturating_sub(RECENT_US));
-                let mark = so_far.last_mark.map_or_else(|| "steady load".to_owned(), |mark| mark.what);
+                let mark = so_far
+                    .last_mark
+                    .map_or_else(|| "steady load".to_owned(), |mark| mark.what);
                 now.set_message(format!(
                     "{:>5} writes/s {:>5} reads/s, slowest {:>6.1} ms, {} refused, {} unknown | {mark}",
                     so_far.writes,
@@ -72,7 +95,9 @@ impl Live {
                 ));
                 now.tick();
                 let seen = timeline.roles_now();
-                let words = seen.into_iter().map(|(node, seen)| format!("{node} {}", seen.word()));
+                let words = seen
+                    .into_iter()
+                    .map(|(node, seen)| format!("{node} {}", seen.word()));
                 nodes.set_message(words.collect::<Vec<_>>().join("   "));
             }
         });
@@ -86,7 +111,9 @@ impl Live {
             task.abort();
         }
         if self.enabled {
-            self.all.suspend(|| eprintln!("{}, {:.1} s", run.verdict, run.verdict.took_ms as f64 / 1e3));
+            self.all.suspend(|| {
+                eprintln!("{}, {:.1} s", run.verdict, run.verdict.took_ms as f64 / 1e3)
+            });
         }
         self.head.inc(1);
     }

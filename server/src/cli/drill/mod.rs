@@ -53,7 +53,12 @@ pub struct DrillArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "endpoints")]
     targets: Option<PathBuf>,
     /// Leave each kill, cut and disk fault in place this much longer, so that alerts can fire.
-    #[arg(long, value_name = "SECONDS", conflicts_with = "endpoints", default_value_t = 0)]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        conflicts_with = "endpoints",
+        default_value_t = 0
+    )]
     hold: u16,
     /// Keep the directories and histories of failed scenarios, and print their location.
     #[arg(long)]
@@ -106,26 +111,40 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     if let Some(file) = &args.check {
         return check(file, args.json);
     }
-    let program =
-        std::env::current_exe().map_err(|error| Failure::new("cannot find the path of this program", error, ""))?;
+    let program = std::env::current_exe()
+        .map_err(|error| Failure::new("cannot find the path of this program", error, ""))?;
     if let Some(file) = &args.report {
         // Detect an unwritable path before the drill runs for minutes.
         std::fs::write(file, "").map_err(|error| cannot_write(file, &error))?;
     }
     let seed = args.seed.unwrap_or_else(rand::random);
-    if args.vs.is_some() && (args.scenarios.is_empty() || args.scenarios.iter().any(|s| s.name != "kill-leader")) {
+    if args.vs.is_some()
+        && (args.scenarios.is_empty() || args.scenarios.iter().any(|s| s.name != "kill-leader"))
+    {
         let why = "only killed leaders are compared";
-        return Err(Failure::new("cannot compare", why, "add `--scenario kill-leader`").with_exit(Exit::Usage));
+        return Err(
+            Failure::new("cannot compare", why, "add `--scenario kill-leader`")
+                .with_exit(Exit::Usage),
+        );
     }
     if !args.endpoints.is_empty() && !args.i_mean_it {
-        let why = "the drill would transfer its leadership and freeze the processes named by --pid-file";
+        let why =
+            "the drill would transfer its leadership and freeze the processes named by --pid-file";
         let next = "add --i-mean-it to confirm, or omit --endpoints to drill a scratch cluster";
-        return Err(Failure::new("drilling a cluster in use needs confirmation", why, next).with_exit(Exit::Usage));
+        return Err(
+            Failure::new("drilling a cluster in use needs confirmation", why, next)
+                .with_exit(Exit::Usage),
+        );
     }
-    let scenarios = if args.scenarios.is_empty() { scenario::standard() } else { args.scenarios.clone() };
+    let scenarios = if args.scenarios.is_empty() {
+        scenario::standard()
+    } else {
+        args.scenarios.clone()
+    };
     let began = chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now());
     let runs = if args.endpoints.is_empty() {
-        super::block_on(until_signal(run_all(args, &scenarios, program, seed)))?.ok_or_else(interrupted)?
+        super::block_on(until_signal(run_all(args, &scenarios, program, seed)))?
+            .ok_or_else(interrupted)?
     } else {
         args.credentials.apply()?;
         vec![super::block_on(run_running(args, seed))?]
@@ -146,14 +165,22 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     }
     let good = runs.iter().all(|run| run.verdict.is_good());
     let exit = if good { Exit::Done } else { Exit::No };
-    let text = if args.json { show::json(&runs, rival) } else { show::table(&runs, rival, args.report.as_deref()) };
+    let text = if args.json {
+        show::json(&runs, rival)
+    } else {
+        show::table(&runs, rival, args.report.as_deref())
+    };
     print(text, exit)
 }
 
 /// Runs `work`, or returns `None` if a signal arrives first. Dropping `work` resumes frozen processes, kills its
 /// children and removes its directories. The default signal action would skip that cleanup.
-async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<Option<T>, Failure> {
-    let on = |kind| signal(kind).map_err(|error| Failure::new("cannot install signal handlers", error, ""));
+async fn until_signal<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<Option<T>, Failure> {
+    let on = |kind| {
+        signal(kind).map_err(|error| Failure::new("cannot install signal handlers", error, ""))
+    };
     let mut interrupt = on(SignalKind::interrupt())?;
     let mut terminate = on(SignalKind::terminate())?;
     let mut hang_up = on(SignalKind::hangup())?;
@@ -167,19 +194,33 @@ async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Resu
 }
 
 fn interrupted() -> Failure {
-    Failure::new("the drill was interrupted", "it received a signal", "it has cleaned up; run it again for a verdict")
+    Failure::new(
+        "the drill was interrupted",
+        "it received a signal",
+        "it has cleaned up; run it again for a verdict",
+    )
 }
 
 /// Checks a saved history.
 fn check(file: &std::path::Path, json: bool) -> Result<Exit, Failure> {
-    let cannot =
-        |why: String| Failure::new(format!("cannot check {}", file.display()), why, "give a file saved by --keep");
+    let cannot = |why: String| {
+        Failure::new(
+            format!("cannot check {}", file.display()),
+            why,
+            "give a file saved by --keep",
+        )
+    };
     let open = std::fs::File::open(file).map_err(|error| cannot(error.to_string()))?;
-    let history = file::read(std::io::BufReader::new(open)).map_err(|error| cannot(error.to_string()))?;
+    let history =
+        file::read(std::io::BufReader::new(open)).map_err(|error| cannot(error.to_string()))?;
     let (operations, good, words) = match &history {
         AnyHistory::Keys(keys) => {
             let verdict = checker::linearizable(keys, &Bounds::default());
-            (keys.operations().len(), verdict.is_ok(), verdict.to_string())
+            (
+                keys.operations().len(),
+                verdict.is_ok(),
+                verdict.to_string(),
+            )
         }
         AnyHistory::Transactions(all) => {
             let verdict = checker::transactions(all);
@@ -190,7 +231,10 @@ fn check(file: &std::path::Path, json: bool) -> Result<Exit, Failure> {
         return Err(cannot("it holds no operation".to_owned()));
     }
     let text = if json {
-        format!("{}\n", json!({ "operations": operations, "good": good, "verdict": words }))
+        format!(
+            "{}\n",
+            json!({ "operations": operations, "good": good, "verdict": words })
+        )
     } else {
         format!("{operations} operations: {words}\n")
     };
@@ -201,7 +245,11 @@ async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
     let live = Live::new(!args.json, 1);
     live.say("running: leadership is transferred and processes are frozen");
     let cluster = RunningCluster {
-        endpoints: args.endpoints.iter().map(|endpoint| endpoint.as_str().to_owned()).collect(),
+        endpoints: args
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.as_str().to_owned())
+            .collect(),
         pid_files: args.pid_files.clone(),
         rounds: args.count.unwrap_or(3),
         seed,
@@ -236,19 +284,35 @@ async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
 async fn against_etcd(args: &DrillArgs, run: &Run) -> Result<Gap, Failure> {
     let rounds = u32::try_from(run.verdict.faults).unwrap_or(u32::MAX);
     let gap = kill_leaders(rounds, WRITERS, args.rate / 2, args.within.as_deref()).await;
-    gap.map_err(|error| Failure::new("cannot run the comparison with etcd", error, "leave out --vs"))
+    gap.map_err(|error| {
+        Failure::new(
+            "cannot run the comparison with etcd",
+            error,
+            "leave out --vs",
+        )
+    })
 }
 
 fn cannot_write(file: &std::path::Path, error: &std::io::Error) -> Failure {
-    Failure::new(format!("cannot write the report {}", file.display()), error, "give another file with --report")
+    Failure::new(
+        format!("cannot write the report {}", file.display()),
+        error,
+        "give another file with --report",
+    )
 }
 
-async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, seed: u64) -> Result<Vec<Run>, Failure> {
+async fn run_all(
+    args: &DrillArgs,
+    scenarios: &[Scenario],
+    program: PathBuf,
+    seed: u64,
+) -> Result<Vec<Run>, Failure> {
     let mut plan = Plan::new(program, &["drill-node"]);
     plan.within.clone_from(&args.within);
     let live = Live::new(!args.json, scenarios.len());
     let (mut runs, mut monitoring) = (Vec::new(), Monitoring::default());
-    (monitoring.targets, monitoring.hold) = (args.targets.clone(), Duration::from_secs(args.hold.into()));
+    (monitoring.targets, monitoring.hold) =
+        (args.targets.clone(), Duration::from_secs(args.hold.into()));
     for scenario in scenarios {
         let settings = Settings {
             plan: plan.clone(),
@@ -258,7 +322,11 @@ async fn run_all(args: &DrillArgs, scenarios: &[Scenario], program: PathBuf, see
             keep: args.keep,
         };
         live.begin(scenario, settings.rounds);
-        let prepare: fn(&mut Cluster) -> _ = if args.tls { Cluster::secure } else { |_| Ok(()) };
+        let prepare: fn(&mut Cluster) -> _ = if args.tls {
+            Cluster::secure
+        } else {
+            |_| Ok(())
+        };
         let run = scenario::run_monitored(scenario, settings, prepare, &monitoring, &|timeline| live.watch(timeline))
             .await
             .map_err(|error| {

@@ -21,7 +21,12 @@ pub(super) fn list(as_json: bool) -> String {
     let mut table = table::new(&["scenario", "standard", "rounds", "description"]);
     for scenario in scenario::all() {
         let standard = if scenario.standard { "yes" } else { "no" };
-        table.add_row([scenario.name, standard, &scenario.rounds.to_string(), scenario.about]);
+        table.add_row([
+            scenario.name,
+            standard,
+            &scenario.rounds.to_string(),
+            scenario.about,
+        ]);
     }
     format!("{table}\n")
 }
@@ -63,7 +68,11 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
         let v = &run.verdict;
         let mut row = vec![
             v.scenario.clone(),
-            if v.is_good() { "good".to_owned() } else { "BAD".to_owned() },
+            if v.is_good() {
+                "good".to_owned()
+            } else {
+                "BAD".to_owned()
+            },
             v.faults.to_string(),
             v.acknowledged.to_string(),
             v.unknown.to_string(),
@@ -71,7 +80,12 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
             v.doubled.to_string(),
             v.linearizable().word().to_owned(),
         ];
-        let Gap { p50_us, p99_us, max_us, .. } = v.write_gap;
+        let Gap {
+            p50_us,
+            p99_us,
+            max_us,
+            ..
+        } = v.write_gap;
         row.extend([p50_us, p99_us, max_us, v.read_gap.p50_us, v.read_gap.max_us].map(millis));
         row.extend([v.redundancy.p50_us, v.redundancy.max_us].map(millis));
         row.push(v.identical.word().to_owned());
@@ -104,10 +118,18 @@ fn against(ours: Gap, etcd: Gap) -> String {
     let mut table = table::new(&["write gap", "kills", "p50", "p99", "max"]);
     let times = |gap: Gap| [gap.p50_us, gap.p99_us, gap.max_us];
     for (name, gap) in [("calamus", ours), ("etcd", etcd)] {
-        table.add_row([name.to_owned(), gap.faults.to_string()].into_iter().chain(times(gap).map(millis)));
+        table.add_row(
+            [name.to_owned(), gap.faults.to_string()]
+                .into_iter()
+                .chain(times(gap).map(millis)),
+        );
     }
     let ratio = |(ours, theirs): (u64, u64)| format!("{:.3}", ours as f64 / theirs.max(1) as f64);
     let ratios = std::iter::zip(times(ours), times(etcd)).map(ratio);
-    table.add_row(["ratio".to_owned(), String::new()].into_iter().chain(ratios));
+    table.add_row(
+        ["ratio".to_owned(), String::new()]
+            .into_iter()
+            .chain(ratios),
+    );
     format!("\n{table}\n")
 }

@@ -20,22 +20,70 @@ const MAX_BYTES: usize = 1 << 20;
 const NESTED: &[(&str, &str, &str)] = &[
     ("client-transport-security", "cert-file", "cert-file"),
     ("client-transport-security", "key-file", "key-file"),
-    ("client-transport-security", "client-cert-file", "client-cert-file"),
-    ("client-transport-security", "client-key-file", "client-key-file"),
-    ("client-transport-security", "client-cert-auth", "client-cert-auth"),
-    ("client-transport-security", "trusted-ca-file", "trusted-ca-file"),
+    (
+        "client-transport-security",
+        "client-cert-file",
+        "client-cert-file",
+    ),
+    (
+        "client-transport-security",
+        "client-key-file",
+        "client-key-file",
+    ),
+    (
+        "client-transport-security",
+        "client-cert-auth",
+        "client-cert-auth",
+    ),
+    (
+        "client-transport-security",
+        "trusted-ca-file",
+        "trusted-ca-file",
+    ),
     ("client-transport-security", "auto-tls", "auto-tls"),
-    ("client-transport-security", "allowed-hostname", "client-cert-allowed-hostname"),
+    (
+        "client-transport-security",
+        "allowed-hostname",
+        "client-cert-allowed-hostname",
+    ),
     ("peer-transport-security", "cert-file", "peer-cert-file"),
     ("peer-transport-security", "key-file", "peer-key-file"),
-    ("peer-transport-security", "client-cert-file", "peer-client-cert-file"),
-    ("peer-transport-security", "client-key-file", "peer-client-key-file"),
-    ("peer-transport-security", "client-cert-auth", "peer-client-cert-auth"),
-    ("peer-transport-security", "trusted-ca-file", "peer-trusted-ca-file"),
+    (
+        "peer-transport-security",
+        "client-cert-file",
+        "peer-client-cert-file",
+    ),
+    (
+        "peer-transport-security",
+        "client-key-file",
+        "peer-client-key-file",
+    ),
+    (
+        "peer-transport-security",
+        "client-cert-auth",
+        "peer-client-cert-auth",
+    ),
+    (
+        "peer-transport-security",
+        "trusted-ca-file",
+        "peer-trusted-ca-file",
+    ),
     ("peer-transport-security", "auto-tls", "peer-auto-tls"),
-    ("peer-transport-security", "allowed-cn", "peer-cert-allowed-cn"),
-    ("peer-transport-security", "allowed-hostname", "peer-cert-allowed-hostname"),
-    ("peer-transport-security", "skip-client-san-verification", "peer-skip-client-san-verification"),
+    (
+        "peer-transport-security",
+        "allowed-cn",
+        "peer-cert-allowed-cn",
+    ),
+    (
+        "peer-transport-security",
+        "allowed-hostname",
+        "peer-cert-allowed-hostname",
+    ),
+    (
+        "peer-transport-security",
+        "skip-client-san-verification",
+        "peer-skip-client-san-verification",
+    ),
     ("socket-options", "reuse-port", "socket-reuse-port"),
     ("socket-options", "reuse-address", "socket-reuse-address"),
     ("discovery-config", "endpoints", "discovery-endpoints"),
@@ -44,14 +92,29 @@ const NESTED: &[(&str, &str, &str)] = &[
 
 pub fn read(path: &Path) -> Result<Given, Failure> {
     let mut bytes = Vec::new();
-    File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)).map_err(|error| {
-        let next = "check the path in --config-file or ETCD_CONFIG_FILE, and its permissions";
-        Failure::new(format!("cannot read the configuration {}", path.display()), error, next)
-    })?;
-    let text = if bytes.len() > MAX_BYTES { Err("it has more than 1 MiB".to_owned()) } else { decode_text(&bytes) };
+    File::open(path)
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| {
+            let next = "check the path in --config-file or ETCD_CONFIG_FILE, and its permissions";
+            Failure::new(
+                format!("cannot read the configuration {}", path.display()),
+                error,
+                next,
+            )
+        })?;
+    let text = if bytes.len() > MAX_BYTES {
+        Err("it has more than 1 MiB".to_owned())
+    } else {
+        decode_text(&bytes)
+    };
     text.and_then(|text| parse(&text)).map_err(|why| {
         let next = "correct the file: it is YAML, with lines such as `data-dir: /var/lib/etcd`";
-        Failure::new(format!("the configuration {} is invalid", path.display()), why, next).with_exit(Exit::Usage)
+        Failure::new(
+            format!("the configuration {} is invalid", path.display()),
+            why,
+            next,
+        )
+        .with_exit(Exit::Usage)
     })
 }
 
@@ -68,11 +131,19 @@ fn parse(text: &str) -> Result<Given, String> {
             continue;
         }
         if !value.is_object() && !value.is_null() {
-            return Err(format!("{key}: it takes indented lines of the form `key: value`"));
+            return Err(format!(
+                "{key}: it takes indented lines of the form `key: value`"
+            ));
         }
         for (inner, value) in value.as_object().into_iter().flatten() {
-            let found = NESTED.iter().find(|(table, known, _)| table == key && known == inner);
-            entries.push((format!("{key}.{inner}"), found.and_then(|(.., flag)| table::find(flag)), value));
+            let found = NESTED
+                .iter()
+                .find(|(table, known, _)| table == key && known == inner);
+            entries.push((
+                format!("{key}.{inner}"),
+                found.and_then(|(.., flag)| table::find(flag)),
+                value,
+            ));
         }
     }
 
@@ -81,16 +152,24 @@ fn parse(text: &str) -> Result<Given, String> {
     for (key, flag, value) in entries {
         let at = |why| format!("{key}: {why}");
         match flag {
-            _ if value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty) => {}
-            Some((name, kind)) => given.set(name, kind, &text_of(kind, value).map_err(at)?).map_err(at)?,
+            _ if value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty) => {
+            }
+            Some((name, kind)) => given
+                .set(name, kind, &text_of(kind, value).map_err(at)?)
+                .map_err(at)?,
             None if key == "client-transport-security.allowed-cn" => {
-                return Err(at("Calamus cannot limit clients by their common name; use users, or `allowed-hostname`"));
+                return Err(at(
+                    "Calamus cannot limit clients by their common name; use users, or `allowed-hostname`",
+                ));
             }
             None => unknown.push(key.escape_debug().to_string()),
         }
     }
     if !unknown.is_empty() {
-        given.notes.push(format!("these keys of the configuration file have no effect: {}", unknown.join(", ")));
+        given.notes.push(format!(
+            "these keys of the configuration file have no effect: {}",
+            unknown.join(", ")
+        ));
     }
     Ok(given)
 }

@@ -33,21 +33,35 @@ pub fn invalid(name: &str, why: impl std::fmt::Display) -> Failure {
 }
 
 pub fn read(arguments: &[String], variables: &BTreeMap<String, String>) -> Result<Asked, Failure> {
-    let Some(mut given) = command_line(arguments)? else { return Ok(Asked::Help) };
+    let Some(mut given) = command_line(arguments)? else {
+        return Ok(Asked::Help);
+    };
     if given.is_on("version") {
         return Ok(Asked::Version);
     }
-    let from_variable = variables.get("ETCD_CONFIG_FILE").map(String::as_str).filter(|path| !path.is_empty());
+    let from_variable = variables
+        .get("ETCD_CONFIG_FILE")
+        .map(String::as_str)
+        .filter(|path| !path.is_empty());
     let Some(path) = given.text("config-file").or(from_variable) else {
         given.add_variables(variables)?;
         return Ok(Asked::Serve(given));
     };
     let mut from_file = file::read(Path::new(path))?;
-    let flags = given.values.keys().filter(|name| **name != "config-file").map(|name| format!("--{name}"));
-    let set = variables.keys().filter(|name| flag_of(name).is_some() && *name != "ETCD_CONFIG_FILE");
+    let flags = given
+        .values
+        .keys()
+        .filter(|name| **name != "config-file")
+        .map(|name| format!("--{name}"));
+    let set = variables
+        .keys()
+        .filter(|name| flag_of(name).is_some() && *name != "ETCD_CONFIG_FILE");
     let ignored: Vec<String> = flags.chain(set.cloned()).collect();
     if !ignored.is_empty() {
-        from_file.notes.push(format!("as in etcd, only the configuration file counts, and not {}", ignored.join(", ")));
+        from_file.notes.push(format!(
+            "as in etcd, only the configuration file counts, and not {}",
+            ignored.join(", ")
+        ));
     }
     Ok(Asked::Serve(from_file))
 }
@@ -60,7 +74,10 @@ fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
         if argument == "--" && rest.len() == 0 {
             break;
         }
-        let flag = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')).filter(|flag| !flag.is_empty());
+        let flag = argument
+            .strip_prefix("--")
+            .or_else(|| argument.strip_prefix('-'))
+            .filter(|flag| !flag.is_empty());
         let Some(flag) = flag else {
             let why = "it is not a flag; a switch takes its value as in --flag=false, and there are no subcommands";
             return Err(invalid(&format!("`{}`", argument.escape_debug()), why));
@@ -73,20 +90,27 @@ fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
             return Ok(None);
         }
         let written = format!("--{}", name.escape_debug());
-        let (name, kind) = table::find(name).ok_or_else(|| invalid(&written, "etcd 3.4 to 3.6 have no such flag"))?;
+        let (name, kind) = table::find(name)
+            .ok_or_else(|| invalid(&written, "etcd 3.4 to 3.6 have no such flag"))?;
         let value = match attached {
             Some(value) => value,
             None if matches!(kind, Kind::Switch | Kind::Obsolete) => "true",
-            None => rest.next().ok_or_else(|| invalid(&written, "it needs a value"))?,
+            None => rest
+                .next()
+                .ok_or_else(|| invalid(&written, "it needs a value"))?,
         };
-        given.set(name, kind, value).map_err(|why| invalid(&written, why))?;
+        given
+            .set(name, kind, value)
+            .map_err(|why| invalid(&written, why))?;
     }
     Ok(Some(given))
 }
 
 /// The flag of a variable. `ETCD_VERSION` has none: images set it to a number.
 fn flag_of(variable: &str) -> Option<(&'static str, Kind)> {
-    let name = variable.strip_prefix(PREFIX).filter(|name| !name.contains(char::is_lowercase))?;
+    let name = variable
+        .strip_prefix(PREFIX)
+        .filter(|name| !name.contains(char::is_lowercase))?;
     table::find(&name.to_ascii_lowercase().replace('_', "-")).filter(|(name, _)| *name != "version")
 }
 
@@ -107,21 +131,31 @@ impl Given {
                 continue;
             }
             match flag_of(variable) {
-                Some((name, _)) if flags.contains(&name) => self.notes.push(format!("--{name} overrides {variable}")),
-                Some((name, kind)) => self.set(name, kind, value).map_err(|why| invalid(variable, why))?,
+                Some((name, _)) if flags.contains(&name) => {
+                    self.notes.push(format!("--{name} overrides {variable}"))
+                }
+                Some((name, kind)) => self
+                    .set(name, kind, value)
+                    .map_err(|why| invalid(variable, why))?,
                 // No error: Kubernetes sets ETCD_PORT and others for a service that is called etcd.
                 None => unknown.push(variable.as_str()),
             }
         }
         if !unknown.is_empty() {
-            self.notes.push(format!("these variables are no settings of etcd: {}", unknown.join(", ")));
+            self.notes.push(format!(
+                "these variables are no settings of etcd: {}",
+                unknown.join(", ")
+            ));
         }
         Ok(())
     }
 
     pub fn text(&self, name: &str) -> Option<&str> {
         debug_assert!(table::find(name).is_some(), "{name} is not in the table");
-        self.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
+        self.values
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
     pub fn is_on(&self, name: &str) -> bool {
@@ -136,7 +170,11 @@ impl Given {
 
     /// `None` also for zero, with which etcd takes its default.
     pub fn duration(&self, name: &str) -> Option<Duration> {
-        let nanoseconds = self.text(name)?.parse().ok().filter(|nanoseconds| *nanoseconds > 0)?;
+        let nanoseconds = self
+            .text(name)?
+            .parse()
+            .ok()
+            .filter(|nanoseconds| *nanoseconds > 0)?;
         Some(Duration::from_nanos(nanoseconds))
     }
 }

@@ -52,15 +52,19 @@ pub fn arguments() -> Option<Vec<OsString>> {
     let all: Vec<OsString> = std::env::args_os().collect();
     match &all[..] {
         [_, rest @ ..] if restart::is_called_etcd() => Some(rest.to_vec()),
-        [_, command, subcommand, rest @ ..] if command == "etcd" && subcommand == "serve" => Some(rest.to_vec()),
+        [_, command, subcommand, rest @ ..] if command == "etcd" && subcommand == "serve" => {
+            Some(rest.to_vec())
+        }
         _ => None,
     }
 }
 
 /// Runs the node, or prints the help or the version.
 pub fn run(arguments: Vec<OsString>) -> Result<Exit, Failure> {
-    let arguments: Result<Vec<String>, _> = arguments.into_iter().map(OsString::into_string).collect();
-    let arguments = arguments.map_err(|argument| given::invalid(&argument.to_string_lossy(), "it is not UTF-8"))?;
+    let arguments: Result<Vec<String>, _> =
+        arguments.into_iter().map(OsString::into_string).collect();
+    let arguments = arguments
+        .map_err(|argument| given::invalid(&argument.to_string_lossy(), "it is not UTF-8"))?;
     let variables = variables()?;
     let given = match given::read(&arguments, &variables)? {
         Asked::Help => return print(help(), Exit::Done),
@@ -70,7 +74,11 @@ pub fn run(arguments: Vec<OsString>) -> Result<Exit, Failure> {
     let stored = ClusterFile::read(&RealDisk::new(), Path::new(&translate::directory(&given)));
     let translation = translate::translate(&given, &variables, stored.as_ref())?;
 
-    let arguments: Vec<OsString> = translation.arguments.into_iter().map(OsString::from).collect();
+    let arguments: Vec<OsString> = translation
+        .arguments
+        .into_iter()
+        .map(OsString::from)
+        .collect();
     let mut config = flags::resolve(&arguments, Variables::Read)?;
     config.as_etcd = Some(translation.start);
     serve::start_log(&config)?;
@@ -92,7 +100,9 @@ fn variables() -> Result<BTreeMap<String, String>, Failure> {
             Ok(value) if name.starts_with("ETCD_") || name.starts_with("CALAMUS_") => {
                 variables.insert(name, value);
             }
-            Err(_) if name.starts_with("ETCD_") => return Err(given::invalid(&name, "it is not UTF-8")),
+            Err(_) if name.starts_with("ETCD_") => {
+                return Err(given::invalid(&name, "it is not UTF-8"));
+            }
             _ => {}
         }
     }
@@ -110,7 +120,10 @@ fn version() -> String {
     let lines = [
         format!("etcd Version: {}", calamus_etcd::VERSION),
         format!("Git SHA: {commit}"),
-        format!("Go Version: none, this is Calamus {}", env!("CARGO_PKG_VERSION")),
+        format!(
+            "Go Version: none, this is Calamus {}",
+            env!("CARGO_PKG_VERSION")
+        ),
         format!("Go OS/Arch: {}/{architecture}", std::env::consts::OS),
     ];
     lines.join("\n") + "\n"
@@ -123,15 +136,22 @@ fn help() -> String {
         let heading = match group.fate {
             Fate::Translated => "Translated".to_owned(),
             Fate::Meaningless(why) => format!("Without meaning here; {why}"),
-            Fate::Refused { harmless: [], why, .. } => format!("Refused; {why}"),
-            Fate::Refused { harmless, why, .. } => format!("Refused unless `{}`; {why}", harmless.join("` or `")),
+            Fate::Refused {
+                harmless: [], why, ..
+            } => format!("Refused; {why}"),
+            Fate::Refused { harmless, why, .. } => {
+                format!("Refused unless `{}`; {why}", harmless.join("` or `"))
+            }
         };
         if heading != previous {
             text += &format!("\n{heading}:\n");
         }
         for (name, _) in group.flags {
-            let alias =
-                if ALSO_EXPERIMENTAL.contains(name) { format!(", --experimental-{name}") } else { String::new() };
+            let alias = if ALSO_EXPERIMENTAL.contains(name) {
+                format!(", --experimental-{name}")
+            } else {
+                String::new()
+            };
             text += &format!("  --{name}{alias}\n");
         }
         previous = heading;

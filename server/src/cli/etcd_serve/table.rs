@@ -24,7 +24,11 @@ pub enum Fate {
     /// Nothing is lost without it. The log says this reason once.
     Meaningless(&'static str),
     /// Its loss would be unsafe, unless it has one of the `harmless` values.
-    Refused { harmless: &'static [&'static str], why: &'static str, next: &'static str },
+    Refused {
+        harmless: &'static [&'static str],
+        why: &'static str,
+        next: &'static str,
+    },
 }
 
 /// Flags with the same fate.
@@ -35,9 +39,15 @@ pub struct Group {
 
 /// The name in the table and the kind of a flag, which may be an experimental form of that name.
 pub fn find(name: &str) -> Option<(&'static str, Kind)> {
-    let plain = name.strip_prefix("experimental-").filter(|plain| ALSO_EXPERIMENTAL.contains(plain));
+    let plain = name
+        .strip_prefix("experimental-")
+        .filter(|plain| ALSO_EXPERIMENTAL.contains(plain));
     let name = plain.unwrap_or(name);
-    GROUPS.iter().flat_map(|group| group.flags).copied().find(|(known, _)| *known == name)
+    GROUPS
+        .iter()
+        .flat_map(|group| group.flags)
+        .copied()
+        .find(|(known, _)| *known == name)
 }
 
 /// The flags that some version knows with `experimental-` in front.
@@ -88,7 +98,11 @@ pub const PEER_TLS: &[(&str, Kind)] = &[
 ];
 
 /// The same for both.
-pub const ALL_TLS: &[(&str, Kind)] = &[("tls-min-version", Text), ("tls-max-version", Text), ("cipher-suites", Text)];
+pub const ALL_TLS: &[(&str, Kind)] = &[
+    ("tls-min-version", Text),
+    ("tls-max-version", Text),
+    ("cipher-suites", Text),
+];
 
 pub const GROUPS: &[Group] = &[
     Group {
@@ -124,11 +138,22 @@ pub const GROUPS: &[Group] = &[
             ("debug", Switch),
         ],
     },
-    Group { fate: Fate::Translated, flags: CLIENT_TLS },
-    Group { fate: Fate::Translated, flags: PEER_TLS },
-    Group { fate: Fate::Translated, flags: ALL_TLS },
     Group {
-        fate: Fate::Meaningless("Calamus manages its journal and its file in the data directory by itself"),
+        fate: Fate::Translated,
+        flags: CLIENT_TLS,
+    },
+    Group {
+        fate: Fate::Translated,
+        flags: PEER_TLS,
+    },
+    Group {
+        fate: Fate::Translated,
+        flags: ALL_TLS,
+    },
+    Group {
+        fate: Fate::Meaningless(
+            "Calamus manages its journal and its file in the data directory by itself",
+        ),
         flags: &[
             ("wal-dir", Text),
             ("snapshot-count", Number),
@@ -146,10 +171,18 @@ pub const GROUPS: &[Group] = &[
             ("experimental-txn-mode-write-with-shared-buffer", Switch),
         ],
     },
-    Group { fate: Fate::Meaningless("only the disk limits the data"), flags: &[("quota-backend-bytes", Number)] },
-    Group { fate: Fate::Meaningless("every write is synced"), flags: &[("unsafe-no-fsync", Switch)] },
     Group {
-        fate: Fate::Meaningless("Calamus always checks its data, and compares it between the members"),
+        fate: Fate::Meaningless("only the disk limits the data"),
+        flags: &[("quota-backend-bytes", Number)],
+    },
+    Group {
+        fate: Fate::Meaningless("every write is synced"),
+        flags: &[("unsafe-no-fsync", Switch)],
+    },
+    Group {
+        fate: Fate::Meaningless(
+            "Calamus always checks its data, and compares it between the members",
+        ),
         flags: &[
             ("corrupt-check-time", Duration),
             ("compact-hash-check-time", Duration),
@@ -158,7 +191,9 @@ pub const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        fate: Fate::Meaningless("Calamus has none of these switches, and a new leader restarts the time of leases"),
+        fate: Fate::Meaningless(
+            "Calamus has none of these switches, and a new leader restarts the time of leases",
+        ),
         flags: &[
             ("feature-gates", Text),
             ("experimental-enable-lease-checkpoint", Switch),
@@ -166,7 +201,9 @@ pub const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        fate: Fate::Meaningless("the consensus takes its timing from the election timeout, and keeps its checks on"),
+        fate: Fate::Meaningless(
+            "the consensus takes its timing from the election timeout, and keeps its checks on",
+        ),
         flags: &[
             ("heartbeat-interval", Number),
             ("initial-election-tick-advance", Switch),
@@ -178,7 +215,9 @@ pub const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        fate: Fate::Meaningless("Calamus has its own settings for connections, and its own limits on one client"),
+        fate: Fate::Meaningless(
+            "Calamus has its own settings for connections, and its own limits on one client",
+        ),
         flags: &[
             ("grpc-keepalive-min-time", Duration),
             ("grpc-keepalive-interval", Duration),
@@ -190,7 +229,9 @@ pub const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        fate: Fate::Meaningless("the JSON gateway is always on, checks callers as gRPC does, and refuses web pages"),
+        fate: Fate::Meaningless(
+            "the JSON gateway is always on, checks callers as gRPC does, and refuses web pages",
+        ),
         flags: &[
             ("enable-grpc-gateway", Switch),
             ("cors", Text),
@@ -201,9 +242,16 @@ pub const GROUPS: &[Group] = &[
     Group {
         // `translate.rs` refuses an https URL without a certificate.
         fate: Fate::Meaningless("a node uses only the certificates that it is given"),
-        flags: &[("auto-tls", Switch), ("peer-auto-tls", Switch), ("self-signed-cert-validity", Number)],
+        flags: &[
+            ("auto-tls", Switch),
+            ("peer-auto-tls", Switch),
+            ("self-signed-cert-validity", Number),
+        ],
     },
-    Group { fate: Fate::Meaningless("Calamus chooses the cost of password hashes"), flags: &[("bcrypt-cost", Number)] },
+    Group {
+        fate: Fate::Meaningless("Calamus chooses the cost of password hashes"),
+        flags: &[("bcrypt-cost", Number)],
+    },
     Group {
         fate: Fate::Meaningless("the log goes to stderr"),
         flags: &[
@@ -216,7 +264,9 @@ pub const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        fate: Fate::Meaningless("Calamus has one set of metrics, and neither Go's profiles nor distributed tracing"),
+        fate: Fate::Meaningless(
+            "Calamus has one set of metrics, and neither Go's profiles nor distributed tracing",
+        ),
         flags: &[
             ("metrics", Text),
             ("enable-pprof", Switch),
@@ -287,7 +337,11 @@ pub const GROUPS: &[Group] = &[
             why: "without discovery, each member would found a cluster of its own",
             next: "list the members in --initial-cluster instead",
         },
-        flags: &[("discovery", Text), ("discovery-srv", Text), ("discovery-endpoints", Text)],
+        flags: &[
+            ("discovery", Text),
+            ("discovery-srv", Text),
+            ("discovery-endpoints", Text),
+        ],
     },
     Group {
         fate: Fate::Refused {

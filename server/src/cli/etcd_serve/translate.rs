@@ -43,7 +43,9 @@ fn name(given: &Given) -> &str {
 
 /// The node's directory.
 pub fn directory(given: &Given) -> String {
-    given.text("data-dir").map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
+    given
+        .text("data-dir")
+        .map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
 }
 
 /// `stored` is what the directory says about its node, if it has one.
@@ -52,7 +54,11 @@ pub fn translate(
     variables: &BTreeMap<String, String>,
     stored: Option<&ClusterFile>,
 ) -> Result<Translation, Failure> {
-    let mut out = Translator { given, flags: BTreeMap::new(), notes: given.notes.clone() };
+    let mut out = Translator {
+        given,
+        flags: BTreeMap::new(),
+        notes: given.notes.clone(),
+    };
     out.apply_fates()?;
     let name = node_name(name(given)).map_err(|why| invalid("--name", why))?;
     out.set("name", &name);
@@ -76,37 +82,65 @@ pub fn translate(
     let is_new = match given.text("initial-cluster-state") {
         None | Some("new") => true,
         Some("existing") => false,
-        Some(_) => return Err(invalid("--initial-cluster-state", "it takes `new` or `existing`")),
+        Some(_) => {
+            return Err(invalid(
+                "--initial-cluster-state",
+                "it takes `new` or `existing`",
+            ));
+        }
     };
     let client_flags = client_flags(given, &address, peers_have_tls);
     let own = Listed { name, address };
     let start = AsEtcd {
         members: members.unwrap_or_else(|| vec![own.clone()]),
         own,
-        token: given.text("initial-cluster-token").unwrap_or(TOKEN).to_owned(),
+        token: given
+            .text("initial-cluster-token")
+            .unwrap_or(TOKEN)
+            .to_owned(),
         is_new,
         wal_dir: given.text("wal-dir").map(PathBuf::from),
         client_flags,
     };
-    let mut arguments: Vec<String> = out.flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect();
+    let mut arguments: Vec<String> = out
+        .flags
+        .iter()
+        .map(|(flag, value)| format!("--{flag}={value}"))
+        .collect();
     arguments.push("--etcd-probes".to_owned());
     if given.is_on("enable-v2") {
         arguments.push("--etcd-v2".to_owned());
     }
-    Ok(Translation { arguments, start, notes: out.notes })
+    Ok(Translation {
+        arguments,
+        start,
+        notes: out.notes,
+    })
 }
 
 /// Reads `NAME=URL,...`. Of several URLs for one name, the first in alphabetical order counts.
 fn members(text: &str) -> Result<Vec<Listed>, String> {
     let mut members = Vec::new();
-    for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-        let (name, url) = item.split_once('=').ok_or("each member is written as NAME=URL")?;
-        members.push(Listed { name: name.to_owned(), address: Url::parse(url)?.address.to_string() });
+    for item in text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+    {
+        let (name, url) = item
+            .split_once('=')
+            .ok_or("each member is written as NAME=URL")?;
+        members.push(Listed {
+            name: name.to_owned(),
+            address: Url::parse(url)?.address.to_string(),
+        });
     }
     members.sort();
     members.dedup_by(|later, first| later.name == first.name && !first.name.is_empty());
     for (index, member) in members.iter().enumerate() {
-        if members[..index].iter().any(|earlier| earlier.address == member.address) {
+        if members[..index]
+            .iter()
+            .any(|earlier| earlier.address == member.address)
+        {
             return Err(format!("two members have the address {}", member.address));
         }
     }
@@ -120,16 +154,26 @@ fn client_flags(given: &Given, address: &str, has_tls: bool) -> String {
         return flags;
     }
     let authority = given.text("peer-trusted-ca-file");
-    let certificate = given.text("peer-client-cert-file").or(given.text("peer-cert-file"));
-    let key = given.text("peer-client-key-file").or(given.text("peer-key-file"));
-    for (flag, file) in [("--tls-ca", authority), ("--tls-cert", certificate), ("--tls-key", key)] {
+    let certificate = given
+        .text("peer-client-cert-file")
+        .or(given.text("peer-cert-file"));
+    let key = given
+        .text("peer-client-key-file")
+        .or(given.text("peer-key-file"));
+    for (flag, file) in [
+        ("--tls-ca", authority),
+        ("--tls-cert", certificate),
+        ("--tls-key", key),
+    ] {
         flags += &format!(" {flag} {}", file.unwrap_or("FILE"));
     }
     flags
 }
 
 fn joined(urls: impl Iterator<Item = Url>) -> String {
-    urls.map(|url| url.to_string()).collect::<Vec<_>>().join(",")
+    urls.map(|url| url.to_string())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 struct Translator<'a> {
@@ -145,20 +189,34 @@ impl Translator<'_> {
     }
 
     /// Sets `flag` to the nearest value that it takes, and notes if that is not the one of etcd's flag `from`.
-    fn set_within(&mut self, flag: &'static str, from: &str, wanted: u64, range: RangeInclusive<u64>) {
+    fn set_within(
+        &mut self,
+        flag: &'static str,
+        from: &str,
+        wanted: u64,
+        range: RangeInclusive<u64>,
+    ) {
         let value = wanted.clamp(*range.start(), *range.end());
         if value != wanted {
-            self.notes.push(format!("--{from} is beyond the range of Calamus; this node runs with --{flag} {value}"));
+            self.notes.push(format!(
+                "--{from} is beyond the range of Calamus; this node runs with --{flag} {value}"
+            ));
         }
         self.set(flag, value);
     }
 
     fn urls(&self, name: &str) -> Result<Option<Vec<Url>>, Failure> {
-        self.given.text(name).map(Url::list).transpose().map_err(|why| invalid(&format!("--{name}"), why))
+        self.given
+            .text(name)
+            .map(Url::list)
+            .transpose()
+            .map_err(|why| invalid(&format!("--{name}"), why))
     }
 
     fn named(&self, flags: &[(&'static str, Kind)]) -> Vec<String> {
-        let given = flags.iter().filter(|(name, _)| self.given.text(name).is_some());
+        let given = flags
+            .iter()
+            .filter(|(name, _)| self.given.text(name).is_some());
         given.map(|(name, _)| format!("--{name}")).collect()
     }
 
@@ -170,11 +228,20 @@ impl Translator<'_> {
                 Fate::Meaningless(why) => {
                     let named = self.named(group.flags);
                     if !named.is_empty() {
-                        self.notes.push(format!("without meaning here: {}; {why}", named.join(", ")));
+                        self.notes
+                            .push(format!("without meaning here: {}; {why}", named.join(", ")));
                     }
                 }
-                Fate::Refused { harmless, why, next } => {
-                    let is_unsafe = |name: &str| self.given.text(name).is_some_and(|value| !harmless.contains(&value));
+                Fate::Refused {
+                    harmless,
+                    why,
+                    next,
+                } => {
+                    let is_unsafe = |name: &str| {
+                        self.given
+                            .text(name)
+                            .is_some_and(|value| !harmless.contains(&value))
+                    };
                     if let Some((name, _)) = group.flags.iter().find(|(name, _)| is_unsafe(name)) {
                         let what = format!("Calamus lacks --{name}, and it is not safe to ignore");
                         return Err(Failure::new(what, why, next).with_exit(Exit::Usage));
@@ -186,34 +253,59 @@ impl Translator<'_> {
     }
 
     /// Chooses the node's own port. Returns the address that it advertises, and whether it has TLS.
-    fn peer_urls(&mut self, listed: Option<&Listed>, stored: Option<&ClusterFile>) -> Result<(String, bool), Failure> {
+    fn peer_urls(
+        &mut self,
+        listed: Option<&Listed>,
+        stored: Option<&ClusterFile>,
+    ) -> Result<(String, bool), Failure> {
         let default = || vec![Url::parse(PEER_URL).expect("the default is valid")];
         let listening = self.urls("listen-peer-urls")?.unwrap_or_else(default);
-        let advertised = self.urls("initial-advertise-peer-urls")?.unwrap_or_default();
+        let advertised = self
+            .urls("initial-advertise-peer-urls")?
+            .unwrap_or_default();
         let first = advertised.iter().min_by_key(|url| url.address.as_str());
 
         let fit = |url: &&Url| {
             let has_port = first.is_some_and(|first| first.address.port() == url.address.port());
-            let is_loopback = url.bound().address.host().starts_with("127.") || url.address.host() == "[::1]";
-            (first == Some(*url), has_port, url.is_wildcard(), !is_loopback)
+            let is_loopback =
+                url.bound().address.host().starts_with("127.") || url.address.host() == "[::1]";
+            (
+                first == Some(*url),
+                has_port,
+                url.is_wildcard(),
+                !is_loopback,
+            )
         };
-        let listen = listening.iter().rev().max_by_key(fit).expect("a list has a URL");
+        let listen = listening
+            .iter()
+            .rev()
+            .max_by_key(fit)
+            .expect("a list has a URL");
         if first.is_some_and(|first| first.has_tls != listen.has_tls) {
-            return Err(invalid("--initial-advertise-peer-urls", format!("its scheme is not that of {listen}")));
+            return Err(invalid(
+                "--initial-advertise-peer-urls",
+                format!("its scheme is not that of {listen}"),
+            ));
         }
 
         // As in etcd, a member keeps its address if the flag is omitted later, or was left behind by `member update`.
         let bound = listen.bound().address.to_string();
         let address = match (first, stored, listed) {
-            (_, Some(stored), _) if stored.advertise == listen.address.as_str() => stored.advertise.clone(),
+            (_, Some(stored), _) if stored.advertise == listen.address.as_str() => {
+                stored.advertise.clone()
+            }
             (Some(first), ..) => first.address.to_string(),
-            (None, Some(stored), _) if stored.listen == bound || listen.is_wildcard() => stored.advertise.clone(),
+            (None, Some(stored), _) if stored.listen == bound || listen.is_wildcard() => {
+                stored.advertise.clone()
+            }
             (None, None, Some(listed)) => listed.address.clone(),
             _ if listen.is_wildcard() => listen.at_host("localhost").address.to_string(),
             _ => listen.address.to_string(),
         };
         if listening.len() > 1 || advertised.len() > 1 {
-            self.notes.push(format!("a node has one peer URL: this one listens on {listen}, and advertises {address}"));
+            self.notes.push(format!(
+                "a node has one peer URL: this one listens on {listen}, and advertises {address}"
+            ));
         }
         self.set("listen", bound);
         self.set("advertise", &address);
@@ -224,10 +316,17 @@ impl Translator<'_> {
     fn client_urls(&mut self) -> Result<bool, Failure> {
         let default = || vec![Url::parse(CLIENT_URL).expect("the default is valid")];
         let given = self.urls("listen-client-urls")?;
-        let advertised = self.urls("advertise-client-urls")?.or_else(|| given.is_none().then(default));
+        let advertised = self
+            .urls("advertise-client-urls")?
+            .or_else(|| given.is_none().then(default));
         let for_http = self.urls("listen-client-http-urls")?.unwrap_or_default();
         let mut clients = Vec::new();
-        for url in given.unwrap_or_else(default).iter().chain(&for_http).map(Url::bound) {
+        for url in given
+            .unwrap_or_else(default)
+            .iter()
+            .chain(&for_http)
+            .map(Url::bound)
+        {
             if !clients.contains(&url) {
                 clients.push(url);
             }
@@ -254,15 +353,26 @@ impl Translator<'_> {
         for (has_tls, flags, side, certificate) in sides {
             let has_certificate = self.given.text(certificate).is_some();
             if has_tls && !has_certificate {
-                let next = format!("pass --{certificate} and its key; `calamus pki` creates them in place of auto-tls");
-                let failure = Failure::new(format!("a {side} URL is https"), "it has no certificate", next);
+                let next = format!(
+                    "pass --{certificate} and its key; `calamus pki` creates them in place of auto-tls"
+                );
+                let failure = Failure::new(
+                    format!("a {side} URL is https"),
+                    "it has no certificate",
+                    next,
+                );
                 return Err(failure.with_exit(Exit::Usage));
             }
             if has_tls {
                 self.pass(flags);
-            } else if flags.iter().any(|(name, _)| self.given.text(name).is_some_and(|value| value != "false")) {
+            } else if flags
+                .iter()
+                .any(|(name, _)| self.given.text(name).is_some_and(|value| value != "false"))
+            {
                 let named = self.named(flags).join(", ");
-                self.notes.push(format!("no {side} URL is https, so as in etcd, these protect nothing: {named}"));
+                self.notes.push(format!(
+                    "no {side} URL is https, so as in etcd, these protect nothing: {named}"
+                ));
             }
         }
         if clients_have_tls || peers_have_tls {
@@ -284,7 +394,12 @@ impl Translator<'_> {
         let numbers = [
             ("election-timeout", "election-timeout-ms", 1, 50..=60_000),
             ("max-txn-ops", "etcd-txn-ops", 1, 1..=10_000),
-            ("max-request-bytes", "etcd-request-kib", 1024, 1..=u64::from(MAX_REQUEST_KIB)),
+            (
+                "max-request-bytes",
+                "etcd-request-kib",
+                1024,
+                1..=u64::from(MAX_REQUEST_KIB),
+            ),
             ("max-learners", "etcd-max-learners", 1, 0..=64),
         ];
         for (from, flag, unit, range) in numbers {
@@ -293,7 +408,11 @@ impl Translator<'_> {
             }
         }
         let times = [
-            ("watch-progress-notify-interval", "etcd-progress-ms", 100..=most),
+            (
+                "watch-progress-notify-interval",
+                "etcd-progress-ms",
+                100..=most,
+            ),
             ("warning-unary-request-duration", "slow-ms", 1..=most),
         ];
         for (from, flag, range) in times {
@@ -309,9 +428,16 @@ impl Translator<'_> {
         let counts_revisions = match self.given.text("auto-compaction-mode") {
             None | Some("periodic") => false,
             Some("revision") => true,
-            Some(_) => return Err(invalid("--auto-compaction-mode", "it takes `periodic` or `revision`")),
+            Some(_) => {
+                return Err(invalid(
+                    "--auto-compaction-mode",
+                    "it takes `periodic` or `revision`",
+                ));
+            }
         };
-        let Some(text) = self.given.text("auto-compaction-retention") else { return Ok(()) };
+        let Some(text) = self.given.text("auto-compaction-retention") else {
+            return Ok(());
+        };
         let time = match text.parse::<u32>() {
             Ok(0) => return Ok(()),
             Ok(count) if counts_revisions => {
@@ -319,13 +445,22 @@ impl Translator<'_> {
                 return Ok(());
             }
             Ok(hours) => Duration::from_secs(u64::from(hours) * 3600),
-            Err(_) => values::duration(text)
-                .ok_or_else(|| invalid("--auto-compaction-retention", "it takes a number, or a time such as 30m"))?,
+            Err(_) => values::duration(text).ok_or_else(|| {
+                invalid(
+                    "--auto-compaction-retention",
+                    "it takes a number, or a time such as 30m",
+                )
+            })?,
         };
         if counts_revisions {
-            self.notes.push("as in etcd, a time in the compaction mode `revision` compacts nothing".to_owned());
+            self.notes.push(
+                "as in etcd, a time in the compaction mode `revision` compacts nothing".to_owned(),
+            );
         } else if !time.is_zero() {
-            self.set("etcd-retention", format!("{}ms", time.as_millis().max(1000)));
+            self.set(
+                "etcd-retention",
+                format!("{}ms", time.as_millis().max(1000)),
+            );
         }
         Ok(())
     }
@@ -336,8 +471,13 @@ impl Translator<'_> {
         let (from, seconds) = match options.next() {
             Some("simple") => ("auth-token-ttl", self.given.number("auth-token-ttl")?),
             Some("jwt") => {
-                self.notes.push("of --auth-token, only `ttl` counts: Calamus accepts only its own tokens".to_owned());
-                let ttl = options.find_map(|option| option.strip_prefix("ttl=")).and_then(values::duration);
+                self.notes.push(
+                    "of --auth-token, only `ttl` counts: Calamus accepts only its own tokens"
+                        .to_owned(),
+                );
+                let ttl = options
+                    .find_map(|option| option.strip_prefix("ttl="))
+                    .and_then(values::duration);
                 ("auth-token", ttl.map(|ttl| ttl.as_secs().max(1)))
             }
             _ => return Err(invalid("--auth-token", "it begins with `simple` or `jwt`")),
@@ -349,14 +489,23 @@ impl Translator<'_> {
     }
 
     fn log(&mut self) -> Result<(), Failure> {
-        let level = if self.given.is_on("debug") { Some("debug") } else { self.given.text("log-level") };
+        let level = if self.given.is_on("debug") {
+            Some("debug")
+        } else {
+            self.given.text("log-level")
+        };
         match level {
             None => {}
             // The libraries would log every frame.
             Some("debug") => self.set("log", "info,calamus=debug"),
             Some(level @ ("info" | "warn" | "error")) => self.set("log", level),
             Some("dpanic" | "panic" | "fatal") => self.set("log", "error"),
-            Some(_) => return Err(invalid("--log-level", "it takes debug, info, warn, error, panic or fatal")),
+            Some(_) => {
+                return Err(invalid(
+                    "--log-level",
+                    "it takes debug, info, warn, error, panic or fatal",
+                ));
+            }
         }
         match (self.given.text("log-format"), self.given.text("logger")) {
             (Some("json"), _) | (None, Some("zap")) => self.set("log-format", "json"),

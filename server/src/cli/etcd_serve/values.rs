@@ -13,14 +13,22 @@ pub fn normalise(kind: Kind, text: &str) -> Result<String, &'static str> {
             "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok("false".to_owned()),
             _ => Err("it takes true or false"),
         },
-        Kind::Number => number(text).map(|number| number.to_string()).ok_or("it takes a whole number"),
-        Kind::Duration => duration(text).map(|time| time.as_nanos().to_string()).ok_or("it takes a time, such as 5s"),
+        Kind::Number => number(text)
+            .map(|number| number.to_string())
+            .ok_or("it takes a whole number"),
+        Kind::Duration => duration(text)
+            .map(|time| time.as_nanos().to_string())
+            .ok_or("it takes a time, such as 5s"),
         Kind::Text | Kind::Obsolete => Ok(text.to_owned()),
     }
 }
 
 fn number(text: &str) -> Option<i128> {
-    let digits = text.strip_prefix(['-', '+']).unwrap_or(text).replace('_', "").to_ascii_lowercase();
+    let digits = text
+        .strip_prefix(['-', '+'])
+        .unwrap_or(text)
+        .replace('_', "")
+        .to_ascii_lowercase();
     let (radix, digits) = match digits.split_at_checked(2) {
         Some(("0x", rest)) => (16, rest),
         Some(("0b", rest)) => (2, rest),
@@ -56,7 +64,11 @@ pub fn duration(text: &str) -> Option<Duration> {
         rest = after;
         if rest.is_empty() {
             let total = Duration::from_nanos(nanoseconds.round() as u64);
-            return Some(if text.starts_with('-') { Duration::ZERO } else { total });
+            return Some(if text.starts_with('-') {
+                Duration::ZERO
+            } else {
+                total
+            });
         }
     }
 }
@@ -73,10 +85,15 @@ impl Url {
         let (has_tls, rest) = match text.trim().split_once("://") {
             Some(("http", rest)) => (false, rest),
             Some(("https", rest)) => (true, rest),
-            Some(("unix" | "unixs", _)) => return Err("Calamus has no Unix sockets; use a loopback address".to_owned()),
+            Some(("unix" | "unixs", _)) => {
+                return Err("Calamus has no Unix sockets; use a loopback address".to_owned());
+            }
             _ => return Err("a URL begins with http:// or https://".to_owned()),
         };
-        Ok(Url { has_tls, address: rest.parse()? })
+        Ok(Url {
+            has_tls,
+            address: rest.parse()?,
+        })
     }
 
     /// Reads a list with commas, and drops repetitions.
@@ -88,16 +105,26 @@ impl Url {
                 urls.push(url);
             }
         }
-        if urls.is_empty() { Err("it has no URL".to_owned()) } else { Ok(urls) }
+        if urls.is_empty() {
+            Err("it has no URL".to_owned())
+        } else {
+            Ok(urls)
+        }
     }
 
     /// The URL to listen on. For etcd, `localhost` is the address of IPv4, whatever the resolver names first.
     pub fn bound(&self) -> Url {
-        if self.address.host() == "localhost" { self.at_host("127.0.0.1") } else { self.clone() }
+        if self.address.host() == "localhost" {
+            self.at_host("127.0.0.1")
+        } else {
+            self.clone()
+        }
     }
 
     pub fn at_host(&self, host: &str) -> Url {
-        let address = format!("{host}:{}", self.address.port()).parse().expect("the host and the port are valid");
+        let address = format!("{host}:{}", self.address.port())
+            .parse()
+            .expect("the host and the port are valid");
         Url { address, ..*self }
     }
 
@@ -108,6 +135,11 @@ impl Url {
 
 impl std::fmt::Display for Url {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}://{}", if self.has_tls { "https" } else { "http" }, self.address)
+        write!(
+            f,
+            "{}://{}",
+            if self.has_tls { "https" } else { "http" },
+            self.address
+        )
     }
 }

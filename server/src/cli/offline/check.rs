@@ -26,9 +26,20 @@ pub struct CheckArgs {
 pub fn run(args: &CheckArgs) -> Result<Exit, Failure> {
     let what = format!("cannot check {}", args.dir.display());
     let disk = node_disk(&args.dir, &what)?;
-    let report = check_directory(&disk, &args.dir, &mut progress_bar(!args.json, "walking trees", "checking pages"))
-        .map_err(|error| Failure::new(what, &error, open_advice(&error)))?;
-    print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_clean())
+    let report = check_directory(
+        &disk,
+        &args.dir,
+        &mut progress_bar(!args.json, "walking trees", "checking pages"),
+    )
+    .map_err(|error| Failure::new(what, &error, open_advice(&error)))?;
+    print_report(
+        if args.json {
+            format!("{:#}", to_json(&report))
+        } else {
+            to_text(&report)
+        },
+        report.is_clean(),
+    )
 }
 
 fn to_text(report: &DirectoryReport) -> String {
@@ -36,13 +47,23 @@ fn to_text(report: &DirectoryReport) -> String {
     if let Some(meta) = &report.meta {
         let identity = &meta.identity;
         let (name, raft_id) = (&identity.name, identity.raft_id.0);
-        lines.push(format!("node {name}, raft id {raft_id:016x}, cluster {}", identity.cluster_id));
+        lines.push(format!(
+            "node {name}, raft id {raft_id:016x}, cluster {}",
+            identity.cluster_id
+        ));
     }
     if let Some(journal) = &report.journal {
-        lines.push(format!("journal: {} frames, the last is {}", journal.frames, or_dash(journal.last)));
+        lines.push(format!(
+            "journal: {} frames, the last is {}",
+            journal.frames,
+            or_dash(journal.last)
+        ));
     }
     if let Some(pages) = &report.pages {
-        let txn = pages.superblock.as_ref().map_or(0, |superblock| superblock.txn_id.0);
+        let txn = pages
+            .superblock
+            .as_ref()
+            .map_or(0, |superblock| superblock.txn_id.0);
         lines.push(format!(
             "state at {}: txn {txn}, {} trees, {} entries, {} pages allocated, {} free, digest {}",
             or_dash(report.checked_at),
@@ -53,19 +74,38 @@ fn to_text(report: &DirectoryReport) -> String {
             pages.digest
         ));
     }
-    lines.extend(report.findings.iter().map(|finding| format!("DAMAGE {finding}")));
+    lines.extend(
+        report
+            .findings
+            .iter()
+            .map(|finding| format!("DAMAGE {finding}")),
+    );
     if report.unlisted > 0 {
-        lines.push(format!("DAMAGE and {} more findings in pages", report.unlisted));
+        lines.push(format!(
+            "DAMAGE and {} more findings in pages",
+            report.unlisted
+        ));
     }
     let mut explained = Vec::new();
     for kind in report.findings.iter().map(|finding| finding.kind) {
         if !explained.contains(&kind) {
             explained.push(kind);
             let word = kind.word().replace('_', " ");
-            lines.push(format!("{word}: {}\n  next: {}", kind.consequence(), kind.next()));
+            lines.push(format!(
+                "{word}: {}\n  next: {}",
+                kind.consequence(),
+                kind.next()
+            ));
         }
     }
-    lines.push(if report.is_clean() { "clean" } else { "NOT clean" }.to_owned());
+    lines.push(
+        if report.is_clean() {
+            "clean"
+        } else {
+            "NOT clean"
+        }
+        .to_owned(),
+    );
     lines.join("\n")
 }
 

@@ -25,16 +25,24 @@ fn node_disk(dir: &Path, what: &str) -> Result<Arc<dyn Disk>, Failure> {
     let disk = RealDisk::new();
     match Engine::exists(&disk, dir) {
         Ok(true) => Ok(Arc::new(disk)),
-        Ok(false) => {
-            Err(Failure::new(what, "it holds no node.meta", "pass a node's directory, such as calamus-dev/n1"))
-        }
-        Err(error) => Err(Failure::new(what, error, "check the path and its permissions")),
+        Ok(false) => Err(Failure::new(
+            what,
+            "it holds no node.meta",
+            "pass a node's directory, such as calamus-dev/n1",
+        )),
+        Err(error) => Err(Failure::new(
+            what,
+            error,
+            "check the path and its permissions",
+        )),
     }
 }
 
 fn open_advice(error: &OpenError) -> &'static str {
     match error {
-        OpenError::Locked(_) => "stop the node first: a running node changes the files while they are read",
+        OpenError::Locked(_) => {
+            "stop the node first: a running node changes the files while they are read"
+        }
         _ => "check the path, the permissions and the disk",
     }
 }
@@ -43,8 +51,13 @@ fn open_advice(error: &OpenError) -> &'static str {
 ///
 /// `trees` and `pages` label those two phases.
 fn progress_bar(enabled: bool, trees: &'static str, pages: &'static str) -> impl FnMut(Progress) {
-    let bar = if enabled && std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
-    let style = ProgressStyle::with_template("{msg} [{bar:40}] {pos}/{len} pages").expect("the template is valid");
+    let bar = if enabled && std::io::stderr().is_terminal() {
+        ProgressBar::new(0)
+    } else {
+        ProgressBar::hidden()
+    };
+    let style = ProgressStyle::with_template("{msg} [{bar:40}] {pos}/{len} pages")
+        .expect("the template is valid");
     bar.set_style(style.progress_chars("=> "));
     move |progress| match progress {
         Progress::Frames(read) => bar.set_message(format!("reading the journal ({read} frames)")),

@@ -28,10 +28,27 @@ pub struct PageArgs {
 
 pub fn run(args: &PageArgs) -> Result<Exit, Failure> {
     let what = format!("cannot show page {} of {}", args.number, args.dir.display());
-    let report = inspect_page(&node_disk(&args.dir, &what)?, &args.dir, PageNumber(args.number))
-        .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?
-        .ok_or_else(|| Failure::new(&what, "the data file ends before it", "pass a smaller page number"))?;
-    print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_clean())
+    let report = inspect_page(
+        &node_disk(&args.dir, &what)?,
+        &args.dir,
+        PageNumber(args.number),
+    )
+    .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?
+    .ok_or_else(|| {
+        Failure::new(
+            &what,
+            "the data file ends before it",
+            "pass a smaller page number",
+        )
+    })?;
+    print_report(
+        if args.json {
+            format!("{:#}", to_json(&report))
+        } else {
+            to_text(&report)
+        },
+        report.is_clean(),
+    )
 }
 
 fn kind_word(kind: Option<PageKind>) -> &'static str {
@@ -49,34 +66,72 @@ fn kind_word(kind: Option<PageKind>) -> &'static str {
 /// Escapes and truncates a key for display.
 fn short(key: &[u8]) -> String {
     let shown = key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii();
-    if key.len() > SHOWN_KEY_BYTES { format!("{shown}... ({} bytes)", key.len()) } else { shown.to_string() }
+    if key.len() > SHOWN_KEY_BYTES {
+        format!("{shown}... ({} bytes)", key.len())
+    } else {
+        shown.to_string()
+    }
 }
 
 fn to_text(report: &PageReport) -> String {
-    let fits = if report.checksum == report.computed { "fits" } else { "DOES NOT FIT" };
+    let fits = if report.checksum == report.computed {
+        "fits"
+    } else {
+        "DOES NOT FIT"
+    };
     let mut lines = vec![
-        format!("page {} at offset {}, {}", report.number, report.offset, kind_word(report.kind)),
-        format!("checksum {:016x} {fits} (computed {:016x})", report.checksum, report.computed),
+        format!(
+            "page {} at offset {}, {}",
+            report.number,
+            report.offset,
+            kind_word(report.kind)
+        ),
+        format!(
+            "checksum {:016x} {fits} (computed {:016x})",
+            report.checksum, report.computed
+        ),
     ];
     if report.checkpoint_under_way {
-        lines.push("a checkpoint was interrupted: the page may be torn, and the next start repairs it".to_owned());
+        lines.push(
+            "a checkpoint was interrupted: the page may be torn, and the next start repairs it"
+                .to_owned(),
+        );
     }
     match &report.content {
         PageContent::Superblock(block) => {
-            lines.push(format!("txn {}, {} pages, timeline {}", block.txn_id, block.page_count, block.timeline.0));
+            lines.push(format!(
+                "txn {}, {} pages, timeline {}",
+                block.txn_id, block.page_count, block.timeline.0
+            ));
         }
         PageContent::Bitmap(allocated) => lines.push(format!("{allocated} pages allocated")),
-        PageContent::Leaf(entries) => lines.extend(entries.iter().enumerate().map(|(slot, entry)| {
-            let run = entry.run.map_or_else(String::new, |first| format!(" from page {first}"));
-            let many = entry.many.map_or_else(String::new, |count| match entry.many_root {
-                Some(root) => format!(" (of a multi-value tree: {count} values, in a tree from page {root})"),
-                None => format!(" (of a multi-value tree: {count} values)"),
-            });
-            format!("{slot:>4}  {}  txn {}, {} bytes{run}{many}", short(&entry.key), entry.version, entry.value_bytes)
-        })),
+        PageContent::Leaf(entries) => {
+            lines.extend(entries.iter().enumerate().map(|(slot, entry)| {
+                let run = entry
+                    .run
+                    .map_or_else(String::new, |first| format!(" from page {first}"));
+                let many = entry
+                    .many
+                    .map_or_else(String::new, |count| match entry.many_root {
+                        Some(root) => format!(
+                            " (of a multi-value tree: {count} values, in a tree from page {root})"
+                        ),
+                        None => format!(" (of a multi-value tree: {count} values)"),
+                    });
+                format!(
+                    "{slot:>4}  {}  txn {}, {} bytes{run}{many}",
+                    short(&entry.key),
+                    entry.version,
+                    entry.value_bytes
+                )
+            }))
+        }
         PageContent::Branch(children) => {
             let slots = children.iter().enumerate();
-            lines.extend(slots.map(|(slot, (key, child))| format!("{slot:>4}  {}  page {child}", short(key))));
+            lines
+                .extend(slots.map(|(slot, (key, child))| {
+                    format!("{slot:>4}  {}  page {child}", short(key))
+                }));
         }
         PageContent::Opaque => {}
     }

@@ -28,8 +28,13 @@ pub struct SalvageArgs {
 pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
     let what = format!("cannot salvage {}", args.dir.display());
     let disk = node_disk(&args.dir, &what)?;
-    let bad_path = |error: std::io::Error| Failure::new(&what, error, "check the paths, and their permissions");
-    let (from, to) = (args.dir.canonicalize().map_err(bad_path)?, absolute(&args.to).map_err(bad_path)?);
+    let bad_path = |error: std::io::Error| {
+        Failure::new(&what, error, "check the paths, and their permissions")
+    };
+    let (from, to) = (
+        args.dir.canonicalize().map_err(bad_path)?,
+        absolute(&args.to).map_err(bad_path)?,
+    );
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let report = salvage_until(
         &disk,
@@ -39,7 +44,14 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
         interrupt::is_requested,
     )
     .map_err(|error| Failure::new(what, &error, advice(&error)))?;
-    print_report(if args.json { format!("{:#}", to_json(&report)) } else { to_text(&report) }, report.is_complete())
+    print_report(
+        if args.json {
+            format!("{:#}", to_json(&report))
+        } else {
+            to_text(&report)
+        },
+        report.is_complete(),
+    )
 }
 
 /// Resolves symbolic links in a path that may not exist yet, so that salvage can detect a target inside the source.
@@ -65,7 +77,11 @@ fn advice(error: &SalvageError) -> &'static str {
 }
 
 fn to_text(report: &SalvageReport) -> String {
-    let mut lines = vec![format!("copied as of {}, txn {}", table::or_dash(report.state_at), report.txn_id)];
+    let mut lines = vec![format!(
+        "copied as of {}, txn {}",
+        table::or_dash(report.state_at),
+        report.txn_id
+    )];
     let mut trees = table::new(&["tree", "entries", "values", "bytes"]);
     for (name, tree) in &report.trees {
         let (entries, values) = (tree.entries.to_string(), tree.values.to_string());
@@ -77,23 +93,44 @@ fn to_text(report: &SalvageReport) -> String {
     }
     lines.extend(report.lost.iter().map(lost_line));
     if report.ownerless_value_pages > 0 {
-        lines.push(format!("LOST {} pages of long values whose entries are lost", report.ownerless_value_pages));
+        lines.push(format!(
+            "LOST {} pages of long values whose entries are lost",
+            report.ownerless_value_pages
+        ));
     }
-    lines.push(if report.is_complete() { "everything was copied" } else { "NOT everything was copied" }.to_owned());
+    lines.push(
+        if report.is_complete() {
+            "everything was copied"
+        } else {
+            "NOT everything was copied"
+        }
+        .to_owned(),
+    );
     lines.join("\n")
 }
 
 fn lost_line(lost: &Lost) -> String {
     let mut line = format!("LOST {}", lost.tree.as_deref().unwrap_or("-"));
     let key = |key: &[u8]| format!("\"{}\"", key.escape_ascii());
-    line += &lost.key.as_ref().map_or(String::new(), |of| format!(" key {}, values", key(of)));
+    line += &lost
+        .key
+        .as_ref()
+        .map_or(String::new(), |of| format!(" key {}, values", key(of)));
     match (&lost.from, &lost.to) {
         (Some(from), Some(to)) if from == to => {
-            line += &format!(" {}{}", if lost.key.is_some() { "" } else { "key " }, key(from));
+            line += &format!(
+                " {}{}",
+                if lost.key.is_some() { "" } else { "key " },
+                key(from)
+            );
         }
         (from, to) => {
-            line += &from.as_ref().map_or(String::new(), |from| format!(" from {}", key(from)));
-            line += &to.as_ref().map_or(String::new(), |to| format!(" before {}", key(to)));
+            line += &from
+                .as_ref()
+                .map_or(String::new(), |from| format!(" from {}", key(from)));
+            line += &to
+                .as_ref()
+                .map_or(String::new(), |to| format!(" before {}", key(to)));
         }
     }
     if let Some(page) = lost.page {

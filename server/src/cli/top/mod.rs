@@ -45,14 +45,22 @@ struct Snapshot {
 pub fn run(args: &TopArgs) -> Result<Exit, Failure> {
     args.credentials.apply()?;
     block_on(async {
-        let first = look(&args.client).await.map_err(|error| status::failed(&args.client, &error))?;
+        let first = look(&args.client)
+            .await
+            .map_err(|error| status::failed(&args.client, &error))?;
         if args.client.json {
             return print(format!("{}\n", view::json(&first)), Exit::Done);
         }
         if args.once || !stdout().is_terminal() {
-            return print(view::lines(&first, screen::size().0).join("\n") + "\n", Exit::Done);
+            return print(
+                view::lines(&first, screen::size().0).join("\n") + "\n",
+                Exit::Done,
+            );
         }
-        let (mut interrupt, mut terminate) = (take(SignalKind::interrupt())?, take(SignalKind::terminate())?);
+        let (mut interrupt, mut terminate) = (
+            take(SignalKind::interrupt())?,
+            take(SignalKind::terminate())?,
+        );
         let mut screen = Screen::open().map_err(|error| stdout_failed(&error))?;
         let quit = screen.quit_key();
         tokio::select! {
@@ -82,9 +90,14 @@ async fn redraw(client: &ClientArgs, screen: &Screen, first: Snapshot) -> Failur
 
 async fn look(client: &ClientArgs) -> Result<Snapshot, Status> {
     let ask = |address| async move {
-        let (status, activity) =
-            tokio::join!(peer::status(address, true, TIMEOUT), peer::activity(address, true, TIMEOUT));
-        Ok(Snapshot { status: status?, activities: activity.map(|answer| answer.nodes).unwrap_or_default() })
+        let (status, activity) = tokio::join!(
+            peer::status(address, true, TIMEOUT),
+            peer::activity(address, true, TIMEOUT)
+        );
+        Ok(Snapshot {
+            status: status?,
+            activities: activity.map(|answer| answer.nodes).unwrap_or_default(),
+        })
     };
     status::first_answer(client, ask).await
 }

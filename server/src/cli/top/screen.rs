@@ -2,7 +2,9 @@
 
 use std::io::{self, Read, Write, stdin, stdout};
 
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
+};
 use tokio::sync::oneshot;
 
 /// Switches to the alternate screen, and hides the cursor.
@@ -13,7 +15,9 @@ const CLEAR_LINE: &str = "\x1b[2K";
 
 /// The columns and rows of the terminal, or 80 and 24 without one.
 pub fn size() -> (usize, usize) {
-    let found = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    let found = tcgetwinsize(stdout())
+        .ok()
+        .filter(|size| size.ws_col > 0 && size.ws_row > 0);
     found.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
@@ -36,7 +40,12 @@ impl Screen {
             modes.special_codes[SpecialCodeIndex::VMIN] = 1;
             let _ = tcsetattr(stdin(), OptionalActions::Now, &modes);
             std::thread::spawn(|| {
-                stdin().lock().bytes().map_while(Result::ok).find(|key| *key == b'q').map(|_| pressed.send(()))
+                stdin()
+                    .lock()
+                    .bytes()
+                    .map_while(Result::ok)
+                    .find(|key| *key == b'q')
+                    .map(|_| pressed.send(()))
             });
         }
         quit
@@ -44,8 +53,9 @@ impl Screen {
 
     /// Replaces the screen with as many lines as fit.
     pub fn draw(&self, lines: &[String]) -> io::Result<()> {
-        let shown: Vec<_> =
-            (0..size().1).map(|row| format!("{CLEAR_LINE}{}", lines.get(row).map_or("", String::as_str))).collect();
+        let shown: Vec<_> = (0..size().1)
+            .map(|row| format!("{CLEAR_LINE}{}", lines.get(row).map_or("", String::as_str)))
+            .collect();
         write(&format!("{HOME}{}", shown.join("\r\n")))
     }
 }
@@ -53,7 +63,10 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         let _ = write(LEAVE);
-        let _ = self.modes.as_ref().map(|modes| tcsetattr(stdin(), OptionalActions::Flush, modes));
+        let _ = self
+            .modes
+            .as_ref()
+            .map(|modes| tcsetattr(stdin(), OptionalActions::Flush, modes));
     }
 }
 

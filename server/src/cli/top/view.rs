@@ -14,46 +14,103 @@ const FRAMES_SHOWN: usize = 6;
 pub fn lines(snapshot: &Snapshot, width: usize) -> Vec<String> {
     let Snapshot { status, activities } = snapshot;
     let asked = status.node.clone().unwrap_or_default();
-    let members = if status.members.is_empty() { std::slice::from_ref(&asked) } else { &status.members };
-    let leader = status::leader(members).and_then(|leader| activities.iter().find(|one| one.name == leader.name));
+    let members = if status.members.is_empty() {
+        std::slice::from_ref(&asked)
+    } else {
+        &status.members
+    };
+    let leader = status::leader(members)
+        .and_then(|leader| activities.iter().find(|one| one.name == leader.name));
     let head = match leader {
-        Some(leader) => format!("{} leads, {} commits/s", leader.name, rate(leader.commits_per_second)),
+        Some(leader) => format!(
+            "{} leads, {} commits/s",
+            leader.name,
+            rate(leader.commits_per_second)
+        ),
         None if asked.leader.is_empty() => "no leader".to_owned(),
         None => format!("{} leads", asked.leader),
     };
-    let mut text = format!("{head}; {}\n", status.quorum.as_ref().map(status::quorum_line).unwrap_or("\n".to_owned()));
+    let mut text = format!(
+        "{head}; {}\n",
+        status
+            .quorum
+            .as_ref()
+            .map(status::quorum_line)
+            .unwrap_or("\n".to_owned())
+    );
     text += &columns(
-        ["node", "role", "state", "lag", "data", "free", "memory", "conns"],
-        members.iter().map(|node| state_row(node, members, activities.iter().find(|one| one.name == node.name))),
+        [
+            "node", "role", "state", "lag", "data", "free", "memory", "conns",
+        ],
+        members.iter().map(|node| {
+            state_row(
+                node,
+                members,
+                activities.iter().find(|one| one.name == node.name),
+            )
+        }),
         width,
     );
-    let header = ["node", "txn/s", "p50", "p99", "get/s", "p99", "sync p99", "fail/s", "queue", "watches"];
-    text += &format!("\n{}\n", columns(header, activities.iter().map(load_row), width));
+    let header = [
+        "node", "txn/s", "p50", "p99", "get/s", "p99", "sync p99", "fail/s", "queue", "watches",
+    ];
+    text += &format!(
+        "\n{}\n",
+        columns(header, activities.iter().map(load_row), width)
+    );
     let notes = notes(members, activities) + &status::backup_lines(status, &asked);
-    text += &if notes.is_empty() { notes } else { rows::fold(&notes) + "\n" };
+    text += &if notes.is_empty() {
+        notes
+    } else {
+        rows::fold(&notes) + "\n"
+    };
     if let Some(source) = leader.or(activities.first()) {
         let frames = source.frames.iter().rev().take(FRAMES_SHOWN).map(frame_row);
-        text += &columns(["frame", "age", "size", "synced", "applied", "acknowledged"], frames, width);
+        text += &columns(
+            ["frame", "age", "size", "synced", "applied", "acknowledged"],
+            frames,
+            width,
+        );
     }
     fit(&text, width)
 }
 
 pub fn unreachable(error: &Status, width: usize) -> Vec<String> {
-    fit(&rows::fold(&format!("no node answers: {}", error.message())), width)
+    fit(
+        &rows::fold(&format!("no node answers: {}", error.message())),
+        width,
+    )
 }
 
 /// Cuts lines to the terminal's width. No name or message can send it a control character.
 fn fit(text: &str, width: usize) -> Vec<String> {
     let printable = |c: char| if c.is_control() { '?' } else { c };
-    text.trim_end().lines().map(|line| line.trim_end().chars().map(printable).take(width).collect()).collect()
+    text.trim_end()
+        .lines()
+        .map(|line| line.trim_end().chars().map(printable).take(width).collect())
+        .collect()
 }
 
 /// Draws a table, without the last columns if they do not fit.
-fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>, width: usize) -> String {
-    let all: Vec<_> = [header.map(str::to_uppercase)].into_iter().chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|at| all.iter().map(|row| row[at].chars().count()).max().unwrap_or(0) + 2);
-    let fitting = (1..=N).rfind(|count| widths[..*count].iter().sum::<usize>() <= width + 2).unwrap_or(1);
+fn columns<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    width: usize,
+) -> String {
+    let all: Vec<_> = [header.map(str::to_uppercase)]
+        .into_iter()
+        .chain(rows)
+        .collect();
+    let widths: [usize; N] = std::array::from_fn(|at| {
+        all.iter()
+            .map(|row| row[at].chars().count())
+            .max()
+            .unwrap_or(0)
+            + 2
+    });
+    let fitting = (1..=N)
+        .rfind(|count| widths[..*count].iter().sum::<usize>() <= width + 2)
+        .unwrap_or(1);
     let line = |row: &[String; N]| -> String {
         row.iter()
             .zip(widths)
@@ -65,7 +122,11 @@ fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String
     all.iter().map(line).collect()
 }
 
-fn state_row(node: &NodeStatus, members: &[NodeStatus], activity: Option<&NodeActivity>) -> [String; 8] {
+fn state_row(
+    node: &NodeStatus,
+    members: &[NodeStatus],
+    activity: Option<&NodeActivity>,
+) -> [String; 8] {
     let [name, role, state, lag, _, free, _] = rows::narrow_row(node, members);
     [
         name,
@@ -97,8 +158,11 @@ fn load_row(node: &NodeActivity) -> [String; 10] {
 }
 
 fn frame_row(frame: &FrameWay) -> [String; 6] {
-    let peers: Vec<_> =
-        frame.acknowledged.iter().map(|peer| format!("{} {}", peer.name, time(Some(peer.seconds)))).collect();
+    let peers: Vec<_> = frame
+        .acknowledged
+        .iter()
+        .map(|peer| format!("{} {}", peer.name, time(Some(peer.seconds))))
+        .collect();
     let position = table::position(frame.position.as_ref());
     [
         position,
@@ -113,28 +177,59 @@ fn frame_row(frame: &FrameWay) -> [String; 6] {
 /// A line for each thing that needs attention, or takes a while.
 fn notes(members: &[NodeStatus], activities: &[NodeActivity]) -> String {
     let mut text: String = members.iter().map(rows::remarks).collect();
-    for NodeActivity { name, not_ready, followers, backup, long_calls, .. } in activities {
+    for NodeActivity {
+        name,
+        not_ready,
+        followers,
+        backup,
+        long_calls,
+        ..
+    } in activities
+    {
         if !not_ready.is_empty() {
             text += &format!("{name} is not ready: {not_ready}\n");
         }
         for lag in followers.iter().filter(|lag| lag.seconds >= 1.0) {
-            text += &format!("{} lags by {} and {}\n", lag.name, time(Some(lag.seconds)), bytes(lag.bytes));
+            text += &format!(
+                "{} lags by {} and {}\n",
+                lag.name,
+                time(Some(lag.seconds)),
+                bytes(lag.bytes)
+            );
         }
         if let Some(run) = backup {
-            let done =
-                run.progress.as_ref().map(|at| format!(": {} of {}", bytes(at.done_bytes), bytes(at.total_bytes)));
-            text += &format!("{name} backs up to {}{}\n", run.target, done.unwrap_or_default());
+            let done = run
+                .progress
+                .as_ref()
+                .map(|at| format!(": {} of {}", bytes(at.done_bytes), bytes(at.total_bytes)));
+            text += &format!(
+                "{name} backs up to {}{}\n",
+                run.target,
+                done.unwrap_or_default()
+            );
         }
         for call in long_calls {
-            let by = if call.who.is_empty() { &call.from } else { &call.who };
-            text += &format!("{name} has run {} of {by} for {}\n", call.call, time(Some(call.seconds)));
+            let by = if call.who.is_empty() {
+                &call.from
+            } else {
+                &call.who
+            };
+            text += &format!(
+                "{name} has run {} of {by} for {}\n",
+                call.call,
+                time(Some(call.seconds))
+            );
         }
     }
     text
 }
 
 fn rate(per_second: f64) -> String {
-    if per_second < 10_000.0 { format!("{:.0}", per_second.ceil()) } else { format!("{:.0}k", per_second / 1e3) }
+    if per_second < 10_000.0 {
+        format!("{:.0}", per_second.ceil())
+    } else {
+        format!("{:.0}k", per_second / 1e3)
+    }
 }
 
 fn time(seconds: Option<f64>) -> String {
@@ -150,7 +245,11 @@ fn time(seconds: Option<f64>) -> String {
 /// The activity of each node. `calamus cluster status --json` has the rest.
 pub fn json(snapshot: &Snapshot) -> Value {
     let latency = |latency: Option<Latency>| {
-        let Latency { per_second, p50_seconds, p99_seconds } = latency.unwrap_or_default();
+        let Latency {
+            per_second,
+            p50_seconds,
+            p99_seconds,
+        } = latency.unwrap_or_default();
         json!({ "per_second": per_second, "p50_seconds": p50_seconds, "p99_seconds": p99_seconds })
     };
     let node = |node: &NodeActivity| {
@@ -188,9 +287,17 @@ mod tests {
             state: "ready".to_owned(),
             ..NodeStatus::default()
         };
-        let busy = Some(Latency { per_second: 123_456.0, p50_seconds: 0.0012, p99_seconds: 0.25 });
-        let long_calls =
-            vec![LongCall { call: "Kv.Scan".into(), who: "\x1b[2J".into(), from: String::new(), seconds: 300.0 }];
+        let busy = Some(Latency {
+            per_second: 123_456.0,
+            p50_seconds: 0.0012,
+            p99_seconds: 0.25,
+        });
+        let long_calls = vec![LongCall {
+            call: "Kv.Scan".into(),
+            who: "\x1b[2J".into(),
+            from: String::new(),
+            seconds: 300.0,
+        }];
         let activity = NodeActivity {
             name: "calamus-0".into(),
             txns: busy,
@@ -200,15 +307,32 @@ mod tests {
             watchers: 777,
             ..NodeActivity::default()
         };
-        let members = vec![member("calamus-0", Role::Leader), member("calamus-1", Role::Follower)];
-        let snapshot =
-            Snapshot { status: StatusResponse { members, ..StatusResponse::default() }, activities: vec![activity] };
+        let members = vec![
+            member("calamus-0", Role::Leader),
+            member("calamus-1", Role::Follower),
+        ];
+        let snapshot = Snapshot {
+            status: StatusResponse {
+                members,
+                ..StatusResponse::default()
+            },
+            activities: vec![activity],
+        };
         let text = lines(&snapshot, 80).join("\n");
-        assert!(text.contains("calamus-0  123k   1.2ms  250ms  123k   250ms  250ms     0       0      777"), "{text}");
-        assert!(text.contains("calamus-0 has run Kv.Scan of ?[2J for 5min"), "{text}");
+        assert!(
+            text.contains(
+                "calamus-0  123k   1.2ms  250ms  123k   250ms  250ms     0       0      777"
+            ),
+            "{text}"
+        );
+        assert!(
+            text.contains("calamus-0 has run Kv.Scan of ?[2J for 5min"),
+            "{text}"
+        );
         let narrow = lines(&snapshot, 30);
         assert!(
-            narrow.iter().all(|line| line.len() <= 30) && narrow.contains(&"calamus-0  123k   1.2ms  250ms".to_owned()),
+            narrow.iter().all(|line| line.len() <= 30)
+                && narrow.contains(&"calamus-0  123k   1.2ms  250ms".to_owned()),
             "{narrow:#?}"
         );
     }

@@ -10,12 +10,25 @@ use serde_json::{Map, Value};
 use crate::cli::data::bytes::{escape, set_json, to_hex};
 
 /// The changes, each with what its key held before. That is `None` where it was not asked for, or does not apply.
-fn changes(txn: &WatchedTxn, previous: bool) -> impl Iterator<Item = (&str, &WatchChange, Option<Previous>)> {
-    let messages = txn.changes.iter().filter(|(_, change)| !matches!(change.kind, Some(Kind::Previous(_))));
+fn changes(
+    txn: &WatchedTxn,
+    previous: bool,
+) -> impl Iterator<Item = (&str, &WatchChange, Option<Previous>)> {
+    let messages = txn
+        .changes
+        .iter()
+        .filter(|(_, change)| !matches!(change.kind, Some(Kind::Previous(_))));
     let mut befores = previous.then(|| txn.changes_with_previous().map(|(.., before)| before));
     messages.map(move |(tree, change)| {
         let applies = matches!(change.kind, Some(Kind::Put(_) | Kind::Delete(_)));
-        (tree.as_str(), change, befores.as_mut().and_then(Iterator::next).filter(|_| applies))
+        (
+            tree.as_str(),
+            change,
+            befores
+                .as_mut()
+                .and_then(Iterator::next)
+                .filter(|_| applies),
+        )
     })
 }
 
@@ -24,9 +37,16 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool)
     let show = if hex { to_hex } else { escape };
     let bounds = |range: &Option<KeyBounds>| {
         let range = range.clone().unwrap_or_default();
-        let start = format!("{}{}", if range.start_excluded { "(" } else { "[" }, show(&range.start));
+        let start = format!(
+            "{}{}",
+            if range.start_excluded { "(" } else { "[" },
+            show(&range.start)
+        );
         let end = range.end.as_deref().map(show).unwrap_or_default();
-        format!("{start}, {end}{}", if range.end_included { "]" } else { ")" })
+        format!(
+            "{start}, {end}{}",
+            if range.end_included { "]" } else { ")" }
+        )
     };
     let mut text = String::new();
     for (tree, WatchChange { kind, .. }, before) in changes(txn, previous) {
@@ -38,10 +58,18 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool)
             Some(Kind::TreeCreated(_)) => "create tree".to_owned(),
             Some(Kind::TreeDropped(_)) => "drop tree".to_owned(),
             Some(Kind::TreeRenamed(renamed)) => format!("rename tree\t{}", renamed.new_name),
-            Some(Kind::ValueAdded(added)) => format!("add value\t{}\t{}", show(&added.key), show(&added.value)),
-            Some(Kind::ValueRemoved(value)) => format!("remove value\t{}\t{}", show(&value.key), show(&value.value)),
+            Some(Kind::ValueAdded(added)) => {
+                format!("add value\t{}\t{}", show(&added.key), show(&added.value))
+            }
+            Some(Kind::ValueRemoved(value)) => {
+                format!("remove value\t{}\t{}", show(&value.key), show(&value.value))
+            }
             Some(Kind::ValuesRemoved(value)) => {
-                format!("remove values\t{}\t{}", show(&value.key), bounds(&value.range))
+                format!(
+                    "remove values\t{}\t{}",
+                    show(&value.key),
+                    bounds(&value.range)
+                )
             }
             Some(Kind::Previous(_)) | None => "a change that this version does not know".to_owned(),
         };
@@ -52,7 +80,8 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool)
             Some(Previous::Missing) => "\twas missing".to_owned(),
             Some(Previous::Unknown) => "\twas unknown".to_owned(),
         };
-        writeln!(text, "{}\t{tree}\t{what}{was}", txn.txn_id).expect("writing to a string cannot fail");
+        writeln!(text, "{}\t{tree}\t{what}{was}", txn.txn_id)
+            .expect("writing to a string cannot fail");
     }
     text
 }
@@ -65,8 +94,12 @@ pub(super) fn json(txn: &WatchedTxn, hex: bool, previous: bool) -> String {
         let comma = if index == 0 { "" } else { "," };
         write!(line, "{comma}{}", object(tree, change, before, hex)).expect("a string grows");
     }
-    writeln!(line, r#"],"txn_id":{},"wall_time_micros":{}}}"#, txn.txn_id, txn.wall_time_micros)
-        .expect("a string grows");
+    writeln!(
+        line,
+        r#"],"txn_id":{},"wall_time_micros":{}}}"#,
+        txn.txn_id, txn.wall_time_micros
+    )
+    .expect("a string grows");
     line
 }
 
@@ -95,8 +128,13 @@ fn object(tree: &str, change: &WatchChange, before: Option<Previous>, hex: bool)
             set("rename_tree", &[]);
             object.insert("new_name".to_owned(), renamed.new_name.clone().into());
         }
-        Some(Kind::ValueAdded(added)) => set("add_value", &[("key", &added.key), ("value", &added.value)]),
-        Some(Kind::ValueRemoved(value)) => set("remove_value", &[("key", &value.key), ("value", &value.value)]),
+        Some(Kind::ValueAdded(added)) => {
+            set("add_value", &[("key", &added.key), ("value", &added.value)])
+        }
+        Some(Kind::ValueRemoved(value)) => set(
+            "remove_value",
+            &[("key", &value.key), ("value", &value.value)],
+        ),
         Some(Kind::ValuesRemoved(value)) => {
             set("remove_values", &[("key", &value.key)]);
             set_bounds(&mut object, &value.range, hex);

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use calamus_client::{
-    Change, Client, Options, Position, Previous, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchedTxn,
+    Change, Client, Options, Position, Previous, ReadFrom, WatchError, WatchEvent, WatchFrom,
+    WatchOptions, WatchedTxn,
 };
 use clap::Args;
 
@@ -69,7 +70,12 @@ pub fn run(args: &WatchArgs) -> Result<Exit, Failure> {
 }
 
 async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
-    let saved = args.position.as_deref().map(position_file::load).transpose()?.flatten();
+    let saved = args
+        .position
+        .as_deref()
+        .map(position_file::load)
+        .transpose()?
+        .flatten();
     let from = match (saved, args.from_txn) {
         (Some(position), _) => WatchFrom::After(position),
         (None, Some(txn_id)) => WatchFrom::After(Position::after_txn(txn_id)),
@@ -90,19 +96,34 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     let client = connect(args).await?;
     if let WatchFrom::After(position) = &options.from {
         let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and --position";
-        tokio::spawn(say_if_not_there_yet(client.clone(), position.txn_id, advice));
+        tokio::spawn(say_if_not_there_yet(
+            client.clone(),
+            position.txn_id,
+            advice,
+        ));
     }
     let watch = client.watch(args.tree.clone().unwrap_or_default(), options);
-    let (mut watch, mut warns) = (if args.previous { watch.with_previous() } else { watch }, args.previous);
+    let (mut watch, mut warns) = (
+        if args.previous {
+            watch.with_previous()
+        } else {
+            watch
+        },
+        args.previous,
+    );
     let mut saved = None;
     let mut left = args.count;
     while left != Some(0) {
         if let WatchEvent::Txn(txn) = watch.next_event().await.map_err(|error| failed(&error))? {
             if warns && let Some(tree) = lacks_previous(&txn) {
                 warns = false;
-                let advice = "`calamus keep-previous TREE` makes a plain tree keep them from now on";
-                let _ =
-                    writeln!(io::stderr(), "calamus: txn {} has no previous values for {tree:?}; {advice}", txn.txn_id);
+                let advice =
+                    "`calamus keep-previous TREE` makes a plain tree keep them from now on";
+                let _ = writeln!(
+                    io::stderr(),
+                    "calamus: txn {} has no previous values for {tree:?}; {advice}",
+                    txn.txn_id
+                );
             }
             let text = match args.client.json {
                 true => format::json(&txn, args.hex, args.previous),
@@ -130,9 +151,12 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
 
 /// The tree of the first put or delete that came without its previous value.
 fn lacks_previous(txn: &WatchedTxn) -> Option<&str> {
-    txn.changes_with_previous().find_map(|(tree, change, previous)| {
-        (previous == Previous::Unknown && matches!(change, Change::Put { .. } | Change::Delete { .. })).then_some(tree)
-    })
+    txn.changes_with_previous()
+        .find_map(|(tree, change, previous)| {
+            (previous == Previous::Unknown
+                && matches!(change, Change::Put { .. } | Change::Delete { .. }))
+            .then_some(tree)
+        })
 }
 
 fn print(text: &str) -> io::Result<()> {
@@ -143,17 +167,28 @@ fn print(text: &str) -> io::Result<()> {
 
 async fn connect(args: &WatchArgs) -> Result<Client, Failure> {
     let deadline = Duration::from_secs_f64(args.timeout);
-    let options = Options { deadline, read_from: ReadFrom::Endpoints, ..Options::default() };
+    let options = Options {
+        deadline,
+        read_from: ReadFrom::Endpoints,
+        ..Options::default()
+    };
     args.client.connect(options).await
 }
 
 fn failed(error: &WatchError) -> Failure {
     let (exit, next) = match error {
-        WatchError::NotHeld { .. } => {
-            (Exit::No, "scan the tree, and watch with --from-txn from its read point; or --from-oldest")
-        }
-        WatchError::OtherTimeline { .. } => (Exit::No, "the database was restored: see docs/operations/watch.md"),
-        WatchError::Unavailable(_) => (Exit::Failed, "check `calamus cluster status`, then resume with --position"),
+        WatchError::NotHeld { .. } => (
+            Exit::No,
+            "scan the tree, and watch with --from-txn from its read point; or --from-oldest",
+        ),
+        WatchError::OtherTimeline { .. } => (
+            Exit::No,
+            "the database was restored: see docs/operations/watch.md",
+        ),
+        WatchError::Unavailable(_) => (
+            Exit::Failed,
+            "check `calamus cluster status`, then resume with --position",
+        ),
         _ => (Exit::Failed, ""),
     };
     Failure::new("the watch ended", error, next).with_exit(exit)

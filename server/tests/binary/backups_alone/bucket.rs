@@ -16,7 +16,11 @@ fn open(server: &S3Server) -> BucketStore {
 
 /// The server's files whose paths contain `word`.
 fn files(server: &S3Server, word: &str) -> Vec<PathBuf> {
-    content(server.objects()).into_iter().map(|(path, _)| path).filter(|path| text(path).contains(word)).collect()
+    content(server.objects())
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| text(path).contains(word))
+        .collect()
 }
 
 #[test]
@@ -24,7 +28,10 @@ fn readers_share_a_lock_that_excludes_a_removal() {
     let server = S3Server::start(0);
     let store = open(&server);
     let lock = |name, mode| store.lock(name, mode).unwrap();
-    let readers = [lock("b/manifest", LockMode::Shared).unwrap(), lock("b/manifest", LockMode::Shared).unwrap()];
+    let readers = [
+        lock("b/manifest", LockMode::Shared).unwrap(),
+        lock("b/manifest", LockMode::Shared).unwrap(),
+    ];
     assert!(lock("b/manifest", LockMode::Exclusive).is_none());
     assert!(lock("c/manifest", LockMode::Exclusive).is_some());
     assert_eq!(store.list("").unwrap(), []);
@@ -39,11 +46,25 @@ fn readers_share_a_lock_that_excludes_a_removal() {
 fn the_lock_of_a_dead_reader_ends() {
     let server = S3Server::start(0);
     let store = open(&server);
-    store.put("calamus-locks/b/manifest/shared-0123456789abcdef", b"").unwrap();
-    assert!(store.lock("b/manifest", LockMode::Exclusive).unwrap().is_none());
+    store
+        .put("calamus-locks/b/manifest/shared-0123456789abcdef", b"")
+        .unwrap();
+    assert!(
+        store
+            .lock("b/manifest", LockMode::Exclusive)
+            .unwrap()
+            .is_none()
+    );
     let object = File::open(&files(&server, "/calamus-locks/")[0]).unwrap();
-    object.set_modified(SystemTime::now() - Duration::from_secs(180)).unwrap();
-    assert!(store.lock("b/manifest", LockMode::Exclusive).unwrap().is_some());
+    object
+        .set_modified(SystemTime::now() - Duration::from_secs(180))
+        .unwrap();
+    assert!(
+        store
+            .lock("b/manifest", LockMode::Exclusive)
+            .unwrap()
+            .is_some()
+    );
     assert!(files(&server, "/calamus-locks/").is_empty());
 }
 
@@ -56,15 +77,26 @@ fn the_upload_of_a_killed_writer_is_aborted() {
     std::mem::forget(writer);
     let pieces = || {
         let entries = std::fs::read_dir(server.objects()).unwrap().flatten();
-        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(".upload_id-")).count()
+        entries
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .to_string_lossy()
+                    .starts_with(".upload_id-")
+            })
+            .count()
     };
     crate::common::wait_for("a stored piece", || (pieces() == 1).then_some(()));
 
     let store = open(&server);
     assert_eq!(store.list("").unwrap(), []);
-    store.discard_unfinished(&|name| name != "b/part-000001").unwrap();
+    store
+        .discard_unfinished(&|name| name != "b/part-000001")
+        .unwrap();
     assert_eq!(pieces(), 1);
-    store.discard_unfinished(&|name| name == "b/part-000001").unwrap();
+    store
+        .discard_unfinished(&|name| name == "b/part-000001")
+        .unwrap();
     assert_eq!(pieces(), 0);
     assert!(files(&server, "/calamus-uploads/").is_empty());
 }

@@ -19,9 +19,21 @@ fn a_deep_verification_leaves_nothing_after_a_signal_and_the_next_one_clears_up_
     hang(&hung);
     fs::create_dir(&scratch).unwrap();
     let start = || {
-        let process =
-            Process::start(&["backup", "verify", "--deep", "--at", text(&hung), "--scratch", text(&scratch)], &log);
-        wait_for("the command is ready for a signal", || handles_term(&process).then_some(()));
+        let process = Process::start(
+            &[
+                "backup",
+                "verify",
+                "--deep",
+                "--at",
+                text(&hung),
+                "--scratch",
+                text(&scratch),
+            ],
+            &log,
+        );
+        wait_for("the command is ready for a signal", || {
+            handles_term(&process).then_some(())
+        });
         assert_eq!(count(&scratch), 1);
         process
     };
@@ -30,24 +42,46 @@ fn a_deep_verification_leaves_nothing_after_a_signal_and_the_next_one_clears_up_
 
     start().end(Signal::KILL);
     assert_eq!(count(&scratch), 1);
-    run(&["backup", "verify", "--deep", "--at", text(&temp.path().join("empty")), "--scratch", text(&scratch)]);
+    run(&[
+        "backup",
+        "verify",
+        "--deep",
+        "--at",
+        text(&temp.path().join("empty")),
+        "--scratch",
+        text(&scratch),
+    ]);
     assert_eq!(count(&scratch), 0);
 }
 
 fn handles_term(process: &Process) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    let caught = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigCgt:"))
+        .unwrap();
     u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << (Signal::TERM.as_raw() - 1)) != 0
 }
 
 #[test]
 fn a_dump_without_a_position_removes_its_partial_file() {
     let temp = tempfile::tempdir().unwrap();
-    let [input, dump, partial] = ["in.csv", "t.dump", "t.dump.partial"].map(|name| temp.path().join(name));
+    let [input, dump, partial] =
+        ["in.csv", "t.dump", "t.dump.partial"].map(|name| temp.path().join(name));
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let rows: String = (0..40).map(|number| format!("k{number},{}\n", "x".repeat(500_000))).collect();
+    let rows: String = (0..40)
+        .map(|number| format!("k{number},{}\n", "x".repeat(500_000)))
+        .collect();
     fs::write(&input, format!("key,value\n{rows}")).unwrap();
-    run_ok(&["load", text(&input), "--tree", "t", "--entries", "--endpoints", &node.address]);
+    run_ok(&[
+        "load",
+        text(&input),
+        "--tree",
+        "t",
+        "--entries",
+        "--endpoints",
+        &node.address,
+    ]);
     let arguments = ["dump", "t", text(&dump), "--endpoints", &node.address];
     wait_for("a dump is interrupted before its end", || {
         let _ = fs::remove_file(&dump);

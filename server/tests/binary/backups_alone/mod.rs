@@ -17,24 +17,48 @@ const NO: Option<i32> = Some(4);
 
 /// The ids of the full backups, oldest first.
 fn chains(bed: &BackupBed) -> Vec<String> {
-    let listed = run_json(&["backup", "list", "--at", &bed.place]).expect("a place can be listed at any moment");
-    listed["chains"].as_array().unwrap().iter().map(|chain| chain[0]["id"].as_str().unwrap().to_owned()).collect()
+    let listed = run_json(&["backup", "list", "--at", &bed.place])
+        .expect("a place can be listed at any moment");
+    listed["chains"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|chain| chain[0]["id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 fn back_up(node: &Node) {
-    run_ok(&["backup", "full", "--target", "near", "--node", &node.address]);
+    run_ok(&[
+        "backup",
+        "full",
+        "--target",
+        "near",
+        "--node",
+        &node.address,
+    ]);
 }
 
 /// What `cluster status` says about a target.
 fn scheduled(node: &Node, target: &str) -> Option<Value> {
     let status = run_json(&["cluster", "status", "--endpoints", &node.address])?;
-    status["backups"].as_array()?.iter().find(|state| state["target"] == target).cloned()
+    status["backups"]
+        .as_array()?
+        .iter()
+        .find(|state| state["target"] == target)
+        .cloned()
 }
 
 /// Makes every listing of a folder hang: it opens each file, and nothing ever writes to this pipe.
 fn hang(folder: &Path) {
     fs::create_dir_all(folder).unwrap();
-    mknodat(CWD, folder.join("pipe"), FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    mknodat(
+        CWD,
+        folder.join("pipe"),
+        FileType::Fifo,
+        Mode::RUSR | Mode::WUSR,
+        0,
+    )
+    .unwrap();
 }
 
 #[test]
@@ -43,7 +67,10 @@ fn hung_targets_delay_no_other() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut bed = BackupBed::new("");
     bed.environment = vec![
-        ("AWS_ENDPOINT_URL", format!("http://{}", silent.local_addr().unwrap())),
+        (
+            "AWS_ENDPOINT_URL",
+            format!("http://{}", silent.local_addr().unwrap()),
+        ),
         ("AWS_ALLOW_HTTP", "true".to_owned()),
         ("AWS_REGION", "test".to_owned()),
         ("AWS_ACCESS_KEY_ID", "test".to_owned()),
@@ -58,21 +85,44 @@ fn hung_targets_delay_no_other() {
     bed.schedule(&hung);
     let mut node = bed.node("n1", &["--bootstrap"]);
     for target in ["bucket", "folder"] {
-        wait_for("a hung backup", || scheduled(&node, target).filter(|state| state["running_on"] == "n1"));
+        wait_for("a hung backup", || {
+            scheduled(&node, target).filter(|state| state["running_on"] == "n1")
+        });
     }
     back_up(&node);
     let first = chains(&bed).remove(0);
 
     let status = run_json(&["backup", "status", "--node", &node.address]).unwrap();
-    let [bucket, folder, near] = &status["targets"].as_array().unwrap()[..] else { panic!("{status}") };
-    assert!(bucket["error"].is_string() && folder["error"].is_string(), "{status}");
+    let [bucket, folder, near] = &status["targets"].as_array().unwrap()[..] else {
+        panic!("{status}")
+    };
+    assert!(
+        bucket["error"].is_string() && folder["error"].is_string(),
+        "{status}"
+    );
     assert_eq!(near["newest"]["id"], first.as_str(), "{status}");
-    assert!(run_ok(&["backup", "list", "--target", "near", "--node", &node.address]).contains(&first));
+    assert!(
+        run_ok(&[
+            "backup",
+            "list",
+            "--target",
+            "near",
+            "--node",
+            &node.address
+        ])
+        .contains(&first)
+    );
 
-    bed.schedule(&format!("full_every = '1s'\nkeep_chains = 1\ntest_every = '1day'\n{hung}"));
+    bed.schedule(&format!(
+        "full_every = '1s'\nkeep_chains = 1\ntest_every = '1day'\n{hung}"
+    ));
     node.process.signal(Signal::HUP);
-    wait_for("a test restore", || scheduled(&node, "near").filter(|state| state["tested_by"] == "n1"));
-    wait_for("an expiry", || (!chains(&bed).contains(&first)).then_some(()));
+    wait_for("a test restore", || {
+        scheduled(&node, "near").filter(|state| state["tested_by"] == "n1")
+    });
+    wait_for("an expiry", || {
+        (!chains(&bed).contains(&first)).then_some(())
+    });
     node.process.stop(Signal::TERM);
 }
 
@@ -110,7 +160,9 @@ fn further_full_backups_do_not_use_up_the_kept_weeks() {
     bed.schedule("full_every = '1week'\nkeep_chains = 2\ntest_every = '1week'\n");
     node.process.signal(Signal::HUP);
     // The result of the test is recorded together with that of the expiry.
-    wait_for("an expiry", || scheduled(&node, "near").filter(|state| state["tested_by"] == "n1"));
+    wait_for("an expiry", || {
+        scheduled(&node, "near").filter(|state| state["tested_by"] == "n1")
+    });
     assert_eq!(chains(&bed).len(), 4);
 }
 
@@ -118,14 +170,28 @@ fn further_full_backups_do_not_use_up_the_kept_weeks() {
 fn a_place_without_backups_passes_no_command() {
     let temp = tempfile::tempdir().unwrap();
     let missing = temp.path().join("missing");
-    for (place, why) in [(temp.path(), "no complete backup"), (&missing, "no such directory")] {
-        for command in [&["verify"][..], &["verify", "--deep"], &["list"], &["expire", "--keep-chains", "1"]] {
+    for (place, why) in [
+        (temp.path(), "no complete backup"),
+        (&missing, "no such directory"),
+    ] {
+        for command in [
+            &["verify"][..],
+            &["verify", "--deep"],
+            &["list"],
+            &["expire", "--keep-chains", "1"],
+        ] {
             let output = run(&[&["backup"], command, &["--at", text(place)]].concat());
             assert_eq!(output.status.code(), NO, "{command:?}: {output:?}");
             assert!(stderr(&output).contains(why), "{command:?}: {output:?}");
-            assert!(stdout(&output).lines().all(|line| line != "sound"), "{output:?}");
+            assert!(
+                stdout(&output).lines().all(|line| line != "sound"),
+                "{output:?}"
+            );
         }
-        assert_eq!(run_json(&["backup", "verify", "--at", text(place)]).unwrap()["sound"], false);
+        assert_eq!(
+            run_json(&["backup", "verify", "--at", text(place)]).unwrap()["sound"],
+            false
+        );
     }
     assert!(!missing.exists());
 }

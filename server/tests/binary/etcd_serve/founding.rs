@@ -47,10 +47,19 @@ async fn any_majority_serves_and_a_late_member_takes_its_place() {
     b.put("k").await;
 
     let before = members_when(b.channel(), |members| members.len() == 3).await;
-    let unstarted = before.iter().find(|member| member.name.is_empty()).expect("a is listed");
-    assert_eq!((&unstarted.peer_ur_ls[..], unstarted.is_learner), (&[a.peer_url()][..], false));
+    let unstarted = before
+        .iter()
+        .find(|member| member.name.is_empty())
+        .expect("a is listed");
+    assert_eq!(
+        (&unstarted.peer_ur_ls[..], unstarted.is_learner),
+        (&[a.peer_url()][..], false)
+    );
     let _first = bed.start(&a, &[&list]);
-    assert_eq!(voters(a.channel(), 3).await, before.iter().map(|member| member.id).collect::<Vec<_>>());
+    assert_eq!(
+        voters(a.channel(), 3).await,
+        before.iter().map(|member| member.id).collect::<Vec<_>>()
+    );
     drop(second);
     assert!(a.has("k").await, "the late member counts for the quorum");
 }
@@ -87,7 +96,11 @@ async fn a_member_with_another_token_stays_out() {
     second.wait_for_log("a has another --initial-cluster or --initial-cluster-token");
     let _third = bed.start(&c, &[&list]);
     assert!(!stranger.wait().success());
-    assert!(stranger.read_log().contains("does not found a second cluster"));
+    assert!(
+        stranger
+            .read_log()
+            .contains("does not found a second cluster")
+    );
 
     let _corrected = bed.start(&a, &[&list]);
     voters(a.channel(), 3).await;
@@ -97,8 +110,17 @@ async fn a_member_with_another_token_stays_out() {
 fn a_list_that_does_not_fit_the_member_changes_nothing() {
     let bed = Bed::new();
     let [a, b] = ["a", "b"].map(Seat::new);
-    assert!(bed.refusal(&a, &[&initial_cluster(&[&b])]).contains("no member called a"));
-    assert!(bed.refusal(&a, &[&initial_cluster(&[&Seat::new("a"), &b])]).contains("this node advertises"));
-    assert!(bed.refusal(&a, &["--initial-cluster-state=existing"]).contains("no other member"));
+    assert!(
+        bed.refusal(&a, &[&initial_cluster(&[&b])])
+            .contains("no member called a")
+    );
+    assert!(
+        bed.refusal(&a, &[&initial_cluster(&[&Seat::new("a"), &b])])
+            .contains("this node advertises")
+    );
+    assert!(
+        bed.refusal(&a, &["--initial-cluster-state=existing"])
+            .contains("no other member")
+    );
     assert!(!bed.path("a").exists());
 }

@@ -17,7 +17,9 @@ use crate::common::{LIMIT, Process, free_address, run_ok, text, wait_for};
 use crate::etcd::put_request;
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/certificates").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/fixtures/certificates")
+        .join(name)
 }
 
 struct Machine {
@@ -29,7 +31,11 @@ struct Machine {
 
 impl Machine {
     fn new(name: &'static str) -> Machine {
-        Machine { seat: Seat::new(name), loopback: free_address(), metrics: free_address() }
+        Machine {
+            seat: Seat::new(name),
+            loopback: free_address(),
+            metrics: free_address(),
+        }
     }
 
     fn peer_url(&self) -> String {
@@ -39,7 +45,10 @@ impl Machine {
     /// Runs the command of the manifest. `cluster` has the members so far, this one included.
     fn spawn(&self, bed: &Bed, cluster: &[&Machine]) -> Process {
         let Seat { name, client, .. } = &self.seat;
-        let listed: Vec<_> = cluster.iter().map(|one| format!("{}={}", one.seat.name, one.peer_url())).collect();
+        let listed: Vec<_> = cluster
+            .iter()
+            .map(|one| format!("{}={}", one.seat.name, one.peer_url()))
+            .collect();
         let file = |flag: &str, name: &str| format!("--{flag}={}", text(&fixture(name)));
         let mut command = bed.etcd();
         command.args([
@@ -51,7 +60,10 @@ impl Machine {
             format!("--initial-advertise-peer-urls={}", self.peer_url()),
             format!("--initial-cluster={}", listed.join(",")),
             file("key-file", "shared.key"),
-            format!("--listen-client-urls=https://{},https://{client}", self.loopback),
+            format!(
+                "--listen-client-urls=https://{},https://{client}",
+                self.loopback
+            ),
             format!("--listen-metrics-urls=http://{}", self.metrics),
             format!("--listen-peer-urls={}", self.peer_url()),
             format!("--name={name}"),
@@ -77,18 +89,37 @@ impl Machine {
 
     /// A connection with the certificate of the API server.
     fn channel(&self) -> Channel {
-        let files = Files::trusting(fixture("ca.crt")).presenting(fixture("api.crt"), fixture("shared.key"));
-        lazy_channel_with(&Dialer::new(Tls::load(files, Role::Client).unwrap()), &self.loopback, LIMIT).unwrap()
+        let files = Files::trusting(fixture("ca.crt"))
+            .presenting(fixture("api.crt"), fixture("shared.key"));
+        lazy_channel_with(
+            &Dialer::new(Tls::load(files, Role::Client).unwrap()),
+            &self.loopback,
+            LIMIT,
+        )
+        .unwrap()
     }
 
     async fn has(&self, key: &'static str) -> bool {
-        let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
-        KvClient::new(self.channel()).range(request).await.unwrap().get_ref().count == 1
+        let request = RangeRequest {
+            key: key.into(),
+            ..RangeRequest::default()
+        };
+        KvClient::new(self.channel())
+            .range(request)
+            .await
+            .unwrap()
+            .get_ref()
+            .count
+            == 1
     }
 
     fn passes_probe(&self, path: &str) -> bool {
         let mut socket = TcpStream::connect(&self.metrics).unwrap();
-        write!(socket, "GET {path} HTTP/1.1\r\nhost: probe\r\nconnection: close\r\n\r\n").unwrap();
+        write!(
+            socket,
+            "GET {path} HTTP/1.1\r\nhost: probe\r\nconnection: close\r\n\r\n"
+        )
+        .unwrap();
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
         response.starts_with("HTTP/1.1 200") && response.ends_with("\r\n\r\nok\n")
@@ -101,10 +132,15 @@ async fn init_and_two_joins_need_only_another_program() {
     let machines = ["cp1", "cp2", "cp3"].map(Machine::new);
     let all = machines.each_ref();
     let mut processes = vec![all[0].start(&bed, &all[..1])];
-    KvClient::new(all[0].channel()).put(put_request("/registry/k", "v")).await.unwrap();
+    KvClient::new(all[0].channel())
+        .put(put_request("/registry/k", "v"))
+        .await
+        .unwrap();
     for (index, joining) in all.iter().enumerate().skip(1) {
         let through = all[index - 1].channel();
-        let added = add(through.clone(), &joining.peer_url(), true).await.unwrap();
+        let added = add(through.clone(), &joining.peer_url(), true)
+            .await
+            .unwrap();
         assert_eq!(added.peer_ur_ls, [joining.peer_url()]);
         processes.push(joining.spawn(&bed, &all[..=index]));
         promote(through.clone(), added.id).await;
@@ -112,10 +148,17 @@ async fn init_and_two_joins_need_only_another_program() {
     }
     for machine in all {
         let url = format!("https://{}", machine.seat.client);
-        members_when(machine.channel(), |members| members.iter().any(|member| member.client_ur_ls == [&*url])).await;
-        wait_for("the probes", || (machine.passes_probe("/livez") && machine.passes_probe("/readyz")).then_some(()));
+        members_when(machine.channel(), |members| {
+            members.iter().any(|member| member.client_ur_ls == [&*url])
+        })
+        .await;
+        wait_for("the probes", || {
+            (machine.passes_probe("/livez") && machine.passes_probe("/readyz")).then_some(())
+        });
     }
-    let without_tls = KvClient::new(all[0].seat.channel()).put(put_request("k", "v")).await;
+    let without_tls = KvClient::new(all[0].seat.channel())
+        .put(put_request("k", "v"))
+        .await;
     assert!(without_tls.is_err());
 
     // The manifest of the first member lists only itself, for ever.

@@ -16,8 +16,14 @@ use crate::common::free_address;
 pub const EXISTING: &str = "--initial-cluster-state=existing";
 
 pub async fn add(channel: Channel, url: &str, is_learner: bool) -> Result<Member, Status> {
-    let request = MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner };
-    let answer = ClusterClient::new(channel).member_add(request).await?.into_inner();
+    let request = MemberAddRequest {
+        peer_ur_ls: vec![url.to_owned()],
+        is_learner,
+    };
+    let answer = ClusterClient::new(channel)
+        .member_add(request)
+        .await?
+        .into_inner();
     let member = answer.member.unwrap();
     assert!(answer.members.contains(&member), "{:?}", answer.members);
     Ok(member)
@@ -34,8 +40,16 @@ pub async fn promote(channel: Channel, id: u64) {
 }
 
 async fn update(through: &Seat, id: u64, url: &str) -> Result<Vec<Member>, Status> {
-    let request = MemberUpdateRequest { id, peer_ur_ls: vec![url.to_owned()] };
-    Ok(through.cluster().member_update(request).await?.into_inner().members)
+    let request = MemberUpdateRequest {
+        id,
+        peer_ur_ls: vec![url.to_owned()],
+    };
+    Ok(through
+        .cluster()
+        .member_update(request)
+        .await?
+        .into_inner()
+        .members)
 }
 
 #[track_caller]
@@ -52,14 +66,32 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
     a.put("k").await;
     let added = add(a.channel(), &b.peer_url(), true).await.unwrap();
     let id = added.id;
-    assert_eq!(added, Member { id, peer_ur_ls: vec![b.peer_url()], is_learner: true, ..Member::default() });
-    assert_refused(a.cluster().member_promote(MemberPromoteRequest { id }).await, Refusal::LEARNER_BEHIND);
+    assert_eq!(
+        added,
+        Member {
+            id,
+            peer_ur_ls: vec![b.peer_url()],
+            is_learner: true,
+            ..Member::default()
+        }
+    );
+    assert_refused(
+        a.cluster()
+            .member_promote(MemberPromoteRequest { id })
+            .await,
+        Refusal::LEARNER_BEHIND,
+    );
 
     let flags = [&initial_cluster(&[&a, &b]), EXISTING];
     let mut second = bed.start(&b, &flags);
     assert!(b.has("k").await);
     second.stop(Signal::TERM);
-    assert_refused(a.cluster().member_promote(MemberPromoteRequest { id }).await, Refusal::LEARNER_BEHIND);
+    assert_refused(
+        a.cluster()
+            .member_promote(MemberPromoteRequest { id })
+            .await,
+        Refusal::LEARNER_BEHIND,
+    );
     let _second = bed.start(&b, &flags);
 
     // A voter that is added later shows that the leader has had its turn to promote, and has remembered no refused call.
@@ -69,11 +101,21 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
     let _third = bed.start(&c, &[&initial_cluster(&[&a, &b, &c]), EXISTING]);
     let votes = |member: &Member| member.id == voter.id && member.name == "c" && !member.is_learner;
     let members = members_when(a.channel(), |members| members.iter().any(votes)).await;
-    assert!(members.iter().any(|member| member.id == id && member.name == "b" && member.is_learner), "{members:?}");
+    assert!(
+        members
+            .iter()
+            .any(|member| member.id == id && member.name == "b" && member.is_learner),
+        "{members:?}"
+    );
 
     promote(c.channel(), id).await;
     assert!(voters(b.channel(), 3).await.contains(&id));
-    assert_refused(a.cluster().member_promote(MemberPromoteRequest { id }).await, Refusal::NOT_A_LEARNER);
+    assert_refused(
+        a.cluster()
+            .member_promote(MemberPromoteRequest { id })
+            .await,
+        Refusal::NOT_A_LEARNER,
+    );
 }
 
 #[tokio::test]
@@ -83,31 +125,60 @@ async fn changes_are_refused_with_the_errors_of_etcd() {
     let _first = bed.start(&a, &[]);
     let own_id = voters(a.channel(), 1).await[0];
     let remove = async |id| a.cluster().member_remove(MemberRemoveRequest { id }).await;
-    for url in ["", "b:1", "http://b", "http://b:1/path", "unix://b:1", "http://user@b:1"] {
+    for url in [
+        "",
+        "b:1",
+        "http://b",
+        "http://b:1/path",
+        "unix://b:1",
+        "http://user@b:1",
+    ] {
         assert_refused(add(a.channel(), url, true).await, Refusal::BAD_MEMBER_URLS);
     }
-    assert_refused(add(a.channel(), &a.peer_url(), true).await, Refusal::PEER_URL_EXISTS);
+    assert_refused(
+        add(a.channel(), &a.peer_url(), true).await,
+        Refusal::PEER_URL_EXISTS,
+    );
     assert_refused(remove(own_id).await, Refusal::NOT_ENOUGH_STARTED);
-    assert_refused(update(&a, 1, &b.peer_url()).await, Refusal::MEMBER_NOT_FOUND);
+    assert_refused(
+        update(&a, 1, &b.peer_url()).await,
+        Refusal::MEMBER_NOT_FOUND,
+    );
 
     let url = b.peer_url();
     let (one, other) = tokio::join!(add(a.channel(), &url, false), add(a.channel(), &url, true));
-    let (added, refused) = if one.is_ok() { (one, other) } else { (other, one) };
+    let (added, refused) = if one.is_ok() {
+        (one, other)
+    } else {
+        (other, one)
+    };
     assert_refused(refused, Refusal::PEER_URL_EXISTS);
     remove(added.unwrap().id).await.unwrap();
 
     let learner = add(a.channel(), &b.peer_url(), true).await.unwrap();
-    assert_refused(add(a.channel(), &c.peer_url(), true).await, Refusal::TOO_MANY_LEARNERS);
+    assert_refused(
+        add(a.channel(), &c.peer_url(), true).await,
+        Refusal::TOO_MANY_LEARNERS,
+    );
     let voter = add(a.channel(), &c.peer_url(), false).await.unwrap();
     a.put("an unstarted voter does not take the quorum").await;
-    assert_refused(add(a.channel(), &d.peer_url(), false).await, Refusal::NOT_ENOUGH_STARTED);
-    assert_refused(update(&a, learner.id, &c.peer_url()).await, Refusal::PEER_URL_EXISTS);
+    assert_refused(
+        add(a.channel(), &d.peer_url(), false).await,
+        Refusal::NOT_ENOUGH_STARTED,
+    );
+    assert_refused(
+        update(&a, learner.id, &c.peer_url()).await,
+        Refusal::PEER_URL_EXISTS,
+    );
     for id in [learner.id, voter.id] {
         remove(id).await.unwrap();
         assert_refused(remove(id).await, Refusal::MEMBER_NOT_FOUND);
     }
 
-    assert!(bed.refusal(&b, &[&initial_cluster(&[&a, &b]), EXISTING]).contains("etcdctl member add b"));
+    assert!(
+        bed.refusal(&b, &[&initial_cluster(&[&a, &b]), EXISTING])
+            .contains("etcdctl member add b")
+    );
     assert_eq!(voters(a.channel(), 1).await, [own_id]);
 }
 
@@ -116,13 +187,24 @@ async fn a_member_moves_by_an_update_before_or_after_its_start() {
     let bed = Bed::new();
     let [a, mut b] = ["a", "b"].map(Seat::new);
     let _first = bed.start(&a, &[]);
-    let id = add(a.channel(), &format!("http://{}", free_address()), true).await.unwrap().id;
+    let id = add(a.channel(), &format!("http://{}", free_address()), true)
+        .await
+        .unwrap()
+        .id;
     update(&a, id, &b.peer_url()).await.unwrap();
     let mut second = bed.start(&b, &[&initial_cluster(&[&a, &b]), EXISTING]);
 
     b.peer = free_address();
-    let has_moved = |member: &Member| member.id == id && member.name == "b" && member.peer_ur_ls == [b.peer_url()];
-    assert!(update(&a, id, &b.peer_url()).await.unwrap().iter().any(has_moved));
+    let has_moved = |member: &Member| {
+        member.id == id && member.name == "b" && member.peer_ur_ls == [b.peer_url()]
+    };
+    assert!(
+        update(&a, id, &b.peer_url())
+            .await
+            .unwrap()
+            .iter()
+            .any(has_moved)
+    );
     second.stop(Signal::TERM);
     let _second = bed.start(&b, &[]);
     promote(a.channel(), id).await;
@@ -142,7 +224,10 @@ async fn a_running_member_does_not_undo_its_update() {
     first.stop(Signal::TERM);
     let _first = bed.start(&a, &["--initial-advertise-peer-urls="]);
     a.put("k").await;
-    assert_eq!(members_when(a.channel(), |_| true).await[0].peer_ur_ls, [alias]);
+    assert_eq!(
+        members_when(a.channel(), |_| true).await[0].peer_ur_ls,
+        [alias]
+    );
 }
 
 #[tokio::test]
@@ -156,7 +241,10 @@ async fn a_wiped_learner_returns_under_a_new_id_and_is_listed_once() {
     std::fs::remove_dir_all(bed.path("b")).unwrap();
 
     let _second = bed.start(&b, &flags);
-    let members = members_when(a.channel(), |members| members.iter().all(|member| member.id != old_id)).await;
+    let members = members_when(a.channel(), |members| {
+        members.iter().all(|member| member.id != old_id)
+    })
+    .await;
     let learners: Vec<_> = members.iter().filter(|member| member.is_learner).collect();
     assert_eq!((members.len(), learners.len()), (2, 1));
     promote(a.channel(), learners[0].id).await;

@@ -34,7 +34,11 @@ struct Seat {
 
 impl Seat {
     fn new(name: &'static str) -> Seat {
-        Seat { name, peer: free_address(), client: free_address() }
+        Seat {
+            name,
+            peer: free_address(),
+            client: free_address(),
+        }
     }
 
     fn peer_url(&self) -> String {
@@ -50,18 +54,33 @@ impl Seat {
     }
 
     async fn put(&self, key: &str) {
-        KvClient::new(self.channel()).put(put_request(key, "v")).await.unwrap();
+        KvClient::new(self.channel())
+            .put(put_request(key, "v"))
+            .await
+            .unwrap();
     }
 
     async fn has(&self, key: &str) -> bool {
-        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        KvClient::new(self.channel()).range(request).await.unwrap().get_ref().count == 1
+        let request = RangeRequest {
+            key: key.to_owned().into(),
+            ..RangeRequest::default()
+        };
+        KvClient::new(self.channel())
+            .range(request)
+            .await
+            .unwrap()
+            .get_ref()
+            .count
+            == 1
     }
 }
 
 /// The flag that lists these members.
 fn initial_cluster(seats: &[&Seat]) -> String {
-    let entries: Vec<String> = seats.iter().map(|seat| format!("{}={}", seat.name, seat.peer_url())).collect();
+    let entries: Vec<String> = seats
+        .iter()
+        .map(|seat| format!("{}={}", seat.name, seat.peer_url()))
+        .collect();
     format!("--initial-cluster={}", entries.join(","))
 }
 
@@ -79,25 +98,49 @@ impl Bed {
     /// The link, unaffected by the variables of the test's environment.
     fn etcd(&self) -> Command {
         let mut command = clean_command(self.path("etcd"));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_"))
+        {
             command.env_remove(name);
         }
-        command.env_remove("NOTIFY_SOCKET").env("CALAMUS_RESERVE_MIB", "8");
+        command
+            .env_remove("NOTIFY_SOCKET")
+            .env("CALAMUS_RESERVE_MIB", "8");
         command
     }
 
     fn command(&self, seat: &Seat, flags: &[&str]) -> Command {
         let client_url = format!("http://{}", seat.client);
         let mut command = self.etcd();
-        command.args(["--name", seat.name, "--data-dir", text(&self.path(seat.name))]);
-        command.args(["--listen-peer-urls", &seat.peer_url(), "--initial-advertise-peer-urls", &seat.peer_url()]);
-        command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]).args(flags);
+        command.args([
+            "--name",
+            seat.name,
+            "--data-dir",
+            text(&self.path(seat.name)),
+        ]);
+        command.args([
+            "--listen-peer-urls",
+            &seat.peer_url(),
+            "--initial-advertise-peer-urls",
+            &seat.peer_url(),
+        ]);
+        command
+            .args([
+                "--listen-client-urls",
+                &client_url,
+                "--advertise-client-urls",
+                &client_url,
+            ])
+            .args(flags);
         command
     }
 
     /// Runs `command` with a log of its own.
     fn run(&self, command: Command) -> Process {
-        Process::spawn(command, &self.path(&format!("{:x}.log", rand::random::<u64>())))
+        Process::spawn(
+            command,
+            &self.path(&format!("{:x}.log", rand::random::<u64>())),
+        )
     }
 
     fn spawn(&self, seat: &Seat, flags: &[&str]) -> Process {
@@ -130,7 +173,10 @@ async fn members_when(channel: Channel, wanted: impl Fn(&[Member]) -> bool) -> V
         let answer = cluster.member_list(MemberListRequest::default()).await;
         match answer.map(|answer| answer.into_inner().members) {
             Ok(members) if wanted(&members) => return members,
-            other => assert!(wait.pause().await.is_ok(), "the members are not as expected: {other:?}"),
+            other => assert!(
+                wait.pause().await.is_ok(),
+                "the members are not as expected: {other:?}"
+            ),
         }
     }
 }
@@ -138,6 +184,9 @@ async fn members_when(channel: Channel, wanted: impl Fn(&[Member]) -> bool) -> V
 /// Waits until there are just `count` members, and all have started and vote. Returns their ids.
 async fn voters(channel: Channel, count: usize) -> Vec<u64> {
     let votes = |member: &Member| !member.name.is_empty() && !member.is_learner;
-    let members = members_when(channel, |members| members.len() == count && members.iter().all(votes)).await;
+    let members = members_when(channel, |members| {
+        members.len() == count && members.iter().all(votes)
+    })
+    .await;
     members.iter().map(|member| member.id).collect()
 }

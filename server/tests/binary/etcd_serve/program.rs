@@ -11,10 +11,17 @@ use crate::common::{LIMIT, calamus, run_ok, stderr, stdout, text};
 fn it_prints_its_version_and_its_flags_as_etcd() {
     let bed = Bed::new();
     let version = stdout(&bed.etcd().arg("--version").output().unwrap());
-    assert!(version.starts_with("etcd Version: 3.6.0\nGit SHA: "), "{version}");
+    assert!(
+        version.starts_with("etcd Version: 3.6.0\nGit SHA: "),
+        "{version}"
+    );
     assert_eq!(run_ok(&["etcd", "serve", "-version"]), version);
     assert!(run_ok(&["etcd", "serve", "--help"]).contains("--initial-cluster-state"));
-    let unknown = bed.etcd().args(["--bootstrap", "--version"]).output().unwrap();
+    let unknown = bed
+        .etcd()
+        .args(["--bootstrap", "--version"])
+        .output()
+        .unwrap();
     assert_eq!(unknown.status.code(), Some(2));
     assert!(stderr(&unknown).contains("--bootstrap"));
 }
@@ -27,8 +34,13 @@ async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     let manager = UnixDatagram::bind(bed.path("notify")).unwrap();
     manager.set_read_timeout(Some(LIMIT)).unwrap();
     let mut command = bed.etcd();
-    command.env("NOTIFY_SOCKET", bed.path("notify")).env("ETCD_NAME", "a").env("ETCD_DATA_DIR", bed.path("a/default"));
-    command.env("ETCD_LISTEN_PEER_URLS", seat.peer_url()).env("ETCD_LISTEN_CLIENT_URLS", &client_url);
+    command
+        .env("NOTIFY_SOCKET", bed.path("notify"))
+        .env("ETCD_NAME", "a")
+        .env("ETCD_DATA_DIR", bed.path("a/default"));
+    command
+        .env("ETCD_LISTEN_PEER_URLS", seat.peer_url())
+        .env("ETCD_LISTEN_CLIENT_URLS", &client_url);
     command.env("ETCD_SNAPSHOT_COUNT", "10000");
     let mut process = bed.run(command);
     let mut message = [0; 64];
@@ -39,7 +51,10 @@ async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     process.wait_for_log("the configuration was reloaded");
     process.stop(Signal::TERM);
     let log = process.read_log();
-    assert!(log.matches("--snapshot-count").count() == 1 && !log.contains("need a restart"), "{log}");
+    assert!(
+        log.matches("--snapshot-count").count() == 1 && !log.contains("need a restart"),
+        "{log}"
+    );
 
     let file = bed.path("etcd.conf.yml");
     let settings = [

@@ -18,10 +18,19 @@ const END_HEADERS: u8 = 0x4;
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
 /// Calls of both APIs that succeed with an empty message.
-const PATHS: [&str; 2] = ["/etcdserverpb.Maintenance/Status", "/calamus.v1.Cluster/Status"];
+const PATHS: [&str; 2] = [
+    "/etcdserverpb.Maintenance/Status",
+    "/calamus.v1.Cluster/Status",
+];
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    [
+        &(payload.len() as u32).to_be_bytes()[1..],
+        &[kind, flags],
+        &stream.to_be_bytes(),
+        payload,
+    ]
+    .concat()
 }
 
 fn call(stream: u32, path: &str, authority: &str) -> Vec<u8> {
@@ -34,14 +43,29 @@ fn call(stream: u32, path: &str, authority: &str) -> Vec<u8> {
     ];
     let mut block = Vec::new();
     for (name, value) in fields {
-        block.extend([&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat());
+        block.extend(
+            [
+                &[0, name.len() as u8],
+                name.as_bytes(),
+                &[value.len() as u8],
+                value.as_bytes(),
+            ]
+            .concat(),
+        );
     }
-    [frame(HEADERS, END_HEADERS, stream, &block), frame(DATA, END_STREAM, stream, &[0; 5])].concat()
+    [
+        frame(HEADERS, END_HEADERS, stream, &block),
+        frame(DATA, END_STREAM, stream, &[0; 5]),
+    ]
+    .concat()
 }
 
 async fn connect(address: &str) -> BufReader<TcpStream> {
     let mut socket = TcpStream::connect(address).await.unwrap();
-    socket.write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await.unwrap();
+    socket
+        .write_all(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat())
+        .await
+        .unwrap();
     BufReader::new(socket)
 }
 
@@ -49,13 +73,19 @@ async fn connect(address: &str) -> BufReader<TcpStream> {
 async fn expect_answer(socket: &mut BufReader<TcpStream>, stream: u32) {
     loop {
         let mut head = [0; 9];
-        tokio::time::timeout(LIMIT, socket.read_exact(&mut head)).await.unwrap().unwrap();
+        tokio::time::timeout(LIMIT, socket.read_exact(&mut head))
+            .await
+            .unwrap()
+            .unwrap();
         let [high, middle, low, kind, flags, id @ ..] = head;
         let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
         socket.read_exact(&mut payload).await.unwrap();
         assert_ne!(kind, GOAWAY, "{}", payload.escape_ascii());
         if u32::from_be_bytes(id) == stream {
-            assert!(kind != RST_STREAM && flags & END_STREAM == 0, "the call has failed");
+            assert!(
+                kind != RST_STREAM && flags & END_STREAM == 0,
+                "the call has failed"
+            );
             if kind == DATA {
                 return;
             }
@@ -90,9 +120,19 @@ async fn each_call_may_have_any_authority() {
     let cluster = form(plan(1, &[])).await;
     for path in PATHS {
         let mut socket = connect(cluster.nodes()[0].address()).await;
-        let authorities = ["a:1", "#initially=[http://a:1;http://b:2]", "a:1,b:2", "", "a%2Cb", "a:1"];
+        let authorities = [
+            "a:1",
+            "#initially=[http://a:1;http://b:2]",
+            "a:1,b:2",
+            "",
+            "a%2Cb",
+            "a:1",
+        ];
         for (stream, authority) in (1..).step_by(2).zip(authorities) {
-            socket.write_all(&call(stream, path, authority)).await.unwrap();
+            socket
+                .write_all(&call(stream, path, authority))
+                .await
+                .unwrap();
             expect_answer(&mut socket, stream).await;
         }
     }
@@ -102,7 +142,15 @@ async fn each_call_may_have_any_authority() {
 async fn at_the_limit_of_connections_commands_advise_to_close_some() {
     let temp = tempfile::tempdir().unwrap();
     let listen = crate::common::free_address();
-    let flags = ["--bootstrap", "--name", "n1", "--listen", &listen, "--client-connections", "2"];
+    let flags = [
+        "--bootstrap",
+        "--name",
+        "n1",
+        "--listen",
+        &listen,
+        "--client-connections",
+        "2",
+    ];
     let node = crate::common::Node::start(&temp.path().join("n1"), &flags);
     let mut held = Vec::new();
     for _ in 0..2 {
@@ -111,8 +159,14 @@ async fn at_the_limit_of_connections_commands_advise_to_close_some() {
         expect_answer(&mut socket, 1).await;
         held.push(socket);
     }
-    for command in [&["put", "t", "k", "v", "--timeout", "2"][..], &["cluster", "status"]] {
+    for command in [
+        &["put", "t", "k", "v", "--timeout", "2"][..],
+        &["cluster", "status"],
+    ] {
         let said = stderr(&run(&[command, &["--endpoints", &node.address]].concat()));
-        assert!(said.contains("raise the node's --client-connections"), "{said}");
+        assert!(
+            said.contains("raise the node's --client-connections"),
+            "{said}"
+        );
     }
 }

@@ -23,8 +23,16 @@ const OTHER_CLIENT: &[(&str, &str)] = &[("hasleader", "true")];
 
 /// Nodes that serve etcd's API.
 fn plan(nodes: usize, flags: &[&str]) -> Plan {
-    let flags = flags.iter().chain(&["--etcd"]).map(|flag| (*flag).to_owned()).collect();
-    Plan { nodes, flags, ..Plan::new(BINARY, SERVE) }
+    let flags = flags
+        .iter()
+        .chain(&["--etcd"])
+        .map(|flag| (*flag).to_owned())
+        .collect();
+    Plan {
+        nodes,
+        flags,
+        ..Plan::new(BINARY, SERVE)
+    }
 }
 
 async fn form(plan: Plan) -> Cluster {
@@ -51,9 +59,15 @@ fn open_after<T>(first: T) -> impl futures::Stream<Item = T> {
     futures::stream::iter([first]).chain(futures::stream::pending())
 }
 
-async fn open_watch(channel: Channel, metadata: &[(&'static str, &str)]) -> Result<Streaming<WatchResponse>, Status> {
+async fn open_watch(
+    channel: Channel,
+    metadata: &[(&'static str, &str)],
+) -> Result<Streaming<WatchResponse>, Status> {
     let create: WatchRequest = watch_request("k", "", 0);
-    Ok(WatchClient::new(channel).watch(with_metadata(open_after(create), metadata)).await?.into_inner())
+    Ok(WatchClient::new(channel)
+        .watch(with_metadata(open_after(create), metadata))
+        .await?
+        .into_inner())
 }
 
 /// Watches the key `k`.
@@ -66,18 +80,32 @@ async fn watch(channel: Channel, metadata: &[(&'static str, &str)]) -> Streaming
 
 /// The error that ends a stream. No message may come before it.
 async fn end_of<T: std::fmt::Debug>(stream: &mut Streaming<T>) -> Status {
-    tokio::time::timeout(LIMIT, stream.message()).await.expect("the stream ends").unwrap_err()
+    tokio::time::timeout(LIMIT, stream.message())
+        .await
+        .expect("the stream ends")
+        .unwrap_err()
 }
 
 /// Waits until a follower has heard no leader for `micros`, or has another leader than `old`.
 async fn misses_its_leader(cluster: &Cluster, follower: usize, old: usize, micros: u64) {
     let mut kv = calamus_proto::v1::kv_client::KvClient::new(channel(cluster, follower));
-    let request = calamus_proto::v1::ListTreesRequest { consistency: Consistency::Local.into(), ..Default::default() };
+    let request = calamus_proto::v1::ListTreesRequest {
+        consistency: Consistency::Local.into(),
+        ..Default::default()
+    };
     let wait = Wait::until("the follower misses its leader");
     loop {
-        let point = kv.list_trees(request).await.unwrap().into_inner().read_point.unwrap();
+        let point = kv
+            .list_trees(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .read_point
+            .unwrap();
         let status = cluster.nodes()[follower].status().await;
-        if point.age_micros > micros || status.is_some_and(|status| status.leader != cluster.name(old)) {
+        if point.age_micros > micros
+            || status.is_some_and(|status| status.leader != cluster.name(old))
+        {
             return;
         }
         wait.pause().await.unwrap();

@@ -33,7 +33,11 @@ async fn a_stopping_node_ends_the_streams_and_still_finishes_a_call() {
         let mut grpc = tonic::client::Grpc::new(to_node.clone());
         grpc.ready().await.unwrap();
         let path = "/etcdserverpb.KV/Put".parse().unwrap();
-        let put = grpc.client_streaming(tonic::Request::new(message), path, ProstCodec::<_, PutResponse>::default());
+        let put = grpc.client_streaming(
+            tonic::Request::new(message),
+            path,
+            ProstCodec::<_, PutResponse>::default(),
+        );
         let stop = async {
             let mut events = watch(to_node, &[]).await;
             cluster.nodes()[node].signal(Signal::TERM).unwrap();
@@ -55,42 +59,83 @@ async fn the_go_client_is_told_to_repeat_its_wait_for_a_lock() {
     let mut cluster = form(plan(1, &[])).await;
     let to_node = channel(&cluster, 0);
     let lock = async |id| {
-        LeaseClient::new(to_node.clone()).lease_grant(LeaseGrantRequest { ttl: 600, id }).await.unwrap();
-        let request = with_metadata(LockRequest { name: "lock".into(), lease: id }, GO_CLIENT);
+        LeaseClient::new(to_node.clone())
+            .lease_grant(LeaseGrantRequest { ttl: 600, id })
+            .await
+            .unwrap();
+        let request = with_metadata(
+            LockRequest {
+                name: "lock".into(),
+                lease: id,
+            },
+            GO_CLIENT,
+        );
         LockClient::new(to_node.clone()).lock(request).await
     };
     lock(1).await.unwrap();
     let stop = async {
         let wait = Wait::until("the second contender is in the queue");
-        let place = RangeRequest { key: "lock/2".into(), ..RangeRequest::default() };
-        while KvClient::new(to_node.clone()).range(place.clone()).await.unwrap().get_ref().count == 0 {
+        let place = RangeRequest {
+            key: "lock/2".into(),
+            ..RangeRequest::default()
+        };
+        while KvClient::new(to_node.clone())
+            .range(place.clone())
+            .await
+            .unwrap()
+            .get_ref()
+            .count
+            == 0
+        {
             wait.pause().await.unwrap();
         }
         cluster.terminate(0, Signal::TERM).await.unwrap();
     };
     let (waited, ()) = tokio::join!(lock(2), stop);
-    assert_eq!(waited.unwrap_err().message(), "there is no connection available");
+    assert_eq!(
+        waited.unwrap_err().message(),
+        "there is no connection available"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_of_either_api_fails_when_the_leader_stops() {
     let mut cluster = form(plan(3, STEADY)).await;
     let leader = cluster.leader().await.unwrap();
-    let own = cluster.client(Options { deadline: LIMIT, ..Options::default() }).await.unwrap();
+    let own = cluster
+        .client(Options {
+            deadline: LIMIT,
+            ..Options::default()
+        })
+        .await
+        .unwrap();
     let to_follower = channel(&cluster, cluster.others(leader)[0]);
     let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
     let write = async |writer: usize| {
         while !is_over.load(Ordering::Relaxed) {
             match writer % 3 {
                 0 => drop(own.txn(Txn::new().add("t", "n", 1)).await.unwrap()),
-                1 => drop(own.without_streams().txn(Txn::new().add("t", "n", 1)).await.unwrap()),
-                _ => drop(KvClient::new(to_follower.clone()).put(put_request("k", "v")).await.unwrap()),
+                1 => drop(
+                    own.without_streams()
+                        .txn(Txn::new().add("t", "n", 1))
+                        .await
+                        .unwrap(),
+                ),
+                _ => drop(
+                    KvClient::new(to_follower.clone())
+                        .put(put_request("k", "v"))
+                        .await
+                        .unwrap(),
+                ),
             }
             written.fetch_add(1, Ordering::Relaxed);
         }
     };
     let more_writes = async || {
-        let (wait, enough) = (Wait::until("the writes go on"), written.load(Ordering::Relaxed) + 50);
+        let (wait, enough) = (
+            Wait::until("the writes go on"),
+            written.load(Ordering::Relaxed) + 50,
+        );
         while written.load(Ordering::Relaxed) < enough {
             wait.pause().await.unwrap();
         }
@@ -111,7 +156,11 @@ async fn a_node_that_has_not_caught_up_cancels_no_watcher() {
     cluster.secure().unwrap();
     cluster.form().await.unwrap();
     let admin = cluster.client(Options::default()).await.unwrap();
-    admin.cluster().change_access(Change::Disable(DisableAccess {})).await.unwrap();
+    admin
+        .cluster()
+        .change_access(Change::Disable(DisableAccess {}))
+        .await
+        .unwrap();
     cluster.shut_down().await.unwrap();
     cluster.restart(0).unwrap();
 
@@ -136,6 +185,11 @@ async fn a_node_that_has_not_caught_up_cancels_no_watcher() {
 async fn a_watch_beyond_the_limit_of_streams_is_told_to_try_again() {
     let cluster = form(plan(1, &["--client-streams", "1"])).await;
     let _first = watch(channel(&cluster, 0), GO_CLIENT).await;
-    let refusal = open_watch(channel(&cluster, 0), GO_CLIENT).await.unwrap_err();
-    assert!(refusal.code() == Code::Unavailable && refusal.message().contains("--client-streams"), "{refusal}");
+    let refusal = open_watch(channel(&cluster, 0), GO_CLIENT)
+        .await
+        .unwrap_err();
+    assert!(
+        refusal.code() == Code::Unavailable && refusal.message().contains("--client-streams"),
+        "{refusal}"
+    );
 }

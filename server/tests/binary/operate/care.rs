@@ -13,8 +13,15 @@ const TEST_FAILING: &str = r#"calamus_restore_test_failing{target="near"}"#;
 /// The ids of the full backups, oldest first.
 fn chains(bed: &BackupBed) -> Vec<String> {
     // A listing may fail while a chain is being removed.
-    let listed = wait_for("a listing", || run_json(&["backup", "list", "--at", &bed.place]));
-    listed["chains"].as_array().unwrap().iter().map(|chain| chain[0]["id"].as_str().unwrap().to_owned()).collect()
+    let listed = wait_for("a listing", || {
+        run_json(&["backup", "list", "--at", &bed.place])
+    });
+    listed["chains"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|chain| chain[0]["id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 fn state(node: &Node) -> Value {
@@ -36,48 +43,94 @@ fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
         let bed = BackupBed::new(&format!("full_every = '1s'\ntest_every = '1day'\n{keep}"));
         let node = bed.node("n1", &["--bootstrap"]);
         node.put("k", "v");
-        let tested = wait_for("a test restore", || Some(state(&node)).filter(|state| state["tested_by"] == "n1"));
-        assert_eq!([&tested["test_error"], &tested["expiry_error"]], [&Value::Null; 2]);
+        let tested = wait_for("a test restore", || {
+            Some(state(&node)).filter(|state| state["tested_by"] == "n1")
+        });
+        assert_eq!(
+            [&tested["test_error"], &tested["expiry_error"]],
+            [&Value::Null; 2]
+        );
         assert_eq!(
             scrape(&node)[r#"calamus_restore_test_timestamp_seconds{target="near"}"#].floor(),
             tested["tested_at"].as_f64().unwrap()
         );
         let first = chains(&bed).remove(0);
-        let left = wait_for("the first chain expires", || Some(chains(&bed)).filter(|left| !left.contains(&first)));
-        assert!(!left.is_empty() && (left.len() >= 2 || keep.contains("keep_for")), "{left:?}");
-        assert!(run_ok(&["cluster", "status", "--endpoints", &node.address]).contains("on n1: passed"));
+        let left = wait_for("the first chain expires", || {
+            Some(chains(&bed)).filter(|left| !left.contains(&first))
+        });
         assert!(
-            !std::fs::read_dir(bed.dir("n1")).unwrap().any(|entry| entry
+            !left.is_empty() && (left.len() >= 2 || keep.contains("keep_for")),
+            "{left:?}"
+        );
+        assert!(
+            run_ok(&["cluster", "status", "--endpoints", &node.address]).contains("on n1: passed")
+        );
+        assert!(!std::fs::read_dir(bed.dir("n1")).unwrap().any(|entry| {
+            entry
                 .unwrap()
                 .file_name()
                 .to_string_lossy()
-                .contains("restore"))
-        );
+                .contains("restore")
+        }));
     }
 }
 
 #[test]
 fn the_last_good_chain_stays_while_the_newest_is_damaged() {
-    for (test, why) in [("", "the newest chain cannot be read"), ("test_every = '1s'", "the last test restore failed")]
-    {
+    for (test, why) in [
+        ("", "the newest chain cannot be read"),
+        ("test_every = '1s'", "the last test restore failed"),
+    ] {
         let bed = BackupBed::new("");
         let node = bed.node("n1", &["--bootstrap"]);
         // Increments must stay below half of the full backup, or a new chain begins.
         let cities = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/cities.jsonl");
-        run_ok(&["load", cities, "--tree", "cities", "--key", "id", "--endpoints", &node.address]);
-        (0..2).for_each(|_| drop(run_ok(&["backup", "full", "--target", "near", "--node", &node.address])));
+        run_ok(&[
+            "load",
+            cities,
+            "--tree",
+            "cities",
+            "--key",
+            "id",
+            "--endpoints",
+            &node.address,
+        ]);
+        (0..2).for_each(|_| {
+            drop(run_ok(&[
+                "backup",
+                "full",
+                "--target",
+                "near",
+                "--node",
+                &node.address,
+            ]))
+        });
         let both = chains(&bed);
         flip(&bed.dir("backups").join(&both[1]));
 
-        bed.schedule(&format!("incremental_every = '1s'\nkeep_chains = 1\n{test}"));
+        bed.schedule(&format!(
+            "incremental_every = '1s'\nkeep_chains = 1\n{test}"
+        ));
         node.process.signal(Signal::HUP);
-        let refusal = wait_for("a refusal", || state(&node)["expiry_error"].as_str().map(str::to_owned));
+        let refusal = wait_for("a refusal", || {
+            state(&node)["expiry_error"].as_str().map(str::to_owned)
+        });
         assert!(refusal.contains(why), "{refusal}");
-        assert_eq!((chains(&bed), scrape(&node)[TEST_FAILING]), (both.clone(), f64::from(!test.is_empty())));
+        assert_eq!(
+            (chains(&bed), scrape(&node)[TEST_FAILING]),
+            (both.clone(), f64::from(!test.is_empty()))
+        );
 
         flip(&bed.dir("backups").join(&both[1]));
-        wait_for_metric(&node, r#"calamus_backup_expiry_failing{target="near"}"#, |failing| failing == 0.0);
-        assert_eq!((chains(&bed), scrape(&node)[TEST_FAILING]), (both[1..].to_vec(), 0.0));
+        wait_for_metric(
+            &node,
+            r#"calamus_backup_expiry_failing{target="near"}"#,
+            |failing| failing == 0.0,
+        );
+        assert_eq!(
+            (chains(&bed), scrape(&node)[TEST_FAILING]),
+            (both[1..].to_vec(), 0.0)
+        );
     }
 }
 
@@ -91,26 +144,46 @@ fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
     run_ok(&["backup", "key", text(&key)]);
     let configure = |more: &str| {
         let command = format!("{wait}; cat {}", text(&key));
-        let target = format!("[backup.targets.near]\nurl = '{}'\nkey_command = '{command}'\n{more}", text(&place));
+        let target = format!(
+            "[backup.targets.near]\nurl = '{}'\nkey_command = '{command}'\n{more}",
+            text(&place)
+        );
         std::fs::write(&bed.config, target).unwrap();
         super::reload(&node);
     };
     let count = || {
-        run_json(&["backup", "list", "--at", text(&place), "--key-file", text(&key)]).unwrap()["chains"]
+        run_json(&[
+            "backup",
+            "list",
+            "--at",
+            text(&place),
+            "--key-file",
+            text(&key),
+        ])
+        .unwrap()["chains"]
             .as_array()
             .unwrap()
             .len()
     };
     std::fs::write(&gate, "").unwrap();
     configure("");
-    run_ok(&["backup", "full", "--target", "near", "--node", &node.address]);
+    run_ok(&[
+        "backup",
+        "full",
+        "--target",
+        "near",
+        "--node",
+        &node.address,
+    ]);
     std::fs::remove_file(&gate).unwrap();
 
     configure("full_every = '1day'\nkeep_chains = 1");
     wait_for_metric(&node, "calamus_backup_running", |running| running == 1.0);
     configure("full_every = '1day'\nkeep_chains = 9\ntest_every = '1day'");
     std::fs::write(&gate, "").unwrap();
-    wait_for("the test after the expiry", || (state(&node)["tested_by"] == "n1").then_some(()));
+    wait_for("the test after the expiry", || {
+        (state(&node)["tested_by"] == "n1").then_some(())
+    });
     assert_eq!(count(), 2);
 }
 
@@ -118,8 +191,15 @@ fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
 fn a_new_place_gets_a_backup_and_a_test_at_once() {
     let mut bed = BackupBed::new("full_every = '1day'\ntest_every = '1day'");
     let node = bed.node("n1", &["--bootstrap"]);
-    let tests = || node.process.read_log().matches("restored as a test").count();
-    wait_for("a test", || (state(&node)["tested_by"] == "n1").then_some(()));
+    let tests = || {
+        node.process
+            .read_log()
+            .matches("restored as a test")
+            .count()
+    };
+    wait_for("a test", || {
+        (state(&node)["tested_by"] == "n1").then_some(())
+    });
     bed.place += "-moved";
     bed.schedule("full_every = '1day'\ntest_every = '1day'");
     super::reload(&node);
@@ -129,9 +209,14 @@ fn a_new_place_gets_a_backup_and_a_test_at_once() {
 
 #[test]
 fn a_test_without_a_place_to_restore_to_fails_but_lets_old_chains_expire() {
-    let bed = BackupBed::new("full_every = '1s'\nkeep_chains = 1\ntest_every = '1s'\ntest_dir = '/nowhere'");
+    let bed = BackupBed::new(
+        "full_every = '1s'\nkeep_chains = 1\ntest_every = '1s'\ntest_dir = '/nowhere'",
+    );
     let node = bed.node("n1", &["--bootstrap"]);
     wait_for_metric(&node, TEST_FAILING, |failing| failing == 1.0);
     node.process.wait_for_log("old backups were removed");
-    assert!(stderr(&run(&["config", "check", text(&bed.config)])).contains("line 6 (backup.targets.near.test_dir)"));
+    assert!(
+        stderr(&run(&["config", "check", text(&bed.config)]))
+            .contains("line 6 (backup.targets.near.test_dir)")
+    );
 }

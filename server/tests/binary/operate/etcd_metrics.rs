@@ -47,7 +47,11 @@ fn channel(node: &Node) -> Channel {
 }
 
 async fn status(node: &Node) -> StatusResponse {
-    MaintenanceClient::new(channel(node)).status(StatusRequest {}).await.unwrap().into_inner()
+    MaintenanceClient::new(channel(node))
+        .status(StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 /// The node's id, as a label has it.
@@ -57,8 +61,17 @@ async fn id_of(node: &Node) -> String {
 
 /// Three voters, of which the first stays the leader however busy the machine is.
 fn three_nodes(bed: &BackupBed) -> [Node; 3] {
-    let leader = bed.node("n1", &["--bootstrap", "--etcd", "--election-timeout-ms", "700"]);
-    let joining = ["--join", &leader.address, "--etcd", "--election-timeout-ms", "20000"];
+    let leader = bed.node(
+        "n1",
+        &["--bootstrap", "--etcd", "--election-timeout-ms", "700"],
+    );
+    let joining = [
+        "--join",
+        &leader.address,
+        "--etcd",
+        "--election-timeout-ms",
+        "20000",
+    ];
     let [second, third] = ["n2", "n3"].map(|name| bed.node(name, &joining));
     voters(&leader.address, 3);
     [leader, second, third]
@@ -73,24 +86,46 @@ async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     for key in ["a", "b", "a"] {
         kv.put(put_request(key, vec![7; 10_000])).await.unwrap();
     }
-    kv.put(PutRequest { lease: 99, ..put_request("c", "") }).await.unwrap_err();
-    kv.range(RangeRequest { key: "a".into(), ..RangeRequest::default() }).await.unwrap();
+    kv.put(PutRequest {
+        lease: 99,
+        ..put_request("c", "")
+    })
+    .await
+    .unwrap_err();
+    kv.range(RangeRequest {
+        key: "a".into(),
+        ..RangeRequest::default()
+    })
+    .await
+    .unwrap();
     let requests = futures::stream::iter([watch_request("z", "", 0)]);
-    let mut watch = WatchClient::new(channel(&node)).watch(requests).await.unwrap().into_inner();
+    let mut watch = WatchClient::new(channel(&node))
+        .watch(requests)
+        .await
+        .unwrap()
+        .into_inner();
     next(&mut watch).await;
     // Calls of Calamus' own API do not count as etcd's traffic.
     node.put("k", &"v".repeat(50_000));
 
     let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
-    let watches = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
-    let watches_cancelled = format!(r#"grpc_server_handled_total{{grpc_code="Canceled",{watches}}}"#);
+    let watches =
+        r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+    let watches_cancelled =
+        format!(r#"grpc_server_handled_total{{grpc_code="Canceled",{watches}}}"#);
     let after = scrape(&node);
     assert!(before.keys().eq(after.keys()), "no series comes or goes");
     let grown = |series: &str| after[series] - before[series];
     for (series, expected) in [
         (format!("grpc_server_started_total{{{put}}}"), 4.0),
-        (format!(r#"grpc_server_handled_total{{grpc_code="OK",{put}}}"#), 3.0),
-        (format!(r#"grpc_server_handled_total{{grpc_code="NotFound",{put}}}"#), 1.0),
+        (
+            format!(r#"grpc_server_handled_total{{grpc_code="OK",{put}}}"#),
+            3.0,
+        ),
+        (
+            format!(r#"grpc_server_handled_total{{grpc_code="NotFound",{put}}}"#),
+            1.0,
+        ),
         (format!("grpc_server_handling_seconds_count{{{put}}}"), 4.0),
         (format!("grpc_server_started_total{{{watches}}}"), 1.0),
         (watches_cancelled.clone(), 0.0),
@@ -112,13 +147,22 @@ async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     ] {
         assert!(grown(series) >= 3.0, "{series}");
     }
-    assert_eq!(run_json(&["top", "--endpoints", &node.address]).unwrap()["nodes"][0]["watchers"], 1);
+    assert_eq!(
+        run_json(&["top", "--endpoints", &node.address]).unwrap()["nodes"][0]["watchers"],
+        1
+    );
     drop(watch);
     wait_for_metric(&node, &watches_cancelled, |count| count == 1.0);
 
-    let (_, open) =
-        http(&node.address, "GET /metrics HTTP/1.1\r\nHost: a\r\nAccept: application/openmetrics-text", b"");
-    assert!(open.contains("# TYPE etcd_server_proposals_applied_total gauge\n"), "as in etcd, it is no counter");
+    let (_, open) = http(
+        &node.address,
+        "GET /metrics HTTP/1.1\r\nHost: a\r\nAccept: application/openmetrics-text",
+        b"",
+    );
+    assert!(
+        open.contains("# TYPE etcd_server_proposals_applied_total gauge\n"),
+        "as in etcd, it is no counter"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,20 +175,29 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
     for (node, leads) in [(&leader, 1.0), (&second, 0.0)] {
         wait_for_metric(node, "etcd_server_has_leader", |has| has == 1.0);
         wait_for_metric(node, "etcd_server_is_leader", |is| is == leads);
-        let round_trips = format!(r#"etcd_network_peer_round_trip_time_seconds_count{{To="{third_id}"}}"#);
+        let round_trips =
+            format!(r#"etcd_network_peer_round_trip_time_seconds_count{{To="{third_id}"}}"#);
         wait_for_metric(node, &round_trips, |count| count > 0.0);
         let seen = scrape(node);
         assert_eq!(seen["etcd_server_leader_changes_seen_total"], 1.0);
         for name in READ_BY_ETCD {
-            assert!(seen.keys().any(|series| series.split('{').next() == Some(name)), "{name} is missing");
+            assert!(
+                seen.keys()
+                    .any(|series| series.split('{').next() == Some(name)),
+                "{name} is missing"
+            );
         }
     }
 
     // A follower forwards the write, and the leader sends its frame to both followers.
     let value: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
-    KvClient::new(channel(&second)).put(put_request("k", value)).await.unwrap();
+    KvClient::new(channel(&second))
+        .put(put_request("k", value))
+        .await
+        .unwrap();
     let sent_to = |id: &str| format!(r#"etcd_network_peer_sent_bytes_total{{To="{id}"}}"#);
-    let received_from = |id: &str| format!(r#"etcd_network_peer_received_bytes_total{{From="{id}"}}"#);
+    let received_from =
+        |id: &str| format!(r#"etcd_network_peer_received_bytes_total{{From="{id}"}}"#);
     for (node, series) in [
         (&second, sent_to(&leader_id)),
         (&leader, received_from(&second_id)),
@@ -153,7 +206,10 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
     ] {
         wait_for_metric(node, &series, |bytes| bytes >= 200_000.0);
     }
-    assert!((1.0..200_000.0).contains(&scrape(&third)[&sent_to(&leader_id)]), "it only acknowledges");
+    assert!(
+        (1.0..200_000.0).contains(&scrape(&third)[&sent_to(&leader_id)]),
+        "it only acknowledges"
+    );
 
     third.process.end(Signal::KILL);
     for node in [&leader, &second] {
@@ -168,17 +224,26 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
     assert_eq!(status(&leader).await.leader, 0);
     let mut kv = KvClient::new(channel(&leader));
     let write = tokio::spawn(async move { kv.put(put_request("k", "v")).await });
-    wait_for_metric(&leader, "etcd_server_proposals_pending", |count| count == 1.0);
+    wait_for_metric(&leader, "etcd_server_proposals_pending", |count| {
+        count == 1.0
+    });
     write.abort();
-    wait_for_metric(&leader, "etcd_server_proposals_failed_total", |count| count == 1.0);
-    wait_for_metric(&leader, "etcd_server_proposals_pending", |count| count == 0.0);
+    wait_for_metric(&leader, "etcd_server_proposals_failed_total", |count| {
+        count == 1.0
+    });
+    wait_for_metric(&leader, "etcd_server_proposals_pending", |count| {
+        count == 0.0
+    });
 }
 
 #[test]
 fn a_follower_that_is_left_alone_has_no_leader() {
     let bed = BackupBed::new("");
     let mut first = bed.node("n1", &["--bootstrap", "--etcd"]);
-    let second = bed.node("n2", &["--join", &first.address, "--etcd", "--as", "observer"]);
+    let second = bed.node(
+        "n2",
+        &["--join", &first.address, "--etcd", "--as", "observer"],
+    );
     wait_for_metric(&second, "etcd_server_has_leader", |has| has == 1.0);
     assert_eq!(scrape(&second)["etcd_server_is_learner"], 1.0);
     first.process.end(Signal::KILL);
@@ -193,7 +258,16 @@ async fn followers_count_the_same_free_pages_as_the_leader() {
     for key in ["a", "b", "c", "z"] {
         leader.put(key, &key.repeat(100_000));
     }
-    run_ok(&["del", "t", "--from", "a", "--to", "d", "--endpoints", &leader.address]);
+    run_ok(&[
+        "del",
+        "t",
+        "--from",
+        "a",
+        "--to",
+        "d",
+        "--endpoints",
+        &leader.address,
+    ]);
     let sizes = |node: &Node| {
         let seen = scrape(node);
         (seen[SIZE], seen[IN_USE], seen["calamus_data_free_bytes"])
@@ -202,9 +276,15 @@ async fn followers_count_the_same_free_pages_as_the_leader() {
         let all = nodes.each_ref().map(sizes);
         all.iter().all(|one| *one == all[0]).then_some(all[0])
     });
-    assert!(free > 0.0 && in_use == size - free, "{size} {in_use} {free}");
+    assert!(
+        free > 0.0 && in_use == size - free,
+        "{size} {in_use} {free}"
+    );
     let reported = status(&nodes[1]).await;
-    assert_eq!((reported.db_size as f64, reported.db_size_in_use as f64), (size, in_use));
+    assert_eq!(
+        (reported.db_size as f64, reported.db_size_in_use as f64),
+        (size, in_use)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,7 +296,13 @@ async fn the_quota_is_reached_when_the_disk_admits_no_growth() {
     assert!(status(&roomy).await.db_size_quota as f64 > 2.0 * seen[SIZE]);
 
     // No disk has this much free space.
-    let full = bed.node("full", &["--bootstrap", "--etcd", "--space-high-mib", "4000000000"]);
+    let full = bed.node(
+        "full",
+        &["--bootstrap", "--etcd", "--space-high-mib", "4000000000"],
+    );
     let seen = scrape(&full);
-    assert_eq!((seen[QUOTA], seen["calamus_disk_space_level"]), (seen[SIZE], 1.0));
+    assert_eq!(
+        (seen[QUOTA], seen["calamus_disk_space_level"]),
+        (seen[SIZE], 1.0)
+    );
 }

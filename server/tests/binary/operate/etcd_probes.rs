@@ -5,8 +5,7 @@ use rustix::process::Signal;
 use super::{get, http};
 use crate::common::{BackupBed, Node, free_address, voters, wait_for};
 
-const ALL_READY: &str =
-    "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+const ALL_READY: &str = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
 
 /// A node with its own port, that of `--etcd-listen` and that of `--metrics-listen`.
 struct Member {
@@ -18,8 +17,18 @@ impl Member {
     fn start(bed: &BackupBed, name: &str, flags: &[&str]) -> Member {
         let etcd = free_address();
         let metrics = free_address();
-        let node = bed.node(name, &[&["--etcd-listen", &etcd, "--metrics-listen", &metrics], flags].concat());
-        Member { ports: [node.address.clone(), etcd, metrics], node }
+        let node = bed.node(
+            name,
+            &[
+                &["--etcd-listen", &etcd, "--metrics-listen", &metrics],
+                flags,
+            ]
+            .concat(),
+        );
+        Member {
+            ports: [node.address.clone(), etcd, metrics],
+            node,
+        }
     }
 
     /// Asserts that each port answers `path` with this status, and with a body that contains `words`.
@@ -27,14 +36,20 @@ impl Member {
     fn answers(&self, path: &str, status: u16, words: &str) {
         for port in &self.ports {
             let answer = get(port, path);
-            assert!(answer.0 == status && answer.1.contains(words), "{path} at {port}: {answer:?}");
+            assert!(
+                answer.0 == status && answer.1.contains(words),
+                "{path} at {port}: {answer:?}"
+            );
         }
     }
 
     fn set_alarm(&self, action: &str, alarm: &str) {
         let request = format!(r#"{{"action": "{action}", "memberID": "1", "alarm": "{alarm}"}}"#);
-        let (status, answer) =
-            http(&self.node.address, "POST /v3/maintenance/alarm HTTP/1.1\r\nHost: a", request.as_bytes());
+        let (status, answer) = http(
+            &self.node.address,
+            "POST /v3/maintenance/alarm HTTP/1.1\r\nHost: a",
+            request.as_bytes(),
+        );
         assert_eq!(status, 200, "{answer}");
     }
 }
@@ -45,7 +60,10 @@ fn every_port_has_all_pages_with_their_parameters() {
     let member = Member::start(&bed, "n1", &["--bootstrap"]);
     for (path, body) in [
         ("/health", r#"{"health":"true","reason":""}"#),
-        ("/version", r#"{"etcdcluster":"3.6.0","etcdserver":"3.6.0","storage":"3.6.0"}"#),
+        (
+            "/version",
+            r#"{"etcdcluster":"3.6.0","etcdserver":"3.6.0","storage":"3.6.0"}"#,
+        ),
         ("/livez", "alive\n"),
         ("/readyz", "ready\n"),
         ("/livez?verbose", "[+]serializable_read ok\nok\n"),
@@ -55,14 +73,21 @@ fn every_port_has_all_pages_with_their_parameters() {
         ("/livez/serializable_read", "ok\n"),
         ("/readyz/data_corruption", "ok\n"),
         ("/readyz/serializable_read", "ok\n"),
-        ("/readyz/linearizable_read?verbose", "[+]linearizable_read ok\nok\n"),
+        (
+            "/readyz/linearizable_read?verbose",
+            "[+]linearizable_read ok\nok\n",
+        ),
         ("/readyz/non_learner", "ok\n"),
     ] {
         for port in &member.ports {
             let (status, found) = get(port, path);
             let as_json = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
-            let is_same = found == body || as_json(body).is_some_and(|json| as_json(&found) == Some(json));
-            assert!(status == 200 && is_same, "{path} at {port}: {status} {found:?}");
+            let is_same =
+                found == body || as_json(body).is_some_and(|json| as_json(&found) == Some(json));
+            assert!(
+                status == 200 && is_same,
+                "{path} at {port}: {status} {found:?}"
+            );
         }
     }
     member.answers("/livez/linearizable_read", 404, "");
@@ -79,7 +104,11 @@ fn an_alarm_fails_the_probes_that_do_not_exclude_it_and_never_the_liveness() {
     let member = Member::start(&bed, "n1", &["--bootstrap"]);
     member.set_alarm("ACTIVATE", "NOSPACE");
     member.answers("/health", 503, "ALARM NOSPACE");
-    member.answers("/health?serializable=true&exclude=CORRUPT", 503, "ALARM NOSPACE");
+    member.answers(
+        "/health?serializable=true&exclude=CORRUPT",
+        503,
+        "ALARM NOSPACE",
+    );
     member.answers("/health?exclude=NOSPACE", 200, "true");
     member.answers("/readyz?verbose", 200, ALL_READY);
 
@@ -87,7 +116,11 @@ fn an_alarm_fails_the_probes_that_do_not_exclude_it_and_never_the_liveness() {
     member.answers("/health?exclude=NOSPACE", 503, "ALARM CORRUPT");
     member.answers("/health?exclude=NOSPACE&exclude=CORRUPT", 200, "true");
     member.answers("/readyz", 503, "CORRUPT");
-    member.answers("/readyz/data_corruption", 503, "[-]data_corruption failed: alarm activated: CORRUPT\n");
+    member.answers(
+        "/readyz/data_corruption",
+        503,
+        "[-]data_corruption failed: alarm activated: CORRUPT\n",
+    );
     member.answers("/readyz?exclude=data_corruption", 200, "ok");
     member.answers("/livez?verbose", 200, "ok");
 
@@ -104,11 +137,17 @@ fn without_a_quorum_only_the_serializable_checks_pass() {
     for other in &mut others {
         other.process.end(Signal::KILL);
     }
-    wait_for("not ready", || (get(&member.node.address, "/readyz").0 == 503).then_some(()));
+    wait_for("not ready", || {
+        (get(&member.node.address, "/readyz").0 == 503).then_some(())
+    });
     member.answers("/health", 503, "RAFT NO LEADER");
     member.answers("/health?notserializable=true", 503, "RAFT NO LEADER");
     member.answers("/health?exclude=NOSPACE&serializable=true", 200, "true");
-    member.answers("/readyz/linearizable_read", 503, "[-]linearizable_read failed: ");
+    member.answers(
+        "/readyz/linearizable_read",
+        503,
+        "[-]linearizable_read failed: ",
+    );
     member.answers("/readyz?exclude=linearizable_read", 200, "ok");
     member.answers("/livez/serializable_read", 200, "ok");
 }
@@ -136,7 +175,10 @@ fn a_node_without_the_api_of_etcd_has_none_of_its_pages() {
     let metrics = free_address();
     let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &metrics]);
     for port in [&node.address, &metrics] {
-        assert_eq!(["/health", "/version", "/readyz/non_learner"].map(|path| get(port, path).0), [404; 3]);
+        assert_eq!(
+            ["/health", "/version", "/readyz/non_learner"].map(|path| get(port, path).0),
+            [404; 3]
+        );
         assert_eq!(get(port, "/readyz?verbose"), (200, "ready\n".to_owned()));
         assert!(!get(port, "/metrics").1.contains("\netcd_"));
     }

@@ -13,7 +13,8 @@ use tonic::transport::Endpoint;
 
 use super::{get, http, scrape, wait_for_metric};
 use crate::common::{
-    BINARY, BackupBed, LIMIT, Node, Process, free_address, run, run_json, run_ok, text, voters, wait_for,
+    BINARY, BackupBed, LIMIT, Node, Process, free_address, run, run_json, run_ok, text, voters,
+    wait_for,
 };
 
 const TXNS_OK: &str = r#"calamus_calls_total{method="Kv.Txn",result="ok"}"#;
@@ -24,20 +25,42 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
     let node = bed.node("n1", &["--bootstrap"]);
     let before = scrape(&node);
     node.put("k", "v");
-    assert!(!run(&["get", "missing", "k", "--endpoints", &node.address]).status.success());
-    let client = Client::connect([&node.address], Options { deadline: LIMIT, ..Options::default() }).await.unwrap();
+    assert!(
+        !run(&["get", "missing", "k", "--endpoints", &node.address])
+            .status
+            .success()
+    );
+    let client = Client::connect(
+        [&node.address],
+        Options {
+            deadline: LIMIT,
+            ..Options::default()
+        },
+    )
+    .await
+    .unwrap();
     let streaming = client.clone().streaming();
-    let puts = (0..50).map(|number| streaming.txn(Txn::new().put(format!("tree{number}"), "k", "v")));
+    let puts =
+        (0..50).map(|number| streaming.txn(Txn::new().put(format!("tree{number}"), "k", "v")));
     futures::future::try_join_all(puts).await.unwrap();
-    let (_session, mut watch) = (client.session().await.unwrap(), client.watch_all(WatchFrom::Now));
+    let (_session, mut watch) = (
+        client.session().await.unwrap(),
+        client.watch_all(WatchFrom::Now),
+    );
     watch.next_event().await.unwrap();
 
     let after = scrape(&node);
     assert!(before.keys().eq(after.keys()), "no series comes or goes");
     for (series, grown) in [
         (TXNS_OK, 51.0),
-        (r#"calamus_call_duration_seconds_count{method="Kv.Txn"}"#, 51.0),
-        (r#"calamus_calls_total{method="Kv.Get",result="invalid"}"#, 1.0),
+        (
+            r#"calamus_call_duration_seconds_count{method="Kv.Txn"}"#,
+            51.0,
+        ),
+        (
+            r#"calamus_calls_total{method="Kv.Get",result="invalid"}"#,
+            1.0,
+        ),
         (r#"calamus_calls_running{method="Watch.WatchBatches"}"#, 1.0),
         ("calamus_commits_total", 52.0),
         ("calamus_batch_txns_sum", 52.0),
@@ -47,17 +70,29 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
     ] {
         assert_eq!(after[series] - before[series], grown, "{series}");
     }
-    for series in ["calamus_journal_sync_duration_seconds_sum", "calamus_apply_duration_seconds_count"] {
+    for series in [
+        "calamus_journal_sync_duration_seconds_sum",
+        "calamus_apply_duration_seconds_count",
+    ] {
         assert!(after[series] > before[series], "{series}");
     }
     assert!(
-        ["process_cpu_seconds_total", "process_open_fds", "calamus_anonymous_memory_bytes"]
-            .iter()
-            .all(|name| after[*name] > 0.0)
+        [
+            "process_cpu_seconds_total",
+            "process_open_fds",
+            "calamus_anonymous_memory_bytes"
+        ]
+        .iter()
+        .all(|name| after[*name] > 0.0)
     );
-    let (_, open) =
-        http(&node.address, "GET /metrics HTTP/1.1\r\nHost: a\r\nAccept: application/openmetrics-text", b"");
-    assert!(open.contains("content-type: application/openmetrics-text") && open.ends_with("# EOF\n"));
+    let (_, open) = http(
+        &node.address,
+        "GET /metrics HTTP/1.1\r\nHost: a\r\nAccept: application/openmetrics-text",
+        b"",
+    );
+    assert!(
+        open.contains("content-type: application/openmetrics-text") && open.ends_with("# EOF\n")
+    );
 }
 
 #[test]
@@ -65,8 +100,10 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     let bed = BackupBed::new("full_every = '1day'");
     let first = bed.node("n1", &["--bootstrap", "--etcd"]);
     let _second = bed.node("n2", &["--join", &first.address]);
-    let served: BTreeSet<_> =
-        scrape(&first).into_keys().map(|series| series.split('{').next().unwrap().to_owned()).collect();
+    let served: BTreeSet<_> = scrape(&first)
+        .into_keys()
+        .map(|series| series.split('{').next().unwrap().to_owned())
+        .collect();
     let project = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |file: &str| std::fs::read_to_string(project.join(file)).unwrap();
     for file in [
@@ -77,24 +114,54 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     ] {
         let text = read(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let is_metric =
-            |word: &&str| ["calamus_", "process_", "etcd_", "grpc_server_"].iter().any(|start| word.starts_with(start));
+        let is_metric = |word: &&str| {
+            ["calamus_", "process_", "etcd_", "grpc_server_"]
+                .iter()
+                .any(|start| word.starts_with(start))
+        };
         let named: Vec<_> = words.filter(is_metric).collect();
         assert!(named.len() >= 10, "{file}");
-        for name in named.into_iter().filter(|name| *name != "calamus_replication") {
-            assert!(served.contains(name) || served.contains(&format!("{name}_bucket")), "{file} names {name}");
+        for name in named
+            .into_iter()
+            .filter(|name| *name != "calamus_replication")
+        {
+            assert!(
+                served.contains(name) || served.contains(&format!("{name}_bucket")),
+                "{file} names {name}"
+            );
         }
     }
-    let (rules, runbooks) = (read("monitoring/alerts.yml"), read("docs/operations/alerts.md"));
-    let alerts: Vec<_> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    assert_eq!(alerts, runbooks.lines().filter_map(|line| line.strip_prefix("## ")).collect::<Vec<_>>());
+    let (rules, runbooks) = (
+        read("monitoring/alerts.yml"),
+        read("docs/operations/alerts.md"),
+    );
+    let alerts: Vec<_> = rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- alert: "))
+        .collect();
+    assert_eq!(
+        alerts,
+        runbooks
+            .lines()
+            .filter_map(|line| line.strip_prefix("## "))
+            .collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
     let (bed, probes) = (BackupBed::new(""), free_address());
     // No election may move the leader, however busy the machine is.
-    let leader = bed.node("n1", &["--bootstrap", "--metrics-listen", &probes, "--election-timeout-ms", "700"]);
+    let leader = bed.node(
+        "n1",
+        &[
+            "--bootstrap",
+            "--metrics-listen",
+            &probes,
+            "--election-timeout-ms",
+            "700",
+        ],
+    );
     let joining = ["--join", &leader.address, "--election-timeout-ms", "20000"];
     let mut followers = ["n2", "n3"].map(|name| bed.node(name, &joining));
     voters(&leader.address, 3);
@@ -103,7 +170,11 @@ fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
         [get(&leader.address, "/readyz"), get(&probes, "/readyz")],
         [(200, "ready\n".to_owned()), (200, "ready\n".to_owned())]
     );
-    wait_for_metric(&leader, r#"calamus_peer_append_duration_seconds_count{peer="n3"}"#, |count| count > 0.0);
+    wait_for_metric(
+        &leader,
+        r#"calamus_peer_append_duration_seconds_count{peer="n3"}"#,
+        |count| count > 0.0,
+    );
     let series = scrape(&followers[1]);
 
     followers[1].process.end(Signal::KILL);
@@ -118,20 +189,42 @@ fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
     );
     let top = run_ok(&["top", "--endpoints", &leader.address]);
     assert!(
-        top.contains("2 of 3 voters answer") && top.contains("n3 does not answer") && top.contains("ACKNOWLEDGED"),
+        top.contains("2 of 3 voters answer")
+            && top.contains("n3 does not answer")
+            && top.contains("ACKNOWLEDGED"),
         "{top}"
     );
     assert!(top.lines().all(|line| line.chars().count() <= 80), "{top}");
 
     followers[0].process.end(Signal::KILL);
-    let why = wait_for("not ready", || Some(get(&probes, "/readyz")).filter(|(status, _)| *status == 503)).1;
-    assert!(why.contains("no leader with a quorum") && why.contains("cannot take writes"), "{why}");
-    assert_eq!((get(&leader.address, "/livez").0, scrape(&leader)["calamus_ready"]), (200, 0.0));
-    assert_eq!(run_json(&["top", "--endpoints", &leader.address]).unwrap()["nodes"][0]["ready"], false);
+    let why = wait_for("not ready", || {
+        Some(get(&probes, "/readyz")).filter(|(status, _)| *status == 503)
+    })
+    .1;
+    assert!(
+        why.contains("no leader with a quorum") && why.contains("cannot take writes"),
+        "{why}"
+    );
+    assert_eq!(
+        (
+            get(&leader.address, "/livez").0,
+            scrape(&leader)["calamus_ready"]
+        ),
+        (200, 0.0)
+    );
+    assert_eq!(
+        run_json(&["top", "--endpoints", &leader.address]).unwrap()["nodes"][0]["ready"],
+        false
+    );
 
     let restarted = Node::start(&bed.dir("n3"), &["--config", text(&bed.config)]);
-    assert!(series.keys().eq(scrape(&restarted).keys()), "no series is missing after a restart");
-    wait_for("ready again", || (get(&probes, "/readyz").0 == 200).then_some(()));
+    assert!(
+        series.keys().eq(scrape(&restarted).keys()),
+        "no series is missing after a restart"
+    );
+    wait_for("ready again", || {
+        (get(&probes, "/readyz").0 == 200).then_some(())
+    });
 }
 
 #[test]
@@ -143,19 +236,32 @@ fn a_new_leader_counts_the_lag_of_the_dead_one_from_the_election() {
     (0..10).for_each(|number| first.put("k", &number.to_string()));
     first.process.end(Signal::KILL);
     let seen = wait_for("a new leader", || {
-        others.iter().map(scrape).find(|seen| seen[r#"calamus_peer_lag_entries{peer="n1"}"#] > 0.0)
+        others
+            .iter()
+            .map(scrape)
+            .find(|seen| seen[r#"calamus_peer_lag_entries{peer="n1"}"#] > 0.0)
     });
-    assert!(seen[r#"calamus_peer_lag_entries{peer="n1"}"#] < 10.0, "{seen:?}");
+    assert!(
+        seen[r#"calamus_peer_lag_entries{peer="n1"}"#] < 10.0,
+        "{seen:?}"
+    );
 }
 
 #[test]
 fn the_own_address_serves_neither_the_console_nor_calls() {
     let (bed, probes) = (BackupBed::new(""), free_address());
     let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &probes]);
-    assert_eq!(["/", "/console/main.js", "/metrics"].map(|path| get(&probes, path).0), [404, 404, 200]);
-    assert_eq!(["/", "/console/main.js", "/console/../lock"].map(|path| get(&node.address, path).0), [200, 200, 404]);
-    let call =
-        format!("POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: application/grpc-web");
+    assert_eq!(
+        ["/", "/console/main.js", "/metrics"].map(|path| get(&probes, path).0),
+        [404, 404, 200]
+    );
+    assert_eq!(
+        ["/", "/console/main.js", "/console/../lock"].map(|path| get(&node.address, path).0),
+        [200, 200, 404]
+    );
+    let call = format!(
+        "POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: application/grpc-web"
+    );
     assert_eq!(http(&probes, &call, &[0; 5]).0, 405);
 }
 
@@ -163,15 +269,34 @@ fn the_own_address_serves_neither_the_console_nor_calls() {
 async fn an_address_that_reads_no_pages_gets_no_more() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.address)).unwrap().initial_stream_window_size(1);
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.address))
+        .unwrap()
+        .initial_stream_window_size(1);
     let (mut channel, mut unread) = (endpoint.connect().await.unwrap(), Vec::new());
     for _ in 0..70 {
-        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-        unread.push(channel.call(hyper::Request::get("/metrics").body(Body::empty()).unwrap()).await.unwrap());
+        std::future::poll_fn(|cx| channel.poll_ready(cx))
+            .await
+            .unwrap();
+        unread.push(
+            channel
+                .call(hyper::Request::get("/metrics").body(Body::empty()).unwrap())
+                .await
+                .unwrap(),
+        );
     }
-    assert_eq!(unread.iter().filter(|answer| answer.status() == 429).count(), 6);
+    assert_eq!(
+        unread
+            .iter()
+            .filter(|answer| answer.status() == 429)
+            .count(),
+        6
+    );
     drop(unread);
-    let served = move || wait_for("pages are served again", || (get(&node.address, "/livez").0 == 200).then_some(()));
+    let served = move || {
+        wait_for("pages are served again", || {
+            (get(&node.address, "/livez").0 == 200).then_some(())
+        })
+    };
     tokio::task::spawn_blocking(served).await.unwrap();
 }
 
@@ -182,19 +307,48 @@ fn a_page_of_another_site_cannot_write() {
     let message = TxnRequest::encode_to_vec(Txn::new().put("t", "k", "v").request());
     let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let send = |method: &str, host: &str, content_type: &str| {
-        let head = format!("{method} /calamus.v1.Kv/Txn HTTP/1.1\r\nHost: {host}\r\nContent-Type: {content_type}");
+        let head = format!(
+            "{method} /calamus.v1.Kv/Txn HTTP/1.1\r\nHost: {host}\r\nContent-Type: {content_type}"
+        );
         let (status, answer) = http(&node.address, &head, &body);
-        assert!(!answer.to_lowercase().contains("access-control-allow"), "{answer}");
+        assert!(
+            !answer.to_lowercase().contains("access-control-allow"),
+            "{answer}"
+        );
         (status, scrape(&node)["calamus_commits_total"])
     };
-    assert_eq!(send("POST", &node.address, "text/plain"), (405, 0.0), "a form");
-    assert_eq!(send("OPTIONS", &node.address, "text/plain"), (405, 0.0), "a preflight");
-    for (content_type, status) in [("application/grpc-web+proto", 403), ("application/grpc", 405)] {
-        assert_eq!(send("POST", "localhost.example:7001", content_type), (status, 0.0), "a name that was pointed here");
+    assert_eq!(
+        send("POST", &node.address, "text/plain"),
+        (405, 0.0),
+        "a form"
+    );
+    assert_eq!(
+        send("OPTIONS", &node.address, "text/plain"),
+        (405, 0.0),
+        "a preflight"
+    );
+    for (content_type, status) in [
+        ("application/grpc-web+proto", 403),
+        ("application/grpc", 405),
+    ] {
+        assert_eq!(
+            send("POST", "localhost.example:7001", content_type),
+            (status, 0.0),
+            "a name that was pointed here"
+        );
     }
-    assert_eq!(send("POST", &node.address, "application/grpc-web+proto"), (200, 1.0));
-    assert_eq!(send("POST", "LocalHost:9", "application/grpc-web+proto"), (200, 2.0));
-    assert_eq!(send("POST", "[::1]:9", "application/grpc-web+proto"), (200, 3.0));
+    assert_eq!(
+        send("POST", &node.address, "application/grpc-web+proto"),
+        (200, 1.0)
+    );
+    assert_eq!(
+        send("POST", "LocalHost:9", "application/grpc-web+proto"),
+        (200, 2.0)
+    );
+    assert_eq!(
+        send("POST", "[::1]:9", "application/grpc-web+proto"),
+        (200, 3.0)
+    );
 }
 
 #[test]
@@ -206,10 +360,17 @@ fn top_redraws_a_terminal_until_q_and_gives_it_back() {
     let session = r#"touch "$2"; (until [ "$(grep -c 'n1 leads' "$2")" -ge 2 ]; do sleep 0.1; done; printf q) |
                      script -qefc "$0 top --endpoints $1" "$2""#;
     script.args(["-c", session, BINARY, &node.address, text(&screen)]);
-    assert!(Process::spawn(script, &bed.dir("script.log")).wait().success());
+    assert!(
+        Process::spawn(script, &bed.dir("script.log"))
+            .wait()
+            .success()
+    );
     let drawn = std::fs::read_to_string(screen).unwrap();
     let (_, after_last_screen) = drawn.rsplit_once("n1 leads").unwrap();
-    assert!(drawn.contains("\x1b[?1049h") && after_last_screen.contains("\x1b[?25h\x1b[?1049l"), "{drawn:?}");
+    assert!(
+        drawn.contains("\x1b[?1049h") && after_last_screen.contains("\x1b[?25h\x1b[?1049l"),
+        "{drawn:?}"
+    );
 }
 
 #[test]
@@ -222,5 +383,8 @@ fn trees_have_their_depth_and_nodes_their_version() {
     (0..12).for_each(|number| node.put(&format!("{number:01000}"), "v"));
     assert_eq!([&described()["depth"], &described()["entries"]], [2, 13]);
     let version = run_json(&["version"]).unwrap()["version"].clone();
-    assert_eq!([&version, &voters(&node.address, 1)[0]["version"]], [env!("CARGO_PKG_VERSION"); 2]);
+    assert_eq!(
+        [&version, &voters(&node.address, 1)[0]["version"]],
+        [env!("CARGO_PKG_VERSION"); 2]
+    );
 }

@@ -19,7 +19,10 @@ use crate::common::{LIMIT, Node, free_address, text, wait_for};
 pub fn http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(LIMIT)).unwrap();
-    let head = format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+    let head = format!(
+        "{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
     socket.write_all(&[head.as_bytes(), body].concat()).unwrap();
     let mut answer = Vec::new();
     socket.read_to_end(&mut answer).unwrap();
@@ -29,7 +32,11 @@ pub fn http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
 
 /// The status and the body of a page.
 pub fn get(address: &str, path: &str) -> (u16, String) {
-    let (status, answer) = http(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}"), b"");
+    let (status, answer) = http(
+        address,
+        &format!("GET {path} HTTP/1.1\r\nHost: {address}"),
+        b"",
+    );
     (status, answer.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
@@ -38,9 +45,16 @@ fn scrape(node: &Node) -> BTreeMap<String, f64> {
     let (status, page) = get(&node.address, "/metrics");
     assert_eq!(status, 200, "{page}");
     let mut all = BTreeMap::new();
-    for (series, value) in page.lines().filter(|line| !line.starts_with('#')).map(|line| line.rsplit_once(' ').unwrap())
+    for (series, value) in page
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.rsplit_once(' ').unwrap())
     {
-        assert!(all.insert(series.to_owned(), value.parse().unwrap()).is_none(), "{series} is there twice");
+        assert!(
+            all.insert(series.to_owned(), value.parse().unwrap())
+                .is_none(),
+            "{series} is there twice"
+        );
     }
     all
 }
@@ -53,16 +67,27 @@ fn wait_for_metric(node: &Node, series: &str, holds: impl Fn(f64) -> bool) {
 fn configure(home: &Path, more: &str) -> String {
     let file = home.join("node.toml");
     let written = std::fs::read_to_string(&file);
-    let listen =
-        written.map_or_else(|_| format!("listen = '{}'", free_address()), |old| old.lines().next().unwrap().into());
-    std::fs::write(&file, format!("{listen}\nname = 'n1'\nbootstrap = true\n{more}")).unwrap();
+    let listen = written.map_or_else(
+        |_| format!("listen = '{}'", free_address()),
+        |old| old.lines().next().unwrap().into(),
+    );
+    std::fs::write(
+        &file,
+        format!("{listen}\nname = 'n1'\nbootstrap = true\n{more}"),
+    )
+    .unwrap();
     text(&file).to_owned()
 }
 
 /// Sends SIGHUP, and waits for the line that answers it.
 fn reload(node: &Node) -> String {
     let lines = || {
-        node.process.read_log().lines().filter(|line| line.contains("reloaded")).map(str::to_owned).collect::<Vec<_>>()
+        node.process
+            .read_log()
+            .lines()
+            .filter(|line| line.contains("reloaded"))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     let before = lines().len();
     node.process.signal(Signal::HUP);

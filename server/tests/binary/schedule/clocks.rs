@@ -14,11 +14,26 @@ impl BackupBed {
         let [library, link, dir] = ["shift.so", "shift", "n1"].map(|name| self.dir(name));
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/binary/shift_clock.c");
         assert!(
-            Command::new("cc").args(["-shared", "-fPIC", "-o", text(&library), source]).status().unwrap().success()
+            Command::new("cc")
+                .args(["-shared", "-fPIC", "-o", text(&library), source])
+                .status()
+                .unwrap()
+                .success()
         );
         self.shift_clock(seconds);
-        let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--config", text(&self.config)];
-        let environment = [("LD_PRELOAD", text(&library).to_owned()), ("CLOCK_SHIFT", text(&link).to_owned())];
+        let flags = [
+            "--name",
+            "n1",
+            "--listen",
+            "127.0.0.1:0",
+            "--bootstrap",
+            "--config",
+            text(&self.config),
+        ];
+        let environment = [
+            ("LD_PRELOAD", text(&library).to_owned()),
+            ("CLOCK_SHIFT", text(&link).to_owned()),
+        ];
         Node::spawn_with(&dir, &flags, &environment).when_ready()
     }
 
@@ -31,18 +46,40 @@ impl BackupBed {
     /// Records the current time, runs `meanwhile` and a full backup, and asserts that restoring to that time returns
     /// the earlier state.
     fn assert_now_is_restored(&self, node: &Node, meanwhile: impl FnOnce()) {
-        let (txn, moment) = (applied(node), humantime::format_rfc3339_micros(SystemTime::now()).to_string());
+        let (txn, moment) = (
+            applied(node),
+            humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
+        );
         meanwhile();
         back_up(node);
         let to = self.dir("restored");
-        let output = run(&["restore", "--from", &self.place, "--to", text(&to), "--to-time", &moment]);
+        let output = run(&[
+            "restore",
+            "--from",
+            &self.place,
+            "--to",
+            text(&to),
+            "--to-time",
+            &moment,
+        ]);
         let said = String::from_utf8_lossy(&output.stdout);
-        assert!(said.contains(&format!(": txn {txn} at ")), "txn {txn}: {said}{}", stderr(&output));
+        assert!(
+            said.contains(&format!(": txn {txn} at ")),
+            "txn {txn}: {said}{}",
+            stderr(&output)
+        );
     }
 }
 
 fn back_up(node: &Node) {
-    run_ok(&["backup", "full", "--target", "near", "--node", &node.address]);
+    run_ok(&[
+        "backup",
+        "full",
+        "--target",
+        "near",
+        "--node",
+        &node.address,
+    ]);
 }
 
 #[test]
@@ -51,9 +88,15 @@ fn the_schedule_survives_clock_jumps_in_both_directions() {
     let node = bed.node_with_a_clock(YEAR);
     for shift in [YEAR, 0, -YEAR, 0] {
         bed.shift_clock(shift);
-        let began = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_add_signed(shift);
+        let began = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap()
+            .as_secs()
+            .saturating_add_signed(shift);
         wait_for("a backup by this clock", || {
-            status(&node)?["backups"][0]["last_success_at"].as_u64().filter(|at| (began..began + 600).contains(at))
+            status(&node)?["backups"][0]["last_success_at"]
+                .as_u64()
+                .filter(|at| (began..began + 600).contains(at))
         });
     }
 }
@@ -70,7 +113,10 @@ fn a_restore_by_time_includes_writes_made_under_a_fast_clock() {
     bed.shift_clock(0);
     node.process.wait_for_log("a clock was set back");
     let target = &run_json(&["backup", "status", "--node", &node.address]).unwrap()["targets"][0];
-    assert!(target["newest"].is_object() && target["age_seconds"].is_null(), "{target}");
+    assert!(
+        target["newest"].is_object() && target["age_seconds"].is_null(),
+        "{target}"
+    );
     bed.assert_now_is_restored(&node, || node.put("after", "v"));
 }
 
@@ -80,12 +126,18 @@ fn two_correct_clocks_outvote_the_leader() {
     let leader = bed.node_with_a_clock(-YEAR);
     let _others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &leader.address]));
     leader.process.wait_for_log("this machine's clock is");
-    let said = String::from_utf8(run(&["cluster", "status", "--endpoints", &leader.address]).stdout).unwrap();
-    assert!(said.contains("n1: its clock is 365 days behind") && !said.contains("n2: its clock"), "{said}");
+    let said =
+        String::from_utf8(run(&["cluster", "status", "--endpoints", &leader.address]).stdout)
+            .unwrap();
+    assert!(
+        said.contains("n1: its clock is 365 days behind") && !said.contains("n2: its clock"),
+        "{said}"
+    );
     leader.put("a", "v");
     back_up(&leader);
     for field in ["end_time", "as_of"] {
-        let time = humantime::parse_rfc3339(bed.listed()["chains"][0][0][field].as_str().unwrap()).unwrap();
+        let time = humantime::parse_rfc3339(bed.listed()["chains"][0][0][field].as_str().unwrap())
+            .unwrap();
         assert!(time.elapsed().unwrap().as_secs() < 600, "{}", bed.listed());
     }
 }
@@ -93,12 +145,29 @@ fn two_correct_clocks_outvote_the_leader() {
 #[test]
 fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap", "--checkpoint-mib", "1", "--retention-mib", "0"]);
+    let node = bed.node(
+        "n1",
+        &[
+            "--bootstrap",
+            "--checkpoint-mib",
+            "1",
+            "--retention-mib",
+            "0",
+        ],
+    );
     let write_until = |what: &str, index: u64| {
         wait_for(what, || {
-            let value: String = (0..6_000).map(|_| format!("{:016x}", rand::random::<u64>())).collect();
-            assert!(run(&["put", "t", "large", &value, "--endpoints", &node.address]).status.success());
-            status(&node)?["nodes"][0][what]["index"].as_u64().filter(|found| *found >= index)
+            let value: String = (0..6_000)
+                .map(|_| format!("{:016x}", rand::random::<u64>()))
+                .collect();
+            assert!(
+                run(&["put", "t", "large", &value, "--endpoints", &node.address])
+                    .status
+                    .success()
+            );
+            status(&node)?["nodes"][0][what]["index"]
+                .as_u64()
+                .filter(|found| *found >= index)
         });
     };
     node.put("a", "v");
@@ -107,7 +176,10 @@ fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
     bed.assert_now_is_restored(&node, || {
         write_until("purged", 0);
         write_until("checkpointed", 40);
-        assert_eq!(status(&node).unwrap()["nodes"][0]["purged"], bed.listed()["chains"][0][0]["end"]);
+        assert_eq!(
+            status(&node).unwrap()["nodes"][0]["purged"],
+            bed.listed()["chains"][0][0]["end"]
+        );
     });
     write_until("purged", 40);
 }

@@ -2,21 +2,46 @@
 
 use std::fs;
 
-use crate::common::{BackupBed, FAILED, Node, content, free_address, run, run_ok, stderr, stdout, text};
+use crate::common::{
+    BackupBed, FAILED, Node, content, free_address, run, run_ok, stderr, stdout, text,
+};
 
 #[test]
 fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
     let bed = BackupBed::new("");
     let path = |name: &str| text(&bed.dir(name)).to_owned();
-    let (key, wrong, certs, place) = (path("backup.key"), path("wrong.key"), path("certs"), &bed.place);
+    let (key, wrong, certs, place) = (
+        path("backup.key"),
+        path("wrong.key"),
+        path("certs"),
+        &bed.place,
+    );
     run_ok(&["backup", "key", &key]);
     run_ok(&["backup", "key", &wrong]);
-    run_ok(&["pki", "init", &certs, "--node", "n1=127.0.0.1", "--user", "admin", "--user", "ann"]);
+    run_ok(&[
+        "pki",
+        "init",
+        &certs,
+        "--node",
+        "n1=127.0.0.1",
+        "--user",
+        "admin",
+        "--user",
+        "ann",
+    ]);
     bed.schedule(&format!("key_file = \"{key}\"\n"));
     let node = bed.node("n1", &["--bootstrap", "--certs", &path("certs/n1")]);
     let call = |address: &str, user: &str, command: &[&str]| {
-        let flag = if command[0] == "backup" { "--node" } else { "--endpoints" };
-        run(&[command, &[flag, address, "--certs", &path(&format!("certs/{user}"))]].concat())
+        let flag = if command[0] == "backup" {
+            "--node"
+        } else {
+            "--endpoints"
+        };
+        run(&[
+            command,
+            &[flag, address, "--certs", &path(&format!("certs/{user}"))],
+        ]
+        .concat())
     };
     let admin = |command: &[&str]| {
         let output = call(&node.address, "admin", command);
@@ -36,7 +61,9 @@ fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
     let objects = content(&bed.dir("backups"));
     for (path, bytes) in &objects {
         assert!(
-            !["in-the-clear", "database_id"].iter().any(|word| memchr::memmem::find(bytes, word.as_bytes()).is_some()),
+            !["in-the-clear", "database_id"]
+                .iter()
+                .any(|word| memchr::memmem::find(bytes, word.as_bytes()).is_some()),
             "{path:?}"
         );
     }
@@ -47,13 +74,23 @@ fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
         (&["--key-file", &wrong], "the key is wrong"),
         (&["--key-file", &old_key], "the key is wrong"),
     ] {
-        for command in [&["backup", "check", "--at", place][..], &["restore", "--from", place, "--to", &restored]] {
+        for command in [
+            &["backup", "check", "--at", place][..],
+            &["restore", "--from", place, "--to", &restored],
+        ] {
             let output = run(&[command, flags].concat());
-            assert!(output.status.code() == FAILED && stderr(&output).contains(words), "{command:?}: {output:?}");
+            assert!(
+                output.status.code() == FAILED && stderr(&output).contains(words),
+                "{command:?}: {output:?}"
+            );
         }
     }
     for (object, bytes) in &objects {
-        fs::write(object, [&bytes[..100], &[!bytes[100]], &bytes[101..]].concat()).unwrap();
+        fs::write(
+            object,
+            [&bytes[..100], &[!bytes[100]], &bytes[101..]].concat(),
+        )
+        .unwrap();
         let output = run(&["backup", "verify", "--at", place, "--key-file", &key]);
         assert!(
             output.status.code() == Some(4) && stdout(&output).contains("fails authentication"),
@@ -74,15 +111,41 @@ fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
     ]);
 
     let plain = run(&["serve", "--dir", &restored]);
-    assert!(stderr(&plain).contains("access control is on in its database"), "{plain:?}");
+    assert!(
+        stderr(&plain).contains("access control is on in its database"),
+        "{plain:?}"
+    );
     // The owner of the machine makes a new authority. The users keep their names and rights.
     fs::remove_dir_all(&certs).unwrap();
-    run_ok(&["pki", "init", &certs, "--node", "n1=127.0.0.1", "--user", "ann"]);
+    run_ok(&[
+        "pki",
+        "init",
+        &certs,
+        "--node",
+        "n1=127.0.0.1",
+        "--user",
+        "ann",
+    ]);
     let copy = Node::start(&bed.dir("restored"), &["--certs", &path("certs/n1")]);
-    assert_eq!(stdout(&call(&copy.address, "ann", &["get", "t", "k"])).trim_end(), value);
+    assert_eq!(
+        stdout(&call(&copy.address, "ann", &["get", "t", "k"])).trim_end(),
+        value
+    );
     assert!(stderr(&call(&copy.address, "ann", &["put", "t", "k", "w"])).contains("may not write"));
-    assert!(call(&copy.address, "n1", &["user", "change", "ann", "--role", "admin"]).status.success());
-    assert!(call(&copy.address, "ann", &["put", "t", "k", "w"]).status.success());
+    assert!(
+        call(
+            &copy.address,
+            "n1",
+            &["user", "change", "ann", "--role", "admin"]
+        )
+        .status
+        .success()
+    );
+    assert!(
+        call(&copy.address, "ann", &["put", "t", "k", "w"])
+            .status
+            .success()
+    );
 }
 
 #[test]
@@ -90,12 +153,29 @@ fn a_location_with_plain_backups_takes_no_encrypted_ones() {
     let bed = BackupBed::new("");
     let (key, mut node) = (bed.dir("backup.key"), bed.node("n1", &["--bootstrap"]));
     run_ok(&["backup", "key", text(&key)]);
-    run_ok(&["backup", "full", "--node", &node.address, "--target", "near"]);
+    run_ok(&[
+        "backup",
+        "full",
+        "--node",
+        &node.address,
+        "--target",
+        "near",
+    ]);
     node.process.stop(rustix::process::Signal::TERM);
     bed.schedule(&format!("key_command = \"cat {}\"\n", text(&key)));
     let (node, before) = (bed.node("n1", &[]), content(&bed.dir("backups")));
-    let refused = run(&["backup", "full", "--node", &node.address, "--target", "near"]);
-    assert!(stderr(&refused).contains("are not encrypted"), "{refused:?}");
+    let refused = run(&[
+        "backup",
+        "full",
+        "--node",
+        &node.address,
+        "--target",
+        "near",
+    ]);
+    assert!(
+        stderr(&refused).contains("are not encrypted"),
+        "{refused:?}"
+    );
     assert!(content(&bed.dir("backups")) == before);
     run_ok(&["backup", "verify", "--at", &bed.place]);
 }

@@ -23,25 +23,41 @@ use crate::etcd::{next, put_request, watch_request};
 
 /// A request that passes validation, and concerns the key `k` or the user `other`.
 fn request(method: &str) -> Vec<u8> {
-    let leader = Some(v3electionpb::LeaderKey { key: "k".into(), ..Default::default() });
+    let leader = Some(v3electionpb::LeaderKey {
+        key: "k".into(),
+        ..Default::default()
+    });
     match method {
         "Txn" => {
-            let success =
-                vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put_request("k", ""))) }];
-            pb::TxnRequest { success, ..Default::default() }.encode_to_vec()
+            let success = vec![pb::RequestOp {
+                request: Some(pb::request_op::Request::RequestPut(put_request("k", ""))),
+            }];
+            pb::TxnRequest {
+                success,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
         "Watch" => watch_request("k", "", 0).encode_to_vec(),
-        "Alarm" => pb::AlarmRequest { action: 1, member_id: 0, alarm: 1 }.encode_to_vec(),
+        "Alarm" => pb::AlarmRequest {
+            action: 1,
+            member_id: 0,
+            alarm: 1,
+        }
+        .encode_to_vec(),
         "Proclaim" | "Resign" => v3electionpb::ResignRequest { leader }.encode_to_vec(),
-        "Step" => importpb::ImportStep { id: 1, step: Some(importpb::import_step::Step::Begin(Default::default())) }
-            .encode_to_vec(),
-        "RoleGrantPermission" => {
-            pb::AuthRoleGrantPermissionRequest { name: "other".to_owned(), perm: Some(authpb::Permission::default()) }
-                .encode_to_vec()
+        "Step" => importpb::ImportStep {
+            id: 1,
+            step: Some(importpb::import_step::Step::Begin(Default::default())),
         }
-        "Range" | "RangeStream" | "Put" | "DeleteRange" | "Lock" | "Unlock" | "Campaign" | "Leader" | "Observe" => {
-            put_request("k", "").encode_to_vec()
+        .encode_to_vec(),
+        "RoleGrantPermission" => pb::AuthRoleGrantPermissionRequest {
+            name: "other".to_owned(),
+            perm: Some(authpb::Permission::default()),
         }
+        .encode_to_vec(),
+        "Range" | "RangeStream" | "Put" | "DeleteRange" | "Lock" | "Unlock" | "Campaign"
+        | "Leader" | "Observe" => put_request("k", "").encode_to_vec(),
         _ => Vec::new(),
     }
 }
@@ -49,20 +65,44 @@ fn request(method: &str) -> Vec<u8> {
 /// The methods that do not refuse this caller.
 async fn open_to(mut channel: Channel) -> BTreeSet<String> {
     let mut open = BTreeSet::new();
-    for file in FileDescriptorSet::decode(calamus_proto::etcd::FILE_DESCRIPTOR_SET).unwrap().file {
-        for (service, method) in file.service.iter().flat_map(|one| one.method.iter().map(move |method| (one, method)))
+    for file in FileDescriptorSet::decode(calamus_proto::etcd::FILE_DESCRIPTOR_SET)
+        .unwrap()
+        .file
+    {
+        for (service, method) in file
+            .service
+            .iter()
+            .flat_map(|one| one.method.iter().map(move |method| (one, method)))
         {
             let message = request(method.name());
-            let frame = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
-            let call = http::Request::post(format!("/{}.{}/{}", file.package(), service.name(), method.name()));
-            let call = call.header("content-type", "application/grpc").body(Body::new(Full::new(frame))).unwrap();
-            std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+            let frame =
+                Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+            let call = http::Request::post(format!(
+                "/{}.{}/{}",
+                file.package(),
+                service.name(),
+                method.name()
+            ));
+            let call = call
+                .header("content-type", "application/grpc")
+                .body(Body::new(Full::new(frame)))
+                .unwrap();
+            std::future::poll_fn(|cx| channel.poll_ready(cx))
+                .await
+                .unwrap();
             let (parts, mut body) = channel.call(call).await.unwrap().into_parts();
             let mut said = format!("{:?}", Status::from_header_map(&parts.headers));
             if let Some(frame) = body.frame().await.map(Result::unwrap) {
-                said += &format!("{:?} {:?}", frame.data_ref(), frame.trailers_ref().and_then(Status::from_header_map));
+                said += &format!(
+                    "{:?} {:?}",
+                    frame.data_ref(),
+                    frame.trailers_ref().and_then(Status::from_header_map)
+                );
             }
-            if !["permission denied", "user name is empty", "requires TLS"].iter().any(|words| said.contains(words)) {
+            if !["permission denied", "user name is empty", "requires TLS"]
+                .iter()
+                .any(|words| said.contains(words))
+            {
                 open.insert(method.name().to_owned());
             }
         }
@@ -74,12 +114,25 @@ async fn open_to(mut channel: Channel) -> BTreeSet<String> {
 async fn every_call_checks_its_caller() {
     let mut secure = Secure::start(1, &["--etcd"]).await;
     let stranger = secure.add(role("stranger", Some("t"), &[])).await;
-    let plain = calamus_harness::lazy_channel(&secure.cluster.addresses()[0], calamus_harness::LIMIT).unwrap();
+    let plain =
+        calamus_harness::lazy_channel(&secure.cluster.addresses()[0], calamus_harness::LIMIT)
+            .unwrap();
     assert_eq!(open_to(plain).await, BTreeSet::new());
-    let to_all = ["AuthStatus", "Authenticate", "MemberList", "Status", "Downgrade"];
+    let to_all = [
+        "AuthStatus",
+        "Authenticate",
+        "MemberList",
+        "Status",
+        "Downgrade",
+    ];
     let mut expected: BTreeSet<_> = to_all.map(String::from).into();
-    assert_eq!(open_to(secure.channel(0, &secure.anonymous())).await, expected);
-    expected.extend(["Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases"].map(|call| format!("Lease{call}")));
+    assert_eq!(
+        open_to(secure.channel(0, &secure.anonymous())).await,
+        expected
+    );
+    expected.extend(
+        ["Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases"].map(|call| format!("Lease{call}")),
+    );
     assert_eq!(open_to(secure.channel(0, &stranger)).await, expected);
     secure.end().await;
 }
@@ -87,35 +140,70 @@ async fn every_call_checks_its_caller() {
 #[tokio::test]
 async fn a_grant_of_calamus_is_a_permission_of_etcd_until_it_is_revoked() {
     let mut secure = Secure::start(3, &["--etcd"]).await;
-    let range = Some(Range { prefix: "app/".into(), ..Range::default() });
-    let grant = Grant { read: true, write: true, tree: "$etcd".to_owned(), range, ..Grant::default() };
-    let app = AccessRole { name: "app".to_owned(), grants: vec![grant], ..AccessRole::default() };
+    let range = Some(Range {
+        prefix: "app/".into(),
+        ..Range::default()
+    });
+    let grant = Grant {
+        read: true,
+        write: true,
+        tree: "$etcd".to_owned(),
+        range,
+        ..Grant::default()
+    };
+    let app = AccessRole {
+        name: "app".to_owned(),
+        grants: vec![grant],
+        ..AccessRole::default()
+    };
     secure.add(app.clone()).await;
     let leader = secure.cluster.leader().await.unwrap();
     let follower = secure.channel(secure.cluster.others(leader)[0], &secure.anonymous());
-    let sign_in = AuthenticateRequest { name: "app".to_owned(), password: PASSWORD.to_owned() };
-    let token = AuthClient::new(follower.clone()).authenticate(sign_in).await.unwrap().into_inner().token;
+    let sign_in = AuthenticateRequest {
+        name: "app".to_owned(),
+        password: PASSWORD.to_owned(),
+    };
+    let token = AuthClient::new(follower.clone())
+        .authenticate(sign_in)
+        .await
+        .unwrap()
+        .into_inner()
+        .token;
     let signed = move |mut request: Request<()>| {
-        request.metadata_mut().insert("token", token.parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("token", token.parse().unwrap());
         Ok(request)
     };
     let mut kv = KvClient::with_interceptor(follower.clone(), signed.clone());
     let watch = futures::stream::iter([watch_request("app/", "app0", 0)]);
-    let mut events = WatchClient::with_interceptor(follower, signed).watch(watch).await.unwrap().into_inner();
+    let mut events = WatchClient::with_interceptor(follower, signed)
+        .watch(watch)
+        .await
+        .unwrap()
+        .into_inner();
     assert!(!next(&mut events).await.canceled);
     kv.put(put_request("app/k", "v")).await.unwrap();
     assert_eq!(next(&mut events).await.events.len(), 1);
-    assert_eq!(kv.put(put_request("apple", "v")).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(
+        kv.put(put_request("apple", "v")).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
 
     secure.change(Change::Revoke(app)).await;
-    assert_eq!(kv.put(put_request("app/k", "v")).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(
+        kv.put(put_request("app/k", "v")).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
     KvClient::new(secure.channel(leader, &secure.cluster.credentials()))
         .put(put_request("app/k", "secret"))
         .await
         .unwrap();
     let ended = next(&mut events).await;
     assert!(
-        ended.canceled && ended.events.is_empty() && ended.cancel_reason.ends_with("permission denied"),
+        ended.canceled
+            && ended.events.is_empty()
+            && ended.cancel_reason.ends_with("permission denied"),
         "{ended:?}"
     );
     secure.end().await;
@@ -124,7 +212,9 @@ async fn a_grant_of_calamus_is_a_permission_of_etcd_until_it_is_revoked() {
 #[tokio::test]
 async fn users_of_etcd_gain_nothing_through_the_own_api() {
     let secure = Secure::start(1, &["--etcd"]).await;
-    secure.change(Change::Disable(calamus_proto::v1::DisableAccess {})).await;
+    secure
+        .change(Change::Disable(calamus_proto::v1::DisableAccess {}))
+        .await;
     let cluster = &secure.cluster;
     let mut auth = AuthClient::new(cluster.nodes()[0].channel());
     for name in ["root", "app"] {
@@ -136,27 +226,53 @@ async fn users_of_etcd_gain_nothing_through_the_own_api() {
         .await
         .unwrap();
     }
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".to_owned(), role: "root".to_owned() })
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest {
+        user: "root".to_owned(),
+        role: "root".to_owned(),
+    })
+    .await
+    .unwrap();
+    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    let token = auth
+        .authenticate(AuthenticateRequest {
+            name: "app".to_owned(),
+            password: "pw".to_owned(),
+        })
         .await
         .unwrap();
-    auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
-    let token =
-        auth.authenticate(AuthenticateRequest { name: "app".to_owned(), password: "pw".to_owned() }).await.unwrap();
-    let mut get =
-        Request::new(calamus_proto::v1::GetRequest { tree: "$etcd".to_owned(), key: "k".into(), ..Default::default() });
-    get.metadata_mut().insert("authorization", format!("Bearer {}", token.get_ref().token).parse().unwrap());
-    let refusal = calamus_proto::v1::kv_client::KvClient::new(cluster.nodes()[0].channel()).get(get).await.unwrap_err();
+    let mut get = Request::new(calamus_proto::v1::GetRequest {
+        tree: "$etcd".to_owned(),
+        key: "k".into(),
+        ..Default::default()
+    });
+    get.metadata_mut().insert(
+        "authorization",
+        format!("Bearer {}", token.get_ref().token).parse().unwrap(),
+    );
+    let refusal = calamus_proto::v1::kv_client::KvClient::new(cluster.nodes()[0].channel())
+        .get(get)
+        .await
+        .unwrap_err();
     assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal}");
 }
 
 #[tokio::test]
 async fn a_node_with_certificates_changes_no_user_without_tls() {
-    let mut cluster = calamus_harness::Cluster::new(Secure::plan(1, &["--etcd", "--allow-plain"])).unwrap();
+    let mut cluster =
+        calamus_harness::Cluster::new(Secure::plan(1, &["--etcd", "--allow-plain"])).unwrap();
     cluster.certify_node(0).unwrap();
     cluster.form().await.unwrap();
-    let plain = calamus_harness::lazy_channel(&cluster.addresses()[0], calamus_harness::LIMIT).unwrap();
-    KvClient::new(plain.clone()).put(put_request("k", "v")).await.unwrap();
-    let refusal =
-        AuthClient::new(plain).role_add(pb::AuthRoleAddRequest { name: "root".to_owned() }).await.unwrap_err();
+    let plain =
+        calamus_harness::lazy_channel(&cluster.addresses()[0], calamus_harness::LIMIT).unwrap();
+    KvClient::new(plain.clone())
+        .put(put_request("k", "v"))
+        .await
+        .unwrap();
+    let refusal = AuthClient::new(plain)
+        .role_add(pb::AuthRoleAddRequest {
+            name: "root".to_owned(),
+        })
+        .await
+        .unwrap_err();
     assert_eq!(super::reason(&refusal), "tls_required");
 }

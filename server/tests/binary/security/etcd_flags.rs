@@ -21,17 +21,20 @@ use crate::etcd::put_request;
 /// The flags of kubeadm's manifest. A value that names a file of the fixtures stands for its path.
 pub const CLIENT_FLAGS: &str =
     "--cert-file=server.crt --key-file=shared.key --trusted-ca-file=ca.crt --client-cert-auth=true";
-pub const PEER_FLAGS: &str =
-    "--peer-cert-file=peer.crt --peer-key-file=shared.key --peer-trusted-ca-file=ca.crt --peer-client-cert-auth=true";
+pub const PEER_FLAGS: &str = "--peer-cert-file=peer.crt --peer-key-file=shared.key --peer-trusted-ca-file=ca.crt --peer-client-cert-auth=true";
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/certificates").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/fixtures/certificates")
+        .join(name)
 }
 
 /// Splits flags, and gives the fixtures their paths.
 pub fn flags(line: &str) -> Vec<String> {
     let with_path = |flag: &str| match flag.split_once('=') {
-        Some((name, value)) if fixture(value).is_file() => format!("{name}={}", fixture(value).display()),
+        Some((name, value)) if fixture(value).is_file() => {
+            format!("{name}={}", fixture(value).display())
+        }
         _ => flag.to_owned(),
     };
     line.split_whitespace().map(with_path).collect()
@@ -43,13 +46,26 @@ pub fn words(flags: &[String]) -> Vec<&str> {
 
 /// Trusts the usual authority, and presents the certificate `holder` unless that is empty.
 fn files_of(holder: &str) -> Files {
-    let key = if holder == "p521" { "p521.key" } else { "shared.key" };
+    let key = if holder == "p521" {
+        "p521.key"
+    } else {
+        "shared.key"
+    };
     let trusting = Files::trusting(fixture("ca.crt"));
-    if holder.is_empty() { trusting } else { trusting.presenting(fixture(&format!("{holder}.crt")), fixture(key)) }
+    if holder.is_empty() {
+        trusting
+    } else {
+        trusting.presenting(fixture(&format!("{holder}.crt")), fixture(key))
+    }
 }
 
 fn channel(address: &str, holder: &str) -> Channel {
-    lazy_channel_with(&Dialer::new(Tls::load(files_of(holder), Role::Client).unwrap()), address, LIMIT).unwrap()
+    lazy_channel_with(
+        &Dialer::new(Tls::load(files_of(holder), Role::Client).unwrap()),
+        address,
+        LIMIT,
+    )
+    .unwrap()
 }
 
 fn plain(address: &str) -> Channel {
@@ -57,11 +73,16 @@ fn plain(address: &str) -> Channel {
 }
 
 async fn put(channel: Channel) -> Result<(), Status> {
-    KvClient::new(channel).put(put_request("k", "secret")).await.map(drop)
+    KvClient::new(channel)
+        .put(put_request("k", "secret"))
+        .await
+        .map(drop)
 }
 
 async fn members(channel: Channel) -> Result<Vec<Member>, Status> {
-    let listed = ClusterClient::new(channel).member_list(pb::MemberListRequest { linearizable: true }).await?;
+    let listed = ClusterClient::new(channel)
+        .member_list(pb::MemberListRequest { linearizable: true })
+        .await?;
     Ok(listed.into_inner().members)
 }
 
@@ -69,8 +90,19 @@ async fn members(channel: Channel) -> Result<Vec<Member>, Status> {
 async fn enable_auth(channel: Channel) {
     let mut auth = AuthClient::new(channel);
     let root = || "root".to_owned();
-    auth.user_add(pb::AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
-    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+    auth.user_add(pb::AuthUserAddRequest {
+        name: root(),
+        password: root(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest {
+        user: root(),
+        role: root(),
+    })
+    .await
+    .unwrap();
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
 }
 
@@ -89,17 +121,29 @@ impl Server {
     fn start_as(name: &str, line: &str) -> Server {
         let temp = tempfile::tempdir().unwrap();
         let clients = free_address();
-        let line = format!("--name={name} --listen={} --etcd-listen={clients} {line}", free_address());
-        Server { node: Node::start(&temp.path().join(name), &words(&flags(&line))), clients, _temp: temp }
+        let line = format!(
+            "--name={name} --listen={} --etcd-listen={clients} {line}",
+            free_address()
+        );
+        Server {
+            node: Node::start(&temp.path().join(name), &words(&flags(&line))),
+            clients,
+            _temp: temp,
+        }
     }
 
     /// Runs a command at the node's own port.
     fn command(&self, line: &str) -> Output {
-        run(&words(&flags(&format!("{line} --endpoints={}", self.node.address))))
+        run(&words(&flags(&format!(
+            "{line} --endpoints={}",
+            self.node.address
+        ))))
     }
 
     fn command_as(&self, holder: &str, authority: &str, line: &str) -> Output {
-        self.command(&format!("{line} --tls-ca={authority}.crt --tls-cert={holder}.crt --tls-key=shared.key"))
+        self.command(&format!(
+            "{line} --tls-ca={authority}.crt --tls-cert={holder}.crt --tls-key=shared.key"
+        ))
     }
 
     fn logs(&self, words: &str) {
@@ -109,7 +153,10 @@ impl Server {
 
 #[track_caller]
 fn assert_refused(output: &Output, words: &str) {
-    assert!(!output.status.success() && stderr(output).contains(words), "{words}: {output:?}");
+    assert!(
+        !output.status.success() && stderr(output).contains(words),
+        "{words}: {output:?}"
+    );
 }
 
 #[tokio::test]
@@ -117,7 +164,10 @@ async fn three_nodes_run_on_the_files_of_kubeadm_and_no_client_becomes_a_node() 
     let line = format!("{CLIENT_FLAGS} {PEER_FLAGS} --election-timeout-ms=1500");
     let first = Server::start(&line);
     let joining = format!("{line} --join={}", first.node.address);
-    let others = [Server::start_as("n2", &joining), Server::start_as("n3", &joining)];
+    let others = [
+        Server::start_as("n2", &joining),
+        Server::start_as("n3", &joining),
+    ];
     for server in others.iter().chain([&first]) {
         put(channel(&server.clients, "api")).await.unwrap();
     }
@@ -133,18 +183,35 @@ async fn three_nodes_run_on_the_files_of_kubeadm_and_no_client_becomes_a_node() 
         members(plain(address)).await.unwrap_err();
     }
     first.logs("has presented no certificate");
-    assert_refused(&first.command_as("far-peer", "ca", "cluster status"), "comes from 127.0.0.1");
+    assert_refused(
+        &first.command_as("far-peer", "ca", "cluster status"),
+        "comes from 127.0.0.1",
+    );
 
     enable_auth(channel(&first.clients, "api")).await;
     put(channel(&first.clients, "root")).await.unwrap();
     for holder in ["api", "peer", "server"] {
-        assert_eq!(put(channel(&first.clients, holder)).await.unwrap_err().code(), Code::PermissionDenied, "{holder}");
+        assert_eq!(
+            put(channel(&first.clients, holder))
+                .await
+                .unwrap_err()
+                .code(),
+            Code::PermissionDenied,
+            "{holder}"
+        );
     }
     for holder in ["api", "version-1"] {
-        assert_refused(&first.command_as(holder, "ca", "get $etcd k"), "who is not a user");
+        assert_refused(
+            &first.command_as(holder, "ca", "get $etcd k"),
+            "who is not a user",
+        );
     }
     for holder in ["peer", "root"] {
-        assert_eq!(stdout(&first.command_as(holder, "ca", "get $etcd k")).trim(), "secret", "{holder}");
+        assert_eq!(
+            stdout(&first.command_as(holder, "ca", "get $etcd k")).trim(),
+            "secret",
+            "{holder}"
+        );
     }
 }
 
@@ -158,8 +225,15 @@ async fn the_certificates_that_etcd_takes_are_taken_and_each_refusal_is_logged()
     for holder in ["version-1", "ca-true", "p521", "below-p521", "chained"] {
         put(channel(&server.clients, holder)).await.expect(holder);
     }
-    for holder in ["forged-version-1", "forged-ca-true", "below-version-1", "other-peer"] {
-        put(channel(&server.clients, holder)).await.expect_err(holder);
+    for holder in [
+        "forged-version-1",
+        "forged-ca-true",
+        "below-version-1",
+        "other-peer",
+    ] {
+        put(channel(&server.clients, holder))
+            .await
+            .expect_err(holder);
         server.logs(&format!("the certificate of the user \\\"{holder}\\\" is "));
     }
 
@@ -178,11 +252,24 @@ async fn with_two_authorities_neither_port_takes_the_other_ones_certificates() {
                  --peer-client-cert-file=other-caller.crt --peer-client-key-file=shared.key \
                  --peer-cert-allowed-cn=other-peer,other-caller --election-timeout-ms=1500";
     let first = Server::start(&format!("{CLIENT_FLAGS} {peers}"));
-    let second = Server::start_as("n2", &format!("{CLIENT_FLAGS} {peers} --join={}", first.node.address));
+    let second = Server::start_as(
+        "n2",
+        &format!("{CLIENT_FLAGS} {peers} --join={}", first.node.address),
+    );
     put(channel(&second.clients, "api")).await.unwrap();
-    put(channel(&first.clients, "other-peer")).await.unwrap_err();
-    assert_refused(&first.command_as("peer", "peers-ca", "cluster status"), "not a trusted authority");
-    assert!(first.command_as("other-peer", "peers-ca", "put t k v").status.success());
+    put(channel(&first.clients, "other-peer"))
+        .await
+        .unwrap_err();
+    assert_refused(
+        &first.command_as("peer", "peers-ca", "cluster status"),
+        "not a trusted authority",
+    );
+    assert!(
+        first
+            .command_as("other-peer", "peers-ca", "put t k v")
+            .status
+            .success()
+    );
 }
 
 #[tokio::test]
@@ -192,20 +279,43 @@ async fn lists_of_names_keep_other_certificates_of_the_authority_out() {
     put(channel(&server.clients, "far-peer")).await.unwrap();
     put(channel(&server.clients, "server")).await.unwrap_err();
     server.logs("none of the allowed hosts");
-    assert_refused(&server.command_as("server", "ca", "cluster status"), "none of the allowed common names");
-    assert!(server.command_as("peer", "ca", "put t k v").status.success());
+    assert_refused(
+        &server.command_as("server", "ca", "cluster status"),
+        "none of the allowed common names",
+    );
+    assert!(
+        server
+            .command_as("peer", "ca", "put t k v")
+            .status
+            .success()
+    );
 }
 
 #[tokio::test]
 async fn with_tls_for_clients_only_the_own_port_hides_their_keys() {
-    let server = Server::start("--cert-file=server.crt --key-file=shared.key --tls-min-version=TLS1.3");
+    let server =
+        Server::start("--cert-file=server.crt --key-file=shared.key --tls-min-version=TLS1.3");
     put(channel(&server.clients, "")).await.unwrap();
     let listed = members(channel(&server.clients, "")).await.unwrap();
-    assert_eq!(listed[0].peer_ur_ls, [format!("http://{}", server.node.address)]);
+    assert_eq!(
+        listed[0].peer_ur_ls,
+        [format!("http://{}", server.node.address)]
+    );
     put(plain(&server.clients)).await.unwrap_err();
-    assert_eq!(put(plain(&server.node.address)).await.unwrap_err().code(), Code::PermissionDenied);
-    for line in ["get $etcd k", "scan $etcd", "watch $etcd", "watch --all --system"] {
-        assert_refused(&server.command(line), "only at the addresses of --etcd-listen");
+    assert_eq!(
+        put(plain(&server.node.address)).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    for line in [
+        "get $etcd k",
+        "scan $etcd",
+        "watch $etcd",
+        "watch --all --system",
+    ] {
+        assert_refused(
+            &server.command(line),
+            "only at the addresses of --etcd-listen",
+        );
     }
     for line in ["put t k v", "get t k", "cluster status"] {
         assert!(server.command(line).status.success(), "{line}");
@@ -214,12 +324,20 @@ async fn with_tls_for_clients_only_the_own_port_hides_their_keys() {
     let mut rules = Rules::default();
     rules.protocols = Protocols::new(Version::Tls12, Version::Tls12, &[]).unwrap();
     let old = Dialer::new(Tls::load_for(files_of(""), Duty::Client, rules).unwrap());
-    put(lazy_channel_with(&old, &server.clients, LIMIT).unwrap()).await.unwrap_err();
+    put(lazy_channel_with(&old, &server.clients, LIMIT).unwrap())
+        .await
+        .unwrap_err();
     server.logs("shares no version");
 
     // Without --client-cert-auth, a certificate names no user.
     enable_auth(channel(&server.clients, "")).await;
-    assert!(put(channel(&server.clients, "root")).await.unwrap_err().message().contains("user name is empty"));
+    assert!(
+        put(channel(&server.clients, "root"))
+            .await
+            .unwrap_err()
+            .message()
+            .contains("user name is empty")
+    );
 }
 
 #[tokio::test]
@@ -230,13 +348,22 @@ async fn with_tls_for_peers_only_clients_need_none() {
     server.logs("this port has no certificate");
     assert_refused(&server.command("cluster status"), "requires TLS");
     enable_auth(plain(&server.clients)).await;
-    assert!(put(plain(&server.clients)).await.unwrap_err().message().contains("user name is empty"));
+    assert!(
+        put(plain(&server.clients))
+            .await
+            .unwrap_err()
+            .message()
+            .contains("user name is empty")
+    );
 }
 
 /// Sends a GET, and returns what arrives until the connection ends.
 fn get(mut connection: impl Read + Write, path: &str) -> String {
     let mut answer = Vec::new();
-    let _ = write!(connection, "GET {path} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n");
+    let _ = write!(
+        connection,
+        "GET {path} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n"
+    );
     let _ = connection.read_to_end(&mut answer);
     String::from_utf8_lossy(&answer).into_owned()
 }
@@ -245,12 +372,23 @@ fn get(mut connection: impl Read + Write, path: &str) -> String {
 fn get_with_tls(address: &str, path: &str) -> String {
     let authority = files::read(&fixture("ca.crt")).unwrap();
     let mut roots = RootCertStore::empty();
-    roots.add(files::certificates(&fixture("ca.crt"), &authority).unwrap().remove(0).0).unwrap();
+    roots
+        .add(
+            files::certificates(&fixture("ca.crt"), &authority)
+                .unwrap()
+                .remove(0)
+                .0,
+        )
+        .unwrap();
     let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
-    let mut config =
-        builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
+    let mut config = builder
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let connection = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap()).unwrap();
+    let connection =
+        ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(connection, std::net::TcpStream::connect(address).unwrap());
     let answer = get(&mut stream, path);
     assert_eq!(stream.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
@@ -267,7 +405,12 @@ async fn each_address_of_a_list_has_its_own_scheme() {
          --metrics-listen=http://{probes},https://{metrics}"
     );
     let _node = Node::start(&temp.path().join("n1"), &words(&flags(&line)));
-    for working in [channel(&secure, ""), plain(&open), channel(&both, ""), plain(&both)] {
+    for working in [
+        channel(&secure, ""),
+        plain(&open),
+        channel(&both, ""),
+        plain(&both),
+    ] {
         put(working).await.unwrap();
     }
     put(plain(&secure)).await.unwrap_err();
@@ -280,7 +423,11 @@ async fn each_address_of_a_list_has_its_own_scheme() {
     assert!(get(connect(&probes), "/livez").starts_with("HTTP/1.1 200"));
     assert!(get(connect(&secure), "/version").starts_with("HTTP/1.1 403"));
     assert!(!get(connect(&metrics), "/livez").contains("HTTP/1.1 200"));
-    wait_for("metrics with TLS", || get_with_tls(&metrics, "/metrics").contains("calamus_").then_some(()));
+    wait_for("metrics with TLS", || {
+        get_with_tls(&metrics, "/metrics")
+            .contains("calamus_")
+            .then_some(())
+    });
 }
 
 #[test]
@@ -289,19 +436,40 @@ fn flags_that_would_protect_nothing_are_refused() {
     let dir = temp.path().join("n1");
     let own = "--cert-file=server.crt --key-file=shared.key";
     for (line, why) in [
-        ("--etcd-listen=https://127.0.0.1:0".to_owned(), "has no certificate"),
-        ("--metrics-listen=https://127.0.0.1:0".to_owned(), "has no certificate"),
+        (
+            "--etcd-listen=https://127.0.0.1:0".to_owned(),
+            "has no certificate",
+        ),
+        (
+            "--metrics-listen=https://127.0.0.1:0".to_owned(),
+            "has no certificate",
+        ),
         ("--cert-file=server.crt".to_owned(), "come together"),
         ("--trusted-ca-file=ca.crt".to_owned(), "needs --cert-file"),
-        ("--peer-client-cert-auth".to_owned(), "needs --peer-cert-file"),
+        (
+            "--peer-client-cert-auth".to_owned(),
+            "needs --peer-cert-file",
+        ),
         (format!("{own} --etcd"), "there is none"),
-        (format!("{own} --client-cert-auth"), "needs --trusted-ca-file"),
-        (format!("{own} --client-crl-file=empty.crl"), "needs --trusted-ca-file"),
-        (format!("{CLIENT_FLAGS} --client-crl-file=ca.crt"), "no complete revocation list"),
+        (
+            format!("{own} --client-cert-auth"),
+            "needs --trusted-ca-file",
+        ),
+        (
+            format!("{own} --client-crl-file=empty.crl"),
+            "needs --trusted-ca-file",
+        ),
+        (
+            format!("{CLIENT_FLAGS} --client-crl-file=ca.crt"),
+            "no complete revocation list",
+        ),
         (format!("{PEER_FLAGS} --tls-ca=ca.crt"), "omit one of them"),
         ("--cipher-suites=AES".to_owned(), "no cipher suite"),
     ] {
-        let line = format!("serve --dir={} --name=n1 --listen=127.0.0.1:0 --bootstrap {line}", dir.display());
+        let line = format!(
+            "serve --dir={} --name=n1 --listen=127.0.0.1:0 --bootstrap {line}",
+            dir.display()
+        );
         assert_refused(&run(&words(&flags(&line))), why);
         assert!(!dir.exists(), "{line}");
     }
@@ -312,9 +480,20 @@ fn pki_issues_from_authorities_with_keys_in_pkcs_1_and_sec1() {
     for name in ["ca", "peers-ca"] {
         let temp = tempfile::tempdir().unwrap();
         for ending in ["crt", "key"] {
-            std::fs::copy(fixture(&format!("{name}.{ending}")), temp.path().join(format!("ca.{ending}"))).unwrap();
+            std::fs::copy(
+                fixture(&format!("{name}.{ending}")),
+                temp.path().join(format!("ca.{ending}")),
+            )
+            .unwrap();
         }
-        run_ok(&["pki", "node", text(temp.path()), "n1", "--host", "127.0.0.1"]);
+        run_ok(&[
+            "pki",
+            "node",
+            text(temp.path()),
+            "n1",
+            "--host",
+            "127.0.0.1",
+        ]);
         // A node checks its own chain.
         Tls::load(Files::in_dir(temp.path().join("n1")), Role::Node).expect(name);
     }

@@ -39,13 +39,28 @@ struct Secure {
 }
 
 fn patient() -> Options {
-    Options { deadline: LIMIT, ..Options::default() }
+    Options {
+        deadline: LIMIT,
+        ..Options::default()
+    }
 }
 
 fn role(name: &str, tree: Option<&str>, privileges: &[Privilege]) -> AccessRole {
-    let grant = |tree: &str| Grant { read: true, write: true, tree: tree.to_owned(), ..Grant::default() };
-    let privileges = privileges.iter().map(|privilege| i32::from(*privilege)).collect();
-    AccessRole { name: name.to_owned(), grants: tree.map(grant).into_iter().collect(), privileges }
+    let grant = |tree: &str| Grant {
+        read: true,
+        write: true,
+        tree: tree.to_owned(),
+        ..Grant::default()
+    };
+    let privileges = privileges
+        .iter()
+        .map(|privilege| i32::from(*privilege))
+        .collect();
+    AccessRole {
+        name: name.to_owned(),
+        grants: tree.map(grant).into_iter().collect(),
+        privileges,
+    }
 }
 
 impl Secure {
@@ -55,10 +70,17 @@ impl Secure {
 
     /// Elections are slow, so that a busy machine causes none.
     fn plan(nodes: usize, flags: &[&str]) -> Plan {
-        let slow = ["--election-timeout-ms", if nodes > 1 { "1500" } else { "500" }];
+        let slow = [
+            "--election-timeout-ms",
+            if nodes > 1 { "1500" } else { "500" },
+        ];
         Plan {
             nodes,
-            flags: flags.iter().chain(&slow).map(|flag| (*flag).to_owned()).collect(),
+            flags: flags
+                .iter()
+                .chain(&slow)
+                .map(|flag| (*flag).to_owned())
+                .collect(),
             ..Plan::new(BINARY, SERVE)
         }
     }
@@ -73,14 +95,29 @@ impl Secure {
     }
 
     async fn change(&self, change: Change) -> Vec<String> {
-        self.admin.cluster().change_access(change).await.unwrap().unconfirmed
+        self.admin
+            .cluster()
+            .change_access(change)
+            .await
+            .unwrap()
+            .unconfirmed
     }
 
     /// Adds a user with a role of the same name and with [`PASSWORD`]. Returns credentials with its certificate.
     async fn add(&self, role: AccessRole) -> Credentials {
-        let (name, password) = (role.name.clone(), Some(NewPassword { text: PASSWORD.to_owned() }));
+        let (name, password) = (
+            role.name.clone(),
+            Some(NewPassword {
+                text: PASSWORD.to_owned(),
+            }),
+        );
         self.change(Change::Grant(role)).await;
-        let user = UserChange { name: name.clone(), password, add_roles: vec![name.clone()], ..UserChange::default() };
+        let user = UserChange {
+            name: name.clone(),
+            password,
+            add_roles: vec![name.clone()],
+            ..UserChange::default()
+        };
         self.change(Change::AddUser(user)).await;
         self.cluster.certify_user(&name).unwrap()
     }
@@ -95,20 +132,34 @@ impl Secure {
     }
 
     async fn client(&self, credentials: Credentials) -> Client {
-        Client::connect_as(self.cluster.addresses(), patient(), credentials).await.unwrap()
+        Client::connect_as(self.cluster.addresses(), patient(), credentials)
+            .await
+            .unwrap()
     }
 
     /// Presents the files in `dir` without checking them, as another TLS client would.
     fn presenting(&self, dir: &Path, version: &'static SupportedProtocolVersion) -> Credentials {
-        let ders =
-            |path: &Path| pem::certificates(path, &pem::read(path).unwrap()).unwrap().into_iter().map(|(der, _)| der);
+        let ders = |path: &Path| {
+            pem::certificates(path, &pem::read(path).unwrap())
+                .unwrap()
+                .into_iter()
+                .map(|(der, _)| der)
+        };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(ders(&self.cluster.certs().join("ca.crt")));
         let key = pem::key(dir, &pem::read(&dir.join("tls.key")).unwrap()).unwrap();
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
-        Dialer::with_config(Arc::new(builder.with_client_auth_cert(ders(&dir.join("tls.crt")).collect(), key).unwrap()))
-            .into()
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = builder
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_root_certificates(roots);
+        Dialer::with_config(Arc::new(
+            builder
+                .with_client_auth_cert(ders(&dir.join("tls.crt")).collect(), key)
+                .unwrap(),
+        ))
+        .into()
     }
 
     /// Compares the replicas byte for byte.
@@ -121,5 +172,11 @@ impl Secure {
 /// The reason in an error; empty if it has none.
 fn reason(status: &Status) -> String {
     let detail = status.metadata().get_bin(ERROR_DETAIL_METADATA);
-    detail.map(|detail| ErrorDetail::decode(detail.to_bytes().unwrap()).unwrap().reason).unwrap_or_default()
+    detail
+        .map(|detail| {
+            ErrorDetail::decode(detail.to_bytes().unwrap())
+                .unwrap()
+                .reason
+        })
+        .unwrap_or_default()
 }

@@ -27,10 +27,15 @@ fn all_paths() -> Vec<String> {
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
     let mut paths = Vec::new();
-    for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+    for file in sets
+        .into_iter()
+        .flat_map(|set| FileDescriptorSet::decode(set).unwrap().file)
+    {
         for service in &file.service {
             paths.extend(
-                service.method.iter().map(|method| format!("/{}.{}/{}", file.package(), service.name(), method.name())),
+                service.method.iter().map(|method| {
+                    format!("/{}.{}/{}", file.package(), service.name(), method.name())
+                }),
             );
         }
     }
@@ -38,20 +43,48 @@ fn all_paths() -> Vec<String> {
 }
 
 /// Makes one call, and returns its refusal: `None` if it passes all checks of the caller, whatever its handler says.
-async fn refusal(mut channel: Channel, token: Option<&str>, path: &str, message: &[u8]) -> Option<Status> {
+async fn refusal(
+    mut channel: Channel,
+    token: Option<&str>,
+    path: &str,
+    message: &[u8],
+) -> Option<Status> {
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-    let mut request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
+    let mut request = http::Request::post(path)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
-    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-    let response = channel.call(request.body(Body::new(Full::new(Bytes::from(frame)))).unwrap()).await.expect(path);
+    std::future::poll_fn(|cx| channel.poll_ready(cx))
+        .await
+        .unwrap();
+    let response = channel
+        .call(
+            request
+                .body(Body::new(Full::new(Bytes::from(frame))))
+                .unwrap(),
+        )
+        .await
+        .expect(path);
     let status = match Status::from_header_map(response.headers()) {
         Some(status) => status,
-        None => match response.into_body().frame().await.expect(path).expect(path).into_data() {
+        None => match response
+            .into_body()
+            .frame()
+            .await
+            .expect(path)
+            .expect(path)
+            .into_data()
+        {
             Ok(data) if path.ends_with("/TxnStream") => {
-                let answer = v1::TxnStreamResponse::decode(&data[5..]).unwrap().answers.remove(0);
-                let Some(stream_answer::Result::Error(error)) = answer.result else { return None };
+                let answer = v1::TxnStreamResponse::decode(&data[5..])
+                    .unwrap()
+                    .answers
+                    .remove(0);
+                let Some(stream_answer::Result::Error(error)) = answer.result else {
+                    return None;
+                };
                 error.into()
             }
             Ok(_) => return None,
@@ -59,7 +92,11 @@ async fn refusal(mut channel: Channel, token: Option<&str>, path: &str, message:
         },
     };
     assert_ne!(status.code(), Code::Unimplemented, "{path}");
-    matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied).then_some(status)
+    matches!(
+        status.code(),
+        Code::Unauthenticated | Code::PermissionDenied
+    )
+    .then_some(status)
 }
 
 /// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come from `peer`.
@@ -74,30 +111,82 @@ fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) 
     match path.rsplit('.').next().unwrap() {
         "Kv/Txn" => txn.encode_to_vec(),
         "Kv/TxnStream" => v1::TxnStreamRequest {
-            calls: vec![v1::StreamCall { number: 1, request: Some(stream_call::Request::Txn(txn)) }],
+            calls: vec![v1::StreamCall {
+                number: 1,
+                request: Some(stream_call::Request::Txn(txn)),
+            }],
         }
         .encode_to_vec(),
-        "Kv/Get" => v1::GetRequest { tree, key, ..Default::default() }.encode_to_vec(),
-        "Kv/Scan" => v1::ScanRequest { tree, ..Default::default() }.encode_to_vec(),
-        "Kv/CloseSession" => v1::CloseSessionRequest { session_id: sessions[0] }.encode_to_vec(),
+        "Kv/Get" => v1::GetRequest {
+            tree,
+            key,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Kv/Scan" => v1::ScanRequest {
+            tree,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Kv/CloseSession" => v1::CloseSessionRequest {
+            session_id: sessions[0],
+        }
+        .encode_to_vec(),
         "Kv/Resolve" => v1::ResolveRequest {
-            transaction: Some(v1::TxnSession { id: sessions[1], sequence: 1, lowest_unanswered: 1 }),
+            transaction: Some(v1::TxnSession {
+                id: sessions[1],
+                sequence: 1,
+                lowest_unanswered: 1,
+            }),
         }
         .encode_to_vec(),
         "Ranges/Split" => v1::SplitRequest { tree, range: None }.encode_to_vec(),
-        "Ranges/Count" => v1::CountRequest { tree, ..Default::default() }.encode_to_vec(),
-        "Values/List" => v1::ListValuesRequest { tree, ..Default::default() }.encode_to_vec(),
-        "Leases/Renew" | "Leases/Describe" => v1::LeaseRequest { lease_id: leases[0] }.encode_to_vec(),
-        "Leases/Revoke" => v1::LeaseRequest { lease_id: leases[1] }.encode_to_vec(),
-        "Watch/Watch" => watch.encode_to_vec(),
-        "Watch/WatchBatches" => v1::WatchBatchesRequest { watch: Some(watch), previous: true }.encode_to_vec(),
-        "Cluster/Add" => v1::AddRequest { name: peer.name.clone(), ..Default::default() }.encode_to_vec(),
-        "Cluster/Transfer" => v1::TransferRequest { to: "absent".to_owned() }.encode_to_vec(),
-        "Auth/SignIn" => v1::SignInRequest { user: "data".to_owned(), password: PASSWORD.to_owned() }.encode_to_vec(),
-        // Every message between nodes has its envelope in field 1. This one names no cluster, so it has no effect.
-        call if call.starts_with("Raft/") => {
-            ReadIndexRequest { envelope: Some(Envelope { from: peer.raft_id, ..Default::default() }) }.encode_to_vec()
+        "Ranges/Count" => v1::CountRequest {
+            tree,
+            ..Default::default()
         }
+        .encode_to_vec(),
+        "Values/List" => v1::ListValuesRequest {
+            tree,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Leases/Renew" | "Leases/Describe" => v1::LeaseRequest {
+            lease_id: leases[0],
+        }
+        .encode_to_vec(),
+        "Leases/Revoke" => v1::LeaseRequest {
+            lease_id: leases[1],
+        }
+        .encode_to_vec(),
+        "Watch/Watch" => watch.encode_to_vec(),
+        "Watch/WatchBatches" => v1::WatchBatchesRequest {
+            watch: Some(watch),
+            previous: true,
+        }
+        .encode_to_vec(),
+        "Cluster/Add" => v1::AddRequest {
+            name: peer.name.clone(),
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Cluster/Transfer" => v1::TransferRequest {
+            to: "absent".to_owned(),
+        }
+        .encode_to_vec(),
+        "Auth/SignIn" => v1::SignInRequest {
+            user: "data".to_owned(),
+            password: PASSWORD.to_owned(),
+        }
+        .encode_to_vec(),
+        // Every message between nodes has its envelope in field 1. This one names no cluster, so it has no effect.
+        call if call.starts_with("Raft/") => ReadIndexRequest {
+            envelope: Some(Envelope {
+                from: peer.raft_id,
+                ..Default::default()
+            }),
+        }
+        .encode_to_vec(),
         _ => Vec::new(),
     }
 }
@@ -107,7 +196,9 @@ fn needs(path: &str) -> &'static str {
     match path.rsplit('.').next().unwrap().split_once('/').unwrap() {
         ("Health", _) => "nothing",
         ("Auth", "SignIn") => "tls",
-        ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => "any user",
+        ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => {
+            "any user"
+        }
         ("Kv" | "Ranges" | "Values" | "Leases" | "Watch", _) => "data",
         ("Cluster", "Status") | ("Monitor", "Activity") => "status",
         ("Cluster" | "Monitor", _) => "membership",
@@ -142,53 +233,131 @@ async fn every_call_refuses_every_caller_that_lacks_its_right() {
     let mut secure = Secure::start(2, &[]).await;
     let (authority, certs) = (secure.cluster.authority().unwrap(), secure.cluster.certs());
     let foreign = Authority::create(&secure.cluster.home().join("foreign"), in_days(9)).unwrap();
-    let (past, here) = (SystemTime::now() - Duration::from_secs(60), ["127.0.0.1".to_owned()]);
+    let (past, here) = (
+        SystemTime::now() - Duration::from_secs(60),
+        ["127.0.0.1".to_owned()],
+    );
     let mut callers = vec![
         ("plain", Credentials::default()),
         ("anonymous", secure.anonymous()),
-        ("foreign", secure.presenting(&foreign.issue_user("admin", in_days(1)).unwrap(), &TLS13)),
-        ("foreign node", secure.presenting(&foreign.issue_node("n2", &here, in_days(1)).unwrap(), &TLS12)),
-        ("expired", secure.presenting(&authority.issue_user("expired", past).unwrap(), &TLS12)),
-        ("expired node", secure.presenting(&authority.issue_node("n9", &here, past).unwrap(), &TLS13)),
+        (
+            "foreign",
+            secure.presenting(&foreign.issue_user("admin", in_days(1)).unwrap(), &TLS13),
+        ),
+        (
+            "foreign node",
+            secure.presenting(
+                &foreign.issue_node("n2", &here, in_days(1)).unwrap(),
+                &TLS12,
+            ),
+        ),
+        (
+            "expired",
+            secure.presenting(&authority.issue_user("expired", past).unwrap(), &TLS12),
+        ),
+        (
+            "expired node",
+            secure.presenting(&authority.issue_node("n9", &here, past).unwrap(), &TLS13),
+        ),
         ("stranger", secure.cluster.certify_user("stranger").unwrap()),
         ("none", secure.add(role("none", None, &[])).await),
-        ("status", secure.add(role("status", None, &[Privilege::Status])).await),
-        ("backup", secure.add(role("backup", None, &[Privilege::Backup])).await),
-        ("membership", secure.add(role("membership", None, &[Privilege::Membership])).await),
-        ("users", secure.add(role("users", None, &[Privilege::Users])).await),
+        (
+            "status",
+            secure.add(role("status", None, &[Privilege::Status])).await,
+        ),
+        (
+            "backup",
+            secure.add(role("backup", None, &[Privilege::Backup])).await,
+        ),
+        (
+            "membership",
+            secure
+                .add(role("membership", None, &[Privilege::Membership]))
+                .await,
+        ),
+        (
+            "users",
+            secure.add(role("users", None, &[Privilege::Users])).await,
+        ),
     ];
-    let data = secure.client(secure.add(role("data", Some("t"), &[])).await).await;
-    let sessions = [data.session().await.unwrap().id(), data.session().await.unwrap().id()];
+    let data = secure
+        .client(secure.add(role("data", Some("t"), &[])).await)
+        .await;
+    let sessions = [
+        data.session().await.unwrap().id(),
+        data.session().await.unwrap().id(),
+    ];
     let hour = Duration::from_secs(3600);
-    let leases = [data.lease(hour).await.unwrap().id(), data.lease(hour).await.unwrap().id()];
+    let leases = [
+        data.lease(hour).await.unwrap().id(),
+        data.lease(hour).await.unwrap().id(),
+    ];
     let token = async |user: &str| {
         let credentials = secure.anonymous().with_password(user, PASSWORD);
-        let request = credentials.request(&secure.channel(1, &credentials), ()).await.unwrap();
-        request.metadata().get("authorization").unwrap().to_str().unwrap()["Bearer ".len()..].to_owned()
+        let request = credentials
+            .request(&secure.channel(1, &credentials), ())
+            .await
+            .unwrap();
+        request
+            .metadata()
+            .get("authorization")
+            .unwrap()
+            .to_str()
+            .unwrap()["Bearer ".len()..]
+            .to_owned()
     };
     // The forger puts the admin's name behind another user's signature and expiry.
-    let tokens = [("none by token", token("none").await), ("data by token", token("data").await)];
-    let tokens = [&[("forger", format!("{}{}", &tokens[0].1[..144], hex::encode("admin")))], &tokens[..]].concat();
+    let tokens = [
+        ("none by token", token("none").await),
+        ("data by token", token("data").await),
+    ];
+    let tokens = [
+        &[(
+            "forger",
+            format!("{}{}", &tokens[0].1[..144], hex::encode("admin")),
+        )],
+        &tokens[..],
+    ]
+    .concat();
     callers.extend(tokens.iter().map(|(name, _)| (*name, secure.anonymous())));
     callers.push(("data", secure.presenting(&certs.join("data"), &TLS12)));
-    callers.extend(["n1", "n2"].map(|name| (name, Credentials::from_dir(certs.join(name)).unwrap())));
+    callers
+        .extend(["n1", "n2"].map(|name| (name, Credentials::from_dir(certs.join(name)).unwrap())));
 
     let (peer, mut refusals) = (secure.cluster.nodes()[1].status().await.unwrap(), 0);
     for (caller, credentials) in &callers {
-        let token = tokens.iter().find(|(name, _)| name == caller).map(|(_, token)| token.as_str());
+        let token = tokens
+            .iter()
+            .find(|(name, _)| name == caller)
+            .map(|(_, token)| token.as_str());
         for path in all_paths() {
             // A node closes the connection of a refused peer, so each call has its own.
-            let found =
-                refusal(secure.channel(0, credentials), token, &path, &request(&path, sessions, leases, &peer)).await;
+            let found = refusal(
+                secure.channel(0, credentials),
+                token,
+                &path,
+                &request(&path, sessions, leases, &peer),
+            )
+            .await;
             let fits = match (&found, expected(caller, &path)) {
-                (Some(status), Some((word, words))) => reason(status) == word && status.message().contains(words),
+                (Some(status), Some((word, words))) => {
+                    reason(status) == word && status.message().contains(words)
+                }
                 (found, expected) => found.is_none() && expected.is_none(),
             };
-            assert!(fits, "{caller} calls {path}: expected {:?}, found {found:?}", expected(caller, &path));
+            assert!(
+                fits,
+                "{caller} calls {path}: expected {:?}, found {found:?}",
+                expected(caller, &path)
+            );
             refusals += usize::from(found.is_some());
         }
     }
-    println!("{} calls, {} callers, {refusals} refusals", all_paths().len(), callers.len());
+    println!(
+        "{} calls, {} callers, {refusals} refusals",
+        all_paths().len(),
+        callers.len()
+    );
     assert!(refusals > 500, "{refusals}");
     secure.end().await;
 }

@@ -21,7 +21,15 @@ impl User {
         let user = User(tempfile::tempdir().unwrap());
         // That user may have no access to the build directory.
         let (from, to) = (BINARY, user.path("calamus"));
-        assert!(fs::hard_link(from, &to).is_ok() || Command::new("cp").arg(from).arg(&to).status().unwrap().success());
+        assert!(
+            fs::hard_link(from, &to).is_ok()
+                || Command::new("cp")
+                    .arg(from)
+                    .arg(&to)
+                    .status()
+                    .unwrap()
+                    .success()
+        );
         fs::set_permissions(user.0.path(), Permissions::from_mode(0o755)).unwrap();
         user
     }
@@ -32,7 +40,12 @@ impl User {
 
     fn chmod(&self, arguments: &str) {
         assert!(
-            Command::new("chmod").args(arguments.split(' ')).current_dir(self.0.path()).status().unwrap().success()
+            Command::new("chmod")
+                .args(arguments.split(' '))
+                .current_dir(self.0.path())
+                .status()
+                .unwrap()
+                .success()
         );
     }
 
@@ -43,8 +56,18 @@ impl User {
         if rustix::process::geteuid().is_root() {
             command.uid(65_534).gid(65_534);
         }
-        let output = command.args(arguments.split(' ')).env_clear().current_dir(self.0.path()).output().unwrap();
-        assert_eq!(output.status.code(), code, "{arguments}: {}", stderr(&output));
+        let output = command
+            .args(arguments.split(' '))
+            .env_clear()
+            .current_dir(self.0.path())
+            .output()
+            .unwrap();
+        assert_eq!(
+            output.status.code(),
+            code,
+            "{arguments}: {}",
+            stderr(&output)
+        );
         stderr(&output)
     }
 }
@@ -65,17 +88,46 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
         }
     }
     let config = user.path("calamus.toml");
-    fs::write(&config, format!("[backup.targets.near]\nurl = {:?}\n", text(&user.path("mnt/backups")))).unwrap();
-    let flags = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "--config", text(&config)];
+    fs::write(
+        &config,
+        format!(
+            "[backup.targets.near]\nurl = {:?}\n",
+            text(&user.path("mnt/backups"))
+        ),
+    )
+    .unwrap();
+    let flags = [
+        "--name",
+        "n1",
+        "--listen",
+        "127.0.0.1:0",
+        "--bootstrap",
+        "--config",
+        text(&config),
+    ];
     let mut node = Node::start(&user.path("mnt/node"), &flags);
     node.put("k", "v");
-    assert_eq!(run(&["backup", "full", "--target", "near", "--node", &node.address]).status.code(), DONE);
+    assert_eq!(
+        run(&[
+            "backup",
+            "full",
+            "--target",
+            "near",
+            "--node",
+            &node.address
+        ])
+        .status
+        .code(),
+        DONE
+    );
     node.process.stop(Signal::TERM);
     let open = Database::open(&user.path("mnt/embedded")).unwrap();
     user.chmod("a=r mnt/embedded/lock");
     user.chmod("-R a=rX mnt/node mnt/backups");
     user.chmod("777 mnt/restored mnt/saved mnt/embedded");
-    disks.iter().for_each(|disk| user.chmod(&format!("0 mnt/{disk}/lost+found")));
+    disks
+        .iter()
+        .for_each(|disk| user.chmod(&format!("0 mnt/{disk}/lost+found")));
     // Simulate mount points: the parent directory allows no creation or rename.
     user.chmod("111 mnt");
 
@@ -96,9 +148,18 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
     ] {
         user.run(command, DONE);
     }
-    assert!(user.path("mnt/saved/lost+found").exists() && !user.path("mnt/saved/unfinished.salvage").exists());
-    assert!(user.run("salvage mnt/node mnt/saved", FAILED).contains("not empty"));
-    assert!(user.run("serve --dir mnt/node", FAILED).contains("is read-only"));
+    assert!(
+        user.path("mnt/saved/lost+found").exists()
+            && !user.path("mnt/saved/unfinished.salvage").exists()
+    );
+    assert!(
+        user.run("salvage mnt/node mnt/saved", FAILED)
+            .contains("not empty")
+    );
+    assert!(
+        user.run("serve --dir mnt/node", FAILED)
+            .contains("is read-only")
+    );
     // A copy that lacks its lock file.
     user.chmod("u+w mnt/node");
     fs::remove_file(user.path("mnt/node/lock")).unwrap();
@@ -112,14 +173,31 @@ fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], Vec<Node>, File) {
     let mut nodes = three(&dirs);
     nodes[0].put("k", "v");
     wait_until_it_has(&nodes[2], "k");
-    wait_for("the file `cluster` is there", || dirs[2].join("cluster").exists().then_some(()));
+    wait_for("the file `cluster` is there", || {
+        dirs[2].join("cluster").exists().then_some(())
+    });
     nodes[2].process.stop(Signal::TERM);
     let data = calamus_harness::compare::data_file(&dirs[2]);
-    (dirs, nodes, File::options().write(true).open(data.unwrap()).unwrap())
+    (
+        dirs,
+        nodes,
+        File::options().write(true).open(data.unwrap()).unwrap(),
+    )
 }
 
 fn has(node: &Node, key: &str) -> bool {
-    run(&["get", "t", key, "--local", "--timeout", "1", "--endpoints", &node.address]).stdout == b"v"
+    run(&[
+        "get",
+        "t",
+        key,
+        "--local",
+        "--timeout",
+        "1",
+        "--endpoints",
+        &node.address,
+    ])
+    .stdout
+        == b"v"
 }
 
 fn wait_until_it_has(node: &Node, key: &str) {
@@ -132,7 +210,9 @@ fn a_root_is_repaired_with_the_scrub_turned_off() {
     let (dirs, _nodes, data) = with_one_stopped(temp.path());
     data.write_all_at(b"damage", 2 * 8192 + 4000).unwrap();
     let node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
-    wait_for("a repair", || (has(&node, "k") && members(&node.address)?[2]["damage_repaired"] == 1).then_some(()));
+    wait_for("a repair", || {
+        (has(&node, "k") && members(&node.address)?[2]["damage_repaired"] == 1).then_some(())
+    });
     assert!(!dirs[2].join("damaged-1").exists());
 }
 
@@ -149,7 +229,9 @@ fn a_node_is_reseeded_if_no_peer_has_the_page_version_it_needs() {
         nodes[node] = Node::start(&dirs[node], &[]);
     }
     nodes[2] = Node::spawn(&dirs[2], &[]);
-    wait_for("the files are set aside", || dirs[2].join("damaged-1").exists().then_some(()));
+    wait_for("the files are set aside", || {
+        dirs[2].join("damaged-1").exists().then_some(())
+    });
     wait_until_it_has(&nodes[2], "later");
     voters(&nodes[0].address, 3);
 }
@@ -166,7 +248,11 @@ fn a_truncated_data_file_is_reported_and_reseeded_at_the_next_start() {
         node.process.read_log().contains("SIGBUS").then_some(())
     });
     assert_eq!(node.process.wait().code(), FAILED);
-    assert!(node.process.read_log().contains("/data cannot be read (SIGBUS"));
+    assert!(
+        node.process
+            .read_log()
+            .contains("/data cannot be read (SIGBUS")
+    );
     wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
     assert!(dirs[2].join("damaged-1").exists());
 }
@@ -176,14 +262,20 @@ fn a_leader_does_not_replicate_a_page_corrupted_after_it_was_read() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, nodes, data) = with_one_stopped(temp.path());
     let leader = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
-    let succeeds =
-        |line: &[&str]| run(&[line, &["--endpoints", &leader.address]].concat()).status.success().then_some(());
+    let succeeds = |line: &[&str]| {
+        run(&[line, &["--endpoints", &leader.address]].concat())
+            .status
+            .success()
+            .then_some(())
+    };
     wait_until_it_has(&leader, "k");
     for page in 2..data.metadata().unwrap().len() / 8192 {
         data.write_all_at(b"damage", page * 8192 + 4000).unwrap();
     }
     wait_for("it leads", || succeeds(&["cluster", "transfer", "n3"]));
-    wait_for("a write into the same page", || succeeds(&["put", "t", "next", "v"]));
+    wait_for("a write into the same page", || {
+        succeeds(&["put", "t", "next", "v"])
+    });
     for follower in &nodes[..2] {
         wait_until_it_has(follower, "next");
         assert!(!follower.process.read_log().contains("differs"));

@@ -17,8 +17,14 @@ pub enum Allowance {
 
 /// Each allowance, and its reason.
 const ALL: [(Allowance, &str); 2] = [
-    (Allowance::Ties, "keys that are equal in the sort target come in any order: etcd's sort is not stable"),
-    (Allowance::SeveralErrors, "a request with several faults may name any: etcd's versions differ in that"),
+    (
+        Allowance::Ties,
+        "keys that are equal in the sort target come in any order: etcd's sort is not stable",
+    ),
+    (
+        Allowance::SeveralErrors,
+        "a request with several faults may name any: etcd's versions differ in that",
+    ),
 ];
 
 /// How often one server has used each allowance.
@@ -33,7 +39,12 @@ impl Allowances {
     }
 
     /// Compares an answer with the model's, field by field.
-    pub fn check(&mut self, request: &Request, expected: &Expected, mut got: Answer) -> anyhow::Result<()> {
+    pub fn check(
+        &mut self,
+        request: &Request,
+        expected: &Expected,
+        mut got: Answer,
+    ) -> anyhow::Result<()> {
         if got == expected.answer {
             return Ok(());
         }
@@ -42,14 +53,23 @@ impl Allowances {
             return Ok(());
         }
         let mut wanted = expected.answer.clone();
-        for ((got, wanted), sorted) in got.ranges_mut().into_iter().zip(wanted.ranges_mut()).zip(&expected.ranges) {
+        for ((got, wanted), sorted) in got
+            .ranges_mut()
+            .into_iter()
+            .zip(wanted.ranges_mut())
+            .zip(&expected.ranges)
+        {
             if got.kvs != wanted.kvs && differs_in_ties(got, wanted, sorted) {
                 self.count(Allowance::Ties);
                 got.kvs.clone_from(&wanted.kvs);
             }
         }
         if got != wanted {
-            bail!("a wrong answer\nrequest:  {}\n{}", brief(request), difference(&wanted, &got));
+            bail!(
+                "a wrong answer\nrequest:  {}\n{}",
+                brief(request),
+                difference(&wanted, &got)
+            );
         }
         Ok(())
     }
@@ -60,7 +80,9 @@ fn differs_in_ties(got: &RangeResponse, wanted: &RangeResponse, sorted: &Sorted)
     let mut seen = BTreeSet::new();
     let fits = |(got, place): (&KeyValue, &KeyValue)| {
         let found = sorted.matches.iter().find(|found| found.key == got.key);
-        let tied = |found: &KeyValue| order(&sorted.request, found, place).is_eq() && sorted.shown(found) == *got;
+        let tied = |found: &KeyValue| {
+            order(&sorted.request, found, place).is_eq() && sorted.shown(found) == *got
+        };
         found.is_some_and(tied) && seen.insert(got.key.clone())
     };
     got.kvs.len() == wanted.kvs.len() && got.kvs.iter().zip(&sorted.matches).all(fits)
@@ -96,14 +118,24 @@ mod tests {
 
     #[test]
     fn the_table_is_in_the_order_of_the_names() {
-        assert!(ALL.iter().enumerate().all(|(place, (allowance, ..))| *allowance as usize == place));
+        assert!(
+            ALL.iter()
+                .enumerate()
+                .all(|(place, (allowance, ..))| *allowance as usize == place)
+        );
     }
 
     #[test]
     fn only_tied_keys_may_change_places() {
         let (sort_target, sort_order) = (SortTarget::Version.into(), SortOrder::Ascend.into());
-        let request = Request::Range(RangeRequest { sort_target, sort_order, ..Span::prefix(b"k/").range() });
-        let with = |change: fn(&mut RangeResponse)| passes(&request, |got| change(got.ranges_mut().remove(0)));
+        let request = Request::Range(RangeRequest {
+            sort_target,
+            sort_order,
+            ..Span::prefix(b"k/").range()
+        });
+        let with = |change: fn(&mut RangeResponse)| {
+            passes(&request, |got| change(got.ranges_mut().remove(0)))
+        };
         assert!(with(|_| {}));
         assert!(with(|range| range.kvs.swap(0, 1)));
         assert!(!with(|range| range.kvs.swap(1, 2)));
@@ -117,10 +149,17 @@ mod tests {
 
     #[test]
     fn an_error_must_be_one_that_applies() {
-        let request = Request::Put(PutRequest { lease: 9, ignore_value: true, ..put("missing", "") });
+        let request = Request::Put(PutRequest {
+            lease: 9,
+            ignore_value: true,
+            ..put("missing", "")
+        });
         let with = |refusal| passes(&request, |got| *got = Answer::Refused(refusal));
         assert!(with(Refusal::no_lease()) && with(Refusal::invalid("key not found")));
         assert!(!with(Refusal::compacted()));
-        assert!(!with(Refusal { code: tonic::Code::Unknown, ..Refusal::no_lease() }));
+        assert!(!with(Refusal {
+            code: tonic::Code::Unknown,
+            ..Refusal::no_lease()
+        }));
     }
 }

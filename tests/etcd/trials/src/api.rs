@@ -54,7 +54,10 @@ pub struct Refusal {
 
 impl Refusal {
     pub fn new(code: Code, text: &str) -> Refusal {
-        Refusal { code, text: format!("etcdserver: {text}") }
+        Refusal {
+            code,
+            text: format!("etcdserver: {text}"),
+        }
     }
 
     pub fn invalid(text: &str) -> Refusal {
@@ -62,11 +65,17 @@ impl Refusal {
     }
 
     pub fn compacted() -> Refusal {
-        Refusal::new(Code::OutOfRange, "mvcc: required revision has been compacted")
+        Refusal::new(
+            Code::OutOfRange,
+            "mvcc: required revision has been compacted",
+        )
     }
 
     pub fn future() -> Refusal {
-        Refusal::new(Code::OutOfRange, "mvcc: required revision is a future revision")
+        Refusal::new(
+            Code::OutOfRange,
+            "mvcc: required revision is a future revision",
+        )
     }
 
     pub fn no_lease() -> Refusal {
@@ -83,7 +92,10 @@ pub struct Span {
 
 impl Span {
     pub fn new(key: &Bytes, end: &Bytes) -> Span {
-        Span { key: key.clone(), end: end.clone() }
+        Span {
+            key: key.clone(),
+            end: end.clone(),
+        }
     }
 
     pub fn prefix(prefix: &[u8]) -> Span {
@@ -91,7 +103,10 @@ impl Span {
             Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
             None => vec![0],
         };
-        Span { key: Bytes::copy_from_slice(prefix), end: end.into() }
+        Span {
+            key: Bytes::copy_from_slice(prefix),
+            end: end.into(),
+        }
     }
 
     pub fn contains(&self, key: &Bytes) -> bool {
@@ -103,16 +118,27 @@ impl Span {
     }
 
     pub fn range(self) -> RangeRequest {
-        RangeRequest { key: self.key, range_end: self.end, ..RangeRequest::default() }
+        RangeRequest {
+            key: self.key,
+            range_end: self.end,
+            ..RangeRequest::default()
+        }
     }
 
     pub fn delete(self) -> DeleteRangeRequest {
-        DeleteRangeRequest { key: self.key, range_end: self.end, prev_kv: false }
+        DeleteRangeRequest {
+            key: self.key,
+            range_end: self.end,
+            prev_kv: false,
+        }
     }
 }
 
 pub fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..ResponseHeader::default() })
+    Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    })
 }
 
 pub fn revision_of(header: Option<ResponseHeader>) -> i64 {
@@ -120,27 +146,46 @@ pub fn revision_of(header: Option<ResponseHeader>) -> i64 {
 }
 
 pub fn get(key: impl Into<Bytes>) -> RangeRequest {
-    RangeRequest { key: key.into(), ..RangeRequest::default() }
+    RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    }
 }
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
-    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+    PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    }
 }
 
 pub fn ops(ops: impl IntoIterator<Item = Op>) -> Vec<RequestOp> {
-    ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect()
+    ops.into_iter()
+        .map(|op| RequestOp { request: Some(op) })
+        .collect()
 }
 
 /// A transaction without compares.
 pub fn all_of(list: impl IntoIterator<Item = Op>) -> TxnRequest {
-    TxnRequest { success: ops(list), ..TxnRequest::default() }
+    TxnRequest {
+        success: ops(list),
+        ..TxnRequest::default()
+    }
 }
 
 /// The compare that holds if the key was last written at `revision`, or is missing and `revision` is 0.
 pub fn written_at(key: &Bytes, revision: i64) -> Compare {
-    let (target, target_union) =
-        (compare::CompareTarget::Mod.into(), Some(compare::TargetUnion::ModRevision(revision)));
-    Compare { key: key.clone(), target, target_union, ..Compare::default() }
+    let (target, target_union) = (
+        compare::CompareTarget::Mod.into(),
+        Some(compare::TargetUnion::ModRevision(revision)),
+    );
+    Compare {
+        key: key.clone(),
+        target,
+        target_union,
+        ..Compare::default()
+    }
 }
 
 impl Request {
@@ -193,12 +238,15 @@ impl Answer {
     /// Whether the answer itself shows that a key was changed.
     pub fn shows_a_change(&self) -> bool {
         fn within(txn: &TxnResponse) -> bool {
-            txn.responses.iter().flat_map(|op| &op.response).any(|answer| match answer {
-                OpAnswer::ResponseRange(_) => false,
-                OpAnswer::ResponsePut(_) => true,
-                OpAnswer::ResponseDeleteRange(delete) => delete.deleted > 0,
-                OpAnswer::ResponseTxn(txn) => within(txn),
-            })
+            txn.responses
+                .iter()
+                .flat_map(|op| &op.response)
+                .any(|answer| match answer {
+                    OpAnswer::ResponseRange(_) => false,
+                    OpAnswer::ResponsePut(_) => true,
+                    OpAnswer::ResponseDeleteRange(delete) => delete.deleted > 0,
+                    OpAnswer::ResponseTxn(txn) => within(txn),
+                })
         }
         match self {
             Answer::Put(_) => true,
@@ -212,7 +260,10 @@ impl Answer {
     fn plain(mut self) -> Answer {
         fn strip(header: Option<&mut ResponseHeader>) {
             if let Some(header) = header {
-                *header = ResponseHeader { revision: header.revision, ..ResponseHeader::default() };
+                *header = ResponseHeader {
+                    revision: header.revision,
+                    ..ResponseHeader::default()
+                };
             }
         }
         fn within(txn: &mut TxnResponse) {
@@ -234,7 +285,8 @@ impl Answer {
             Answer::Leases(list) => list.leases.sort_by_key(|lease| lease.id),
             Answer::TimeToLive(lease) => {
                 lease.keys.sort();
-                let plausible = lease.granted_ttl - REMAINING_SLACK.0..=lease.granted_ttl + REMAINING_SLACK.1;
+                let plausible =
+                    lease.granted_ttl - REMAINING_SLACK.0..=lease.granted_ttl + REMAINING_SLACK.1;
                 if lease.ttl > 0 && plausible.contains(&lease.ttl) {
                     lease.ttl = lease.granted_ttl;
                 }
@@ -259,8 +311,14 @@ pub async fn send(channel: &Channel, request: &Request) -> anyhow::Result<Result
     match tokio::time::timeout(LIMIT, call(channel, request.clone())).await {
         Ok(Ok(answer)) => Ok(Ok(answer.plain())),
         Ok(Err(status)) if is_unknown(&status) => Ok(Err(status)),
-        Ok(Err(status)) => Ok(Ok(Answer::Refused(Refusal { code: status.code(), text: status.message().into() }))),
-        Err(_) => anyhow::bail!("no answer within {LIMIT:?} to {}", crate::show::brief(request)),
+        Ok(Err(status)) => Ok(Ok(Answer::Refused(Refusal {
+            code: status.code(),
+            text: status.message().into(),
+        }))),
+        Err(_) => anyhow::bail!(
+            "no answer within {LIMIT:?} to {}",
+            crate::show::brief(request)
+        ),
     }
 }
 
@@ -269,19 +327,39 @@ async fn call(channel: &Channel, request: Request) -> Result<Answer, Status> {
     Ok(match request {
         Request::Range(request) => Answer::Range(kv(channel).range(request).await?.into_inner()),
         Request::Put(request) => Answer::Put(kv(channel).put(request).await?.into_inner()),
-        Request::Delete(request) => Answer::Delete(kv(channel).delete_range(request).await?.into_inner()),
+        Request::Delete(request) => {
+            Answer::Delete(kv(channel).delete_range(request).await?.into_inner())
+        }
         Request::Txn(request) => Answer::Txn(kv(channel).txn(request).await?.into_inner()),
-        Request::Compact(request) => Answer::Compact(kv(channel).compact(request).await?.into_inner()),
+        Request::Compact(request) => {
+            Answer::Compact(kv(channel).compact(request).await?.into_inner())
+        }
         Request::Grant(request) => Answer::Grant(leases.lease_grant(request).await?.into_inner()),
-        Request::Revoke(id) => Answer::Revoke(leases.lease_revoke(LeaseRevokeRequest { id }).await?.into_inner()),
+        Request::Revoke(id) => Answer::Revoke(
+            leases
+                .lease_revoke(LeaseRevokeRequest { id })
+                .await?
+                .into_inner(),
+        ),
         Request::KeepAlive(id) => {
-            let mut answers = leases.lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id })).await?;
+            let mut answers = leases
+                .lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id }))
+                .await?;
             let answer = answers.get_mut().message().await?;
             // Reading to the end avoids a reset of the stream. Servers limit the number of those.
             let _ = answers.get_mut().message().await;
-            Answer::KeepAlive(answer.ok_or_else(|| Status::internal("the stream ended without an answer"))?)
+            Answer::KeepAlive(
+                answer.ok_or_else(|| Status::internal("the stream ended without an answer"))?,
+            )
         }
-        Request::TimeToLive(request) => Answer::TimeToLive(leases.lease_time_to_live(request).await?.into_inner()),
-        Request::Leases => Answer::Leases(leases.lease_leases(LeaseLeasesRequest {}).await?.into_inner()),
+        Request::TimeToLive(request) => {
+            Answer::TimeToLive(leases.lease_time_to_live(request).await?.into_inner())
+        }
+        Request::Leases => Answer::Leases(
+            leases
+                .lease_leases(LeaseLeasesRequest {})
+                .await?
+                .into_inner(),
+        ),
     })
 }

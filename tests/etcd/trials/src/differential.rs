@@ -45,12 +45,24 @@ struct Trial {
 pub async fn run(binary: Option<&Path>, seed: u64, requests: u64) -> anyhow::Result<()> {
     let (etcd, subject) = tokio::try_join!(Servers::start(None, 1), Servers::start(binary, 1))?;
     let sides = vec![Side::new(&etcd).await?, Side::new(&subject).await?];
-    let mut trial = Trial { sides, store: Store::default(), generator: Generator::new(seed), sent: 0 };
+    let mut trial = Trial {
+        sides,
+        store: Store::default(),
+        generator: Generator::new(seed),
+        sent: 0,
+    };
     let result = trial.run(requests).await;
     subject.explain(result.with_context(|| format!("after {} requests", trial.sent)))?;
-    println!("{} requests, {} revisions", trial.sent, trial.store.revision());
+    println!(
+        "{} requests, {} revisions",
+        trial.sent,
+        trial.store.revision()
+    );
     for side in &trial.sides {
-        print!("{}\n{}{}", side.name, side.judge.counts, side.judge.allowances);
+        print!(
+            "{}\n{}{}",
+            side.name, side.judge.counts, side.judge.allowances
+        );
     }
     Ok(())
 }
@@ -60,19 +72,31 @@ impl Side {
         let name = servers.identify().await?;
         let channel = servers.channels().remove(0);
         let judge = Judge::default();
-        Ok(Side { name, stream: Stream::open(channel.clone(), false), channel, ledger: Ledger::default(), judge })
+        Ok(Side {
+            name,
+            stream: Stream::open(channel.clone(), false),
+            channel,
+            ledger: Ledger::default(),
+            judge,
+        })
     }
 
     async fn send(&self, request: &Request) -> anyhow::Result<Answer> {
         let answer = async { anyhow::Ok(api::send(&self.channel, request).await??) };
-        answer.await.with_context(|| format!("{} failed at {}", self.name, brief(request)))
+        answer
+            .await
+            .with_context(|| format!("{} failed at {}", self.name, brief(request)))
     }
 
     /// Checks the next response. Returns whether one came.
     async fn receive(&mut self, store: &Store, patience: Duration) -> anyhow::Result<bool> {
-        let Some(response) = self.stream.next(patience).await else { return Ok(false) };
+        let Some(response) = self.stream.next(patience).await else {
+            return Ok(false);
+        };
         let response = response.with_context(|| format!("{} ended the watch stream", self.name))?;
-        self.ledger.receive(store, &mut self.judge, &response).with_context(|| self.name.clone())?;
+        self.ledger
+            .receive(store, &mut self.judge, &response)
+            .with_context(|| self.name.clone())?;
         if response.compact_revision != 0 {
             // As etcd's client does. Until then etcd counts the watcher as behind.
             self.stream.cancel(response.watch_id);
@@ -83,7 +107,12 @@ impl Side {
     async fn until(&mut self, store: &Store, done: impl Fn(&Ledger) -> bool) -> anyhow::Result<()> {
         while !done(&self.ledger) {
             let came = self.receive(store, LIMIT).await?;
-            ensure!(came, "{} sent nothing for {LIMIT:?}: {}", self.name, self.ledger.debts(store));
+            ensure!(
+                came,
+                "{} sent nothing for {LIMIT:?}: {}",
+                self.name,
+                self.ledger.debts(store)
+            );
         }
         Ok(())
     }
@@ -95,7 +124,8 @@ impl Side {
     }
 
     async fn cancel(&mut self, store: &Store, id: i64) -> anyhow::Result<()> {
-        self.until(store, |ledger| ledger.is_served(store, id)).await?;
+        self.until(store, |ledger| ledger.is_served(store, id))
+            .await?;
         if self.ledger.cancel(id) {
             self.stream.cancel(id);
         }
@@ -107,7 +137,12 @@ impl Side {
         let began = Instant::now();
         self.stream.ask_for_progress();
         while self.ledger.is_owed_progress(store) {
-            ensure!(began.elapsed() < LIMIT, "{} reports no progress: {}", self.name, self.ledger.debts(store));
+            ensure!(
+                began.elapsed() < LIMIT,
+                "{} reports no progress: {}",
+                self.name,
+                self.ledger.debts(store)
+            );
             if !self.receive(store, ASK_EVERY).await? {
                 self.stream.ask_for_progress();
             }
@@ -125,7 +160,8 @@ impl Trial {
                 0..300 => self.change_watchers().await?,
                 300..340 => {
                     self.sent += 1;
-                    try_join_all(self.sides.iter_mut().map(|side| side.progress(&self.store))).await?;
+                    try_join_all(self.sides.iter_mut().map(|side| side.progress(&self.store)))
+                        .await?;
                 }
                 340..350 => self.picked_lease().await?,
                 350..356 => self.script().await?,
@@ -137,7 +173,14 @@ impl Trial {
             }
         }
         self.expiry().await?;
-        self.request(&Request::Range(Span { key: "\0".into(), end: "\0".into() }.range())).await?;
+        self.request(&Request::Range(
+            Span {
+                key: "\0".into(),
+                end: "\0".into(),
+            }
+            .range(),
+        ))
+        .await?;
         self.serve_watchers().await
     }
 
@@ -150,8 +193,18 @@ impl Trial {
         let answers = try_join_all(self.sides.iter().map(|side| side.send(request))).await?;
         let expected = self.store.apply(request);
         for (side, answer) in self.sides.iter_mut().zip(answers) {
-            side.judge.counts.add(if matches!(answer, Answer::Refused(_)) { "errors" } else { "answers" }, 1);
-            side.judge.allowances.check(request, &expected, answer).with_context(|| side.name.clone())?;
+            side.judge.counts.add(
+                if matches!(answer, Answer::Refused(_)) {
+                    "errors"
+                } else {
+                    "answers"
+                },
+                1,
+            );
+            side.judge
+                .allowances
+                .check(request, &expected, answer)
+                .with_context(|| side.name.clone())?;
             while side.receive(&self.store, Duration::ZERO).await? {}
         }
         Ok(())
@@ -166,8 +219,12 @@ impl Trial {
                 fill.into_iter().chain([removal]).collect()
             }
         };
-        let everything =
-            WatchCreateRequest { range_end: "\0".into(), prev_kv: true, fragment: true, ..Default::default() };
+        let everything = WatchCreateRequest {
+            range_end: "\0".into(),
+            prev_kv: true,
+            fragment: true,
+            ..Default::default()
+        };
         self.watch(&everything).await?;
         for request in &requests {
             self.request(request).await?;
@@ -177,35 +234,57 @@ impl Trial {
 
     async fn serve_watchers(&mut self) -> anyhow::Result<()> {
         let store = &self.store;
-        try_join_all(self.sides.iter_mut().map(|side| side.until(store, |ledger| ledger.is_all_served(store)))).await?;
+        try_join_all(
+            self.sides
+                .iter_mut()
+                .map(|side| side.until(store, |ledger| ledger.is_all_served(store))),
+        )
+        .await?;
         Ok(())
     }
 
     async fn new_streams(&mut self) -> anyhow::Result<()> {
         self.serve_watchers().await?;
         for side in &mut self.sides {
-            (side.stream, side.ledger) = (Stream::open(side.channel.clone(), true), Ledger::default());
+            (side.stream, side.ledger) =
+                (Stream::open(side.channel.clone(), true), Ledger::default());
         }
         Ok(())
     }
 
     async fn watch(&mut self, request: &WatchCreateRequest) -> anyhow::Result<()> {
         self.sent += 1;
-        try_join_all(self.sides.iter_mut().map(|side| side.watch(&self.store, request))).await.map(drop)
+        try_join_all(
+            self.sides
+                .iter_mut()
+                .map(|side| side.watch(&self.store, request)),
+        )
+        .await
+        .map(drop)
     }
 
     /// Creates or cancels a watcher.
     async fn change_watchers(&mut self) -> anyhow::Result<()> {
         // When a watcher ends by compaction depends on timing. The sequence must not, so draws come from a copy.
         let mut generator = Generator::new(self.generator.rng.random());
-        let ids: BTreeSet<i64> = self.sides.iter().flat_map(|side| side.ledger.ids()).collect();
+        let ids: BTreeSet<i64> = self
+            .sides
+            .iter()
+            .flat_map(|side| side.ledger.ids())
+            .collect();
         let ids: Vec<i64> = ids.into_iter().collect();
         let mut request = generator.watch(&self.store);
         let fresh = FIRST_GIVEN_ID + self.sent as i64;
         if ids.len() >= MOST_WATCHERS {
             self.sent += 1;
             let id = generator.pick(&ids);
-            return try_join_all(self.sides.iter_mut().map(|side| side.cancel(&self.store, id))).await.map(drop);
+            return try_join_all(
+                self.sides
+                    .iter_mut()
+                    .map(|side| side.cancel(&self.store, id)),
+            )
+            .await
+            .map(drop);
         }
         match generator.rng.random_range(0..20) {
             0..3 => request.watch_id = fresh,
@@ -217,7 +296,10 @@ impl Trial {
                 (request.watch_id, request.start_revision) = (self.sides[0].ledger.next_id + 1, 0);
                 self.watch(&request).await?;
                 if generator.one_in(2) {
-                    let cancel = self.sides.iter_mut().map(|side| side.cancel(&self.store, request.watch_id));
+                    let cancel = self
+                        .sides
+                        .iter_mut()
+                        .map(|side| side.cancel(&self.store, request.watch_id));
                     try_join_all(cancel).await?;
                 }
             }
@@ -231,7 +313,9 @@ impl Trial {
         let ttl = self.generator.pick(&[-1, 0, 1, 2, 60]);
         self.sent += 2;
         for side in &mut self.sides {
-            let answer = side.send(&Request::Grant(LeaseGrantRequest { id: 0, ttl })).await?;
+            let answer = side
+                .send(&Request::Grant(LeaseGrantRequest { id: 0, ttl }))
+                .await?;
             let Answer::Grant(LeaseGrantResponse { id: id @ 1.., .. }) = answer else {
                 bail!("{} picked no positive lease id: {answer:?}", side.name);
             };
@@ -251,9 +335,21 @@ impl Trial {
     async fn expiry(&mut self) -> anyhow::Result<()> {
         let (id, ttl, began) = (4242, 4, Instant::now());
         let Span { key, end } = Span::prefix(b"expiring/");
-        self.watch(&WatchCreateRequest { key, range_end: end, prev_kv: true, ..Default::default() }).await?;
-        self.request(&Request::Grant(LeaseGrantRequest { id, ttl })).await?;
-        let puts = ["expiring/b", "expiring/a"].map(|key| Op::RequestPut(PutRequest { lease: id, ..put(key, "v") }));
+        self.watch(&WatchCreateRequest {
+            key,
+            range_end: end,
+            prev_kv: true,
+            ..Default::default()
+        })
+        .await?;
+        self.request(&Request::Grant(LeaseGrantRequest { id, ttl }))
+            .await?;
+        let puts = ["expiring/b", "expiring/a"].map(|key| {
+            Op::RequestPut(PutRequest {
+                lease: id,
+                ..put(key, "v")
+            })
+        });
         self.request(&Request::Txn(all_of(puts))).await?;
         let gone = async |side: &Side| {
             let wait = Wait::until(format!("a lease expires in {}", side.name)).every_ms(50);
@@ -261,7 +357,12 @@ impl Trial {
             {
                 wait.pause().await?;
             }
-            ensure!(began.elapsed().as_secs() >= ttl as u64, "{} ended a lease after {:?}", side.name, began.elapsed());
+            ensure!(
+                began.elapsed().as_secs() >= ttl as u64,
+                "{} ended a lease after {:?}",
+                side.name,
+                began.elapsed()
+            );
             Ok(())
         };
         try_join_all(self.sides.iter().map(gone)).await?;

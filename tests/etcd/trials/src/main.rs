@@ -34,7 +34,10 @@ use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Debug, Parser)]
-#[command(name = "etcd-trial", about = "Checks the etcd API of Calamus against a real etcd and against a model")]
+#[command(
+    name = "etcd-trial",
+    about = "Checks the etcd API of Calamus against a real etcd and against a model"
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -86,15 +89,25 @@ struct Common {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let command = Cli::parse().command;
-    let (Command::Differential { common, .. } | Command::Model { common, .. } | Command::Kubernetes { common, .. }) =
-        &command;
-    let (binary, seed) = (common.binary.as_deref(), common.seed.unwrap_or_else(|| rand::random::<u32>().into()));
+    let (Command::Differential { common, .. }
+    | Command::Model { common, .. }
+    | Command::Kubernetes { common, .. }) = &command;
+    let (binary, seed) = (
+        common.binary.as_deref(),
+        common.seed.unwrap_or_else(|| rand::random::<u32>().into()),
+    );
     println!("seed {seed}");
     let began = Instant::now();
     let trial = async {
         match command {
-            Command::Differential { requests, .. } => differential::run(binary, seed, requests).await,
-            Command::Model { requests, kill_every, .. } => failover::run(binary, seed, requests, kill_every).await,
+            Command::Differential { requests, .. } => {
+                differential::run(binary, seed, requests).await
+            }
+            Command::Model {
+                requests,
+                kill_every,
+                ..
+            } => failover::run(binary, seed, requests, kill_every).await,
             Command::Kubernetes { size, .. } => kubernetes::run(binary, seed, size).await,
         }
     };

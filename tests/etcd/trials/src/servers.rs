@@ -21,7 +21,11 @@ impl Servers {
         let Some(binary) = binary else {
             return Ok(Servers::Etcd(Etcd::start(None, nodes, Vec::new()).await?));
         };
-        let plan = Plan { nodes, flags: vec!["--etcd".to_owned()], ..Plan::new(binary, &["drill-node"]) };
+        let plan = Plan {
+            nodes,
+            flags: vec!["--etcd".to_owned()],
+            ..Plan::new(binary, &["drill-node"])
+        };
         Ok(Servers::Calamus(Box::new(Cluster::start(plan).await?)))
     }
 
@@ -38,7 +42,9 @@ impl Servers {
 
     /// The name and version. Fails for an etcd that is not the peer's release, which the model follows.
     pub async fn identify(&self) -> anyhow::Result<String> {
-        let Servers::Etcd(etcd) = self else { return Ok("Calamus".to_owned()) };
+        let Servers::Etcd(etcd) = self else {
+            return Ok("Calamus".to_owned());
+        };
         Ok(format!("etcd {}", etcd.require_peer_release().await?))
     }
 
@@ -76,12 +82,20 @@ impl Servers {
         let mut hashes = Vec::new();
         for channel in self.channels() {
             // A linearizable read brings the member up to date.
-            insist(std::slice::from_ref(&channel), &Request::Range(api::get("any"))).await?;
-            let hashed = in_time(MaintenanceClient::new(channel).hash_kv(HashKvRequest { revision })).await;
+            insist(
+                std::slice::from_ref(&channel),
+                &Request::Range(api::get("any")),
+            )
+            .await?;
+            let hashed =
+                in_time(MaintenanceClient::new(channel).hash_kv(HashKvRequest { revision })).await;
             let hashed = hashed.context("HashKV failed")?.into_inner();
             hashes.push((hashed.hash, hashed.compact_revision));
         }
-        ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "the members' hashes and compactions differ: {hashes:?}");
+        ensure!(
+            hashes.iter().all(|hash| *hash == hashes[0]),
+            "the members' hashes and compactions differ: {hashes:?}"
+        );
         if let Servers::Calamus(cluster) = self {
             cluster.settle().await?;
             cluster.end().await?;
@@ -104,7 +118,10 @@ pub async fn insist(channels: &[Channel], request: &Request) -> anyhow::Result<A
     for channel in channels.iter().cycle() {
         match api::send(channel, request).await? {
             Ok(answer) => return Ok(answer),
-            Err(status) => wait.pause().await.with_context(|| format!("the last error: {status}"))?,
+            Err(status) => wait
+                .pause()
+                .await
+                .with_context(|| format!("the last error: {status}"))?,
         }
     }
     anyhow::bail!("no node to ask")

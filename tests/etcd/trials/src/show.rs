@@ -10,7 +10,9 @@ const CONTEXT_LINES: usize = 10;
 const REPORT_EVERY: u64 = 10_000;
 
 fn cut(text: &str, most: usize) -> String {
-    text.char_indices().nth(most).map_or_else(|| text.to_owned(), |(at, _)| format!("{}...", &text[..at]))
+    text.char_indices()
+        .nth(most)
+        .map_or_else(|| text.to_owned(), |(at, _)| format!("{}...", &text[..at]))
 }
 
 /// The beginning of a value, on one line.
@@ -21,14 +23,27 @@ pub fn brief(value: &impl Debug) -> String {
 /// Both values around the first field in which they differ.
 pub fn difference<T: Debug>(expected: &T, got: &T) -> String {
     let (expected, got) = (format!("{expected:#?}"), format!("{got:#?}"));
-    let same = expected.lines().zip(got.lines()).take_while(|(one, other)| one == other).count();
+    let same = expected
+        .lines()
+        .zip(got.lines())
+        .take_while(|(one, other)| one == other)
+        .count();
     let lines = |text: &str, from: usize, count: usize| {
-        let lines: Vec<_> = text.lines().skip(from).take(count).map(|line| cut(line.trim(), LINE_CHARACTERS)).collect();
+        let lines: Vec<_> = text
+            .lines()
+            .skip(from)
+            .take(count)
+            .map(|line| cut(line.trim(), LINE_CHARACTERS))
+            .collect();
         lines.join(" ")
     };
     format!(
         "after:    {}\nexpected: {}\ngot:      {}",
-        lines(&got, same.saturating_sub(CONTEXT_LINES), same.min(CONTEXT_LINES)),
+        lines(
+            &got,
+            same.saturating_sub(CONTEXT_LINES),
+            same.min(CONTEXT_LINES)
+        ),
         lines(&expected, same, CONTEXT_LINES),
         lines(&got, same, CONTEXT_LINES)
     )
@@ -58,6 +73,8 @@ impl Counts {
 
 impl Display for Counts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(name, count)| writeln!(out, "{count:>10}  {name}"))
+        self.0
+            .iter()
+            .try_for_each(|(name, count)| writeln!(out, "{count:>10}  {name}"))
     }
 }

@@ -4,15 +4,17 @@ use std::ops::{Bound, RangeBounds};
 
 use calamus_disk::ids::TxnId;
 
-use super::payload::{List, Values, encode_list, encode_tree, list_bytes, list_fits, list_fits_well};
+use super::payload::{
+    List, Values, encode_list, encode_tree, list_bytes, list_fits, list_fits_well,
+};
 use super::read::place_of;
 use crate::tree::btree::insert::{insert_value, put_new_cell, replace_cell};
 use crate::tree::btree::node::{Cell, CellPayload, LEAF};
 use crate::tree::btree::remove::{free_tree, remove_cell, remove_entries, remove_entry, subtract};
 use crate::tree::btree::search::{Path, Step, descend, find};
 use crate::tree::btree::{
-    KeyError, MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, check_entry, key_after_leaf,
-    read_node,
+    KeyError, MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, check_entry,
+    key_after_leaf, read_node,
 };
 
 /// Checks the length of a value for a multi-value tree. The limits are those of a key.
@@ -21,8 +23,13 @@ pub fn check_value(value: &[u8]) -> Result<(), KeyError> {
 }
 
 fn assert_may_change(tree: &TreeState, key: &[u8], value: &[u8]) {
-    assert!(tree.kind == TreeKind::Multi, "the operation needs a multi-value tree");
-    check_value(key).and(check_value(value)).unwrap_or_else(|error| panic!("{error}"));
+    assert!(
+        tree.kind == TreeKind::Multi,
+        "the operation needs a multi-value tree"
+    );
+    check_value(key)
+        .and(check_value(value))
+        .unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Adds a value to a key. Returns `false` and changes nothing if the value exists.
@@ -38,7 +45,10 @@ pub fn add<S: PageStore + ?Sized>(
 ) -> Result<bool, ReadError> {
     assert_may_change(tree, key, value);
     store.note_mutation();
-    let path = tree.root.map(|root| descend(store, root, tree, key)).transpose()?;
+    let path = tree
+        .root
+        .map(|root| descend(store, root, tree, key))
+        .transpose()?;
     let Some((path, true)) = path else {
         let payload = store_list(store, tree, key, encode_list([value].into_iter()), version)?;
         let cell = Cell::leaf(key, version, CellPayload::Inline(&payload));
@@ -46,8 +56,9 @@ pub fn add<S: PageStore + ?Sized>(
         tree.values += 1;
         return Ok(true);
     };
-    let payload = match values_at(store, path.leaf(), |list| list.find(value).err().map(|slot| list.with(slot, value)))?
-    {
+    let payload = match values_at(store, path.leaf(), |list| {
+        list.find(value).err().map(|slot| list.with(slot, value))
+    })? {
         ListOrTree::List(None) => return Ok(false),
         ListOrTree::List(Some(list)) => store_list(store, tree, key, list, version)?,
         ListOrTree::Tree(mut values) => {
@@ -60,7 +71,12 @@ pub fn add<S: PageStore + ?Sized>(
             encode_tree(&values).to_vec()
         }
     };
-    replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?;
+    replace_cell(
+        store,
+        tree,
+        &path,
+        &Cell::leaf(key, version, CellPayload::Inline(&payload)),
+    )?;
     tree.values += 1;
     Ok(true)
 }
@@ -78,9 +94,17 @@ pub fn remove_value<S: PageStore + ?Sized>(
 ) -> Result<bool, ReadError> {
     assert_may_change(tree, key, value);
     store.note_mutation();
-    let Some(root) = tree.root else { return Ok(false) };
-    let (path, true) = descend(store, root, tree, key)? else { return Ok(false) };
-    let shorter = |list: List<'_>| list.find(value).ok().map(|slot| (list.count() > 1).then(|| list.without(slot)));
+    let Some(root) = tree.root else {
+        return Ok(false);
+    };
+    let (path, true) = descend(store, root, tree, key)? else {
+        return Ok(false);
+    };
+    let shorter = |list: List<'_>| {
+        list.find(value)
+            .ok()
+            .map(|slot| (list.count() > 1).then(|| list.without(slot)))
+    };
     let rest = match values_at(store, path.leaf(), shorter)? {
         ListOrTree::List(None) => return Ok(false),
         ListOrTree::List(Some(rest)) => rest,
@@ -95,7 +119,12 @@ pub fn remove_value<S: PageStore + ?Sized>(
     };
     subtract(store, path.leaf().page, &mut tree.values, 1)?;
     match rest {
-        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?,
+        Some(payload) => replace_cell(
+            store,
+            tree,
+            &path,
+            &Cell::leaf(key, version, CellPayload::Inline(&payload)),
+        )?,
         None => remove_cell(store, tree, &path)?,
     }
     Ok(true)
@@ -112,9 +141,11 @@ fn values_at<S: PageStore + ?Sized, T>(
     leaf: Step,
     of_list: impl FnOnce(List<'_>) -> T,
 ) -> Result<ListOrTree<T>, ReadError> {
-    read_node(store, leaf.page, LEAF, |node| match node.leaf_cell(usize::from(leaf.slot))?.multi_values()? {
-        Values::List(list) => Ok(ListOrTree::List(of_list(list))),
-        Values::Tree(values) => Ok(ListOrTree::Tree(values)),
+    read_node(store, leaf.page, LEAF, |node| {
+        match node.leaf_cell(usize::from(leaf.slot))?.multi_values()? {
+            Values::List(list) => Ok(ListOrTree::List(of_list(list))),
+            Values::Tree(values) => Ok(ListOrTree::Tree(values)),
+        }
     })
 }
 
@@ -149,14 +180,20 @@ fn shrink<S: PageStore + ?Sized>(
         return Ok(values.root.map(|_| encode_tree(&values).to_vec()));
     };
     let list = read_node(store, root, LEAF, |node| {
-        let bytes = (0..node.count()).map(|slot| node.key(slot).map(<[u8]>::len)).sum::<Result<usize, _>>()?;
+        let bytes = (0..node.count())
+            .map(|slot| node.key(slot).map(<[u8]>::len))
+            .sum::<Result<usize, _>>()?;
         if !list_fits_well(key.len(), list_bytes(node.count(), bytes)) {
             return Ok(None);
         }
-        let values = (0..node.count()).map(|slot| node.key(slot)).collect::<Result<Vec<_>, _>>()?;
+        let values = (0..node.count())
+            .map(|slot| node.key(slot))
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(Some(encode_list(values.into_iter())))
     })?;
-    let Some(list) = list else { return Ok(Some(encode_tree(&values).to_vec())) };
+    let Some(list) = list else {
+        return Ok(Some(encode_tree(&values).to_vec()));
+    };
     let before = values.pages;
     free_tree(store, &mut values)?;
     recount(store, tree, path.leaf(), before, values.pages)?;
@@ -188,16 +225,30 @@ pub fn remove_values<S: PageStore + ?Sized>(
     end: Bound<&[u8]>,
     version: TxnId,
 ) -> Result<u64, ReadError> {
-    assert!(tree.kind == TreeKind::Multi, "values are removed from a multi-value tree");
-    assert!((1..=MAX_KEY_BYTES).contains(&key.len()), "a key of {} bytes", key.len());
+    assert!(
+        tree.kind == TreeKind::Multi,
+        "values are removed from a multi-value tree"
+    );
+    assert!(
+        (1..=MAX_KEY_BYTES).contains(&key.len()),
+        "a key of {} bytes",
+        key.len()
+    );
     store.note_mutation();
     let Some(root) = tree.root else { return Ok(0) };
-    let (path, true) = descend(store, root, tree, key)? else { return Ok(0) };
+    let (path, true) = descend(store, root, tree, key)? else {
+        return Ok(0);
+    };
     let outside = |list: List<'_>| {
-        let rest: Vec<&[u8]> =
-            list.iter().filter(|value| !RangeBounds::<[u8]>::contains(&(start, end), *value)).collect();
+        let rest: Vec<&[u8]> = list
+            .iter()
+            .filter(|value| !RangeBounds::<[u8]>::contains(&(start, end), *value))
+            .collect();
         let removed = (list.count() - rest.len()) as u64;
-        (removed, (!rest.is_empty()).then(|| encode_list(rest.into_iter())))
+        (
+            removed,
+            (!rest.is_empty()).then(|| encode_list(rest.into_iter())),
+        )
     };
     let (removed, rest) = match values_at(store, path.leaf(), outside)? {
         ListOrTree::List(list) => list,
@@ -205,7 +256,14 @@ pub fn remove_values<S: PageStore + ?Sized>(
             let before = values.pages;
             let removed = remove_entries(store, &mut values, start, end)?;
             recount(store, tree, path.leaf(), before, values.pages)?;
-            (removed, if removed > 0 { shrink(store, tree, &path, key, values)? } else { None })
+            (
+                removed,
+                if removed > 0 {
+                    shrink(store, tree, &path, key, values)?
+                } else {
+                    None
+                },
+            )
         }
     };
     if removed == 0 {
@@ -213,7 +271,12 @@ pub fn remove_values<S: PageStore + ?Sized>(
     }
     subtract(store, path.leaf().page, &mut tree.values, removed)?;
     match rest {
-        Some(payload) => replace_cell(store, tree, &path, &Cell::leaf(key, version, CellPayload::Inline(&payload)))?,
+        Some(payload) => replace_cell(
+            store,
+            tree,
+            &path,
+            &Cell::leaf(key, version, CellPayload::Inline(&payload)),
+        )?,
         None => remove_cell(store, tree, &path)?,
     }
     Ok(removed)
@@ -226,7 +289,11 @@ pub fn first_leaf_of_values<S: PageSource + ?Sized>(
     tree: &TreeState,
     key: &[u8],
 ) -> Result<Option<(u64, Vec<u8>)>, ReadError> {
-    let Some(place) = place_of(source, tree, key)? else { return Ok(None) };
-    let Values::Tree(values) = place.values(source)? else { return Ok(None) };
+    let Some(place) = place_of(source, tree, key)? else {
+        return Ok(None);
+    };
+    let Values::Tree(values) = place.values(source)? else {
+        return Ok(None);
+    };
     Ok(key_after_leaf(source, &values, &[])?.map(|end| (values.pages, end)))
 }

@@ -11,7 +11,11 @@ use crate::tree::btree::{ReadError, TreeKind, TreeState};
 
 /// A key whose values are every third number below `count`, between two other keys.
 fn filled(count: u32) -> (TestStore, TreeState, BTreeSet<Vec<u8>>) {
-    let (mut store, mut tree, mut model) = (TestStore::new(), TreeState::empty(TreeKind::Multi), BTreeSet::new());
+    let (mut store, mut tree, mut model) = (
+        TestStore::new(),
+        TreeState::empty(TreeKind::Multi),
+        BTreeSet::new(),
+    );
     for value in (0..count).step_by(3) {
         let value = number(value);
         assert!(add(&mut store, &mut tree, b"key", &value, TxnId(1)).unwrap());
@@ -91,9 +95,20 @@ fn keys_lead_to_their_values() {
         let mut found = Vec::new();
         while keys.next().unwrap() {
             let mut values = keys.values().unwrap();
-            assert_eq!(values.count(), if keys.key() == b"key" { model.len() as u64 } else { 1 });
+            assert_eq!(
+                values.count(),
+                if keys.key() == b"key" {
+                    model.len() as u64
+                } else {
+                    1
+                }
+            );
             while values.next().unwrap() {
-                found.push((keys.key().to_vec(), keys.version().0, values.value().to_vec()));
+                found.push((
+                    keys.key().to_vec(),
+                    keys.version().0,
+                    values.value().to_vec(),
+                ));
             }
         }
         let mut expected = vec![(b"a".to_vec(), 2, b"a value".to_vec())];
@@ -101,7 +116,12 @@ fn keys_lead_to_their_values() {
         expected.push((b"z".to_vec(), 2, b"a value".to_vec()));
         assert_eq!(found, expected);
         assert!(keys.previous().unwrap() && keys.key() == b"z" && keys.seek_back(b"y").unwrap());
-        assert!(keys.key() == b"key" && keys.first().unwrap() && keys.key() == b"a" && keys.last().unwrap());
+        assert!(
+            keys.key() == b"key"
+                && keys.first().unwrap()
+                && keys.key() == b"a"
+                && keys.last().unwrap()
+        );
     }
 }
 
@@ -111,6 +131,12 @@ fn the_keys_of_a_plain_tree_have_no_values_to_walk() {
     crate::tree::btree::insert(&mut store, &mut tree, b"k", b"v", TxnId(1)).unwrap();
     let mut keys = Keys::new(&store, tree);
     assert!(keys.seek(b"a").unwrap() && keys.key() == b"k");
-    assert!(matches!(keys.values(), Err(ReadError::OtherKind(TreeKind::Plain))));
-    assert!(matches!(ValuesCursor::new(&store, &tree, b"k"), Err(ReadError::OtherKind(TreeKind::Plain))));
+    assert!(matches!(
+        keys.values(),
+        Err(ReadError::OtherKind(TreeKind::Plain))
+    ));
+    assert!(matches!(
+        ValuesCursor::new(&store, &tree, b"k"),
+        Err(ReadError::OtherKind(TreeKind::Plain))
+    ));
 }

@@ -11,7 +11,9 @@ use super::read::place_of;
 use super::{Keys, ValuesCursor, add, contains, count_values, remove_value};
 use crate::tree::btree::node::{LEAF_CELL_HEADER_BYTES, Node};
 use crate::tree::btree::rig_test::TestStore;
-use crate::tree::btree::{MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, destroy, remove};
+use crate::tree::btree::{
+    MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, destroy, remove,
+};
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, PageKind, checksum};
 
 const LIST: &[u8] = b"list";
@@ -46,7 +48,10 @@ fn write(store: &mut TestStore, number: PageNumber, at: usize, bytes: &[u8]) {
 }
 
 fn is_damage<T>(result: Result<T, ReadError>) -> bool {
-    matches!(result, Err(ReadError::Storage(StorageError::Corrupted { .. })))
+    matches!(
+        result,
+        Err(ReadError::Storage(StorageError::Corrupted { .. }))
+    )
 }
 
 #[test]
@@ -74,13 +79,37 @@ fn an_invalid_list_is_damage() {
         assert!(is_damage(count_values(&bad, &tree, LIST)), "{what}");
         assert!(is_damage(ValuesCursor::new(&bad, &tree, LIST)), "{what}");
         let mut keys = Keys::new(&bad, tree);
-        assert!(keys.seek(LIST).unwrap() && is_damage(keys.values()), "{what}");
-        assert!(is_damage(add(&mut bad, &mut state, LIST, b"new", TxnId(2))), "{what}");
-        assert!(is_damage(remove_value(&mut bad, &mut state, LIST, &value(3), TxnId(2))), "{what}");
+        assert!(
+            keys.seek(LIST).unwrap() && is_damage(keys.values()),
+            "{what}"
+        );
+        assert!(
+            is_damage(add(&mut bad, &mut state, LIST, b"new", TxnId(2))),
+            "{what}"
+        );
+        assert!(
+            is_damage(remove_value(
+                &mut bad,
+                &mut state,
+                LIST,
+                &value(3),
+                TxnId(2)
+            )),
+            "{what}"
+        );
         assert!(is_damage(remove(&mut bad, &mut state, LIST)), "{what}");
         assert!(is_damage(destroy(&mut bad, &mut state)), "{what}");
-        assert!(contains(&bad, &tree, TREE, &value(3)).unwrap(), "the other key is there");
-        assert!(bad.report().problems.iter().any(|problem| problem.page == leaf), "{what}");
+        assert!(
+            contains(&bad, &tree, TREE, &value(3)).unwrap(),
+            "the other key is there"
+        );
+        assert!(
+            bad.report()
+                .problems
+                .iter()
+                .any(|problem| problem.page == leaf),
+            "{what}"
+        );
     }
 }
 
@@ -99,7 +128,11 @@ fn an_invalid_tree_of_values_is_damage() {
         ("no values", 8, &[0; 8]),
         ("no pages", 16, &[0; 8]),
         ("a root beyond the end", 4, &outside),
-        ("a root that is the superblock's neighbour", 4, &[1, 0, 0, 0]),
+        (
+            "a root that is the superblock's neighbour",
+            4,
+            &[1, 0, 0, 0],
+        ),
         ("a root that is another tree's", 4, &of_the_tree),
         ("a lower height", 1, &[1]),
         ("a greater height", 1, &[3]),
@@ -109,8 +142,14 @@ fn an_invalid_tree_of_values_is_damage() {
         assert!(is_damage(contains(&bad, &tree, TREE, &value(3))), "{what}");
         let first = ValuesCursor::new(&bad, &tree, TREE).and_then(|mut cursor| cursor.first());
         assert!(is_damage(first), "{what}");
-        assert!(is_damage(add(&mut bad, &mut state, TREE, b"new", TxnId(2))), "{what}");
-        assert!(contains(&bad, &tree, LIST, &value(3)).unwrap(), "the other key is there");
+        assert!(
+            is_damage(add(&mut bad, &mut state, TREE, b"new", TxnId(2))),
+            "{what}"
+        );
+        assert!(
+            contains(&bad, &tree, LIST, &value(3)).unwrap(),
+            "the other key is there"
+        );
         assert!(!bad.report().is_clean(), "{what}");
     }
 }
@@ -127,8 +166,20 @@ fn wrong_counts_are_found() {
         assert!(!bad.report().is_clean(), "byte {at}");
         assert!(is_damage(remove(&mut bad, &mut state, TREE)), "byte {at}");
     }
-    for state in [TreeState { values: tree.values + 1, ..tree }, TreeState { pages: tree.pages + 1, ..tree }] {
-        assert!(!store.sealed(&[("t", state)]).report().is_clean(), "{state:?}");
+    for state in [
+        TreeState {
+            values: tree.values + 1,
+            ..tree
+        },
+        TreeState {
+            pages: tree.pages + 1,
+            ..tree
+        },
+    ] {
+        assert!(
+            !store.sealed(&[("t", state)]).report().is_clean(),
+            "{state:?}"
+        );
     }
 }
 
@@ -138,7 +189,12 @@ fn entries_with_values_are_not_served_as_values() {
     let (store, tree) = sound();
     let (leaf, payload) = payload_of(&store, &tree, TREE);
     let mut bad = store.clone();
-    write(&mut bad, leaf, payload.start + 4, &tree.root.unwrap().0.to_le_bytes());
+    write(
+        &mut bad,
+        leaf,
+        payload.start + 4,
+        &tree.root.unwrap().0.to_le_bytes(),
+    );
     write(&mut bad, leaf, payload.start + 1, &[1]);
     assert!(is_damage(contains(&bad, &tree, TREE, LIST)));
     let mut cursor = ValuesCursor::new(&bad, &tree, TREE).unwrap();
@@ -152,29 +208,57 @@ fn a_value_of_an_impossible_length_is_not_served() {
     let (store, tree) = sound();
     let first = |number: &PageNumber| {
         let page = store.page(*number).unwrap();
-        page.bytes()[8] == PageKind::Leaf as u8 && Node::leaf(&page).unwrap().key(0).unwrap() == value(0)
+        page.bytes()[8] == PageKind::Leaf as u8
+            && Node::leaf(&page).unwrap().key(0).unwrap() == value(0)
     };
-    let leaf = (2..store.page_count).map(PageNumber).find(first).expect("a leaf of the tree of values");
-    let cell = Node::leaf(&store.page(leaf).unwrap()).unwrap().offset(0).unwrap();
+    let leaf = (2..store.page_count)
+        .map(PageNumber)
+        .find(first)
+        .expect("a leaf of the tree of values");
+    let cell = Node::leaf(&store.page(leaf).unwrap())
+        .unwrap()
+        .offset(0)
+        .unwrap();
     let (empty, long) = (0, u16::try_from(MAX_KEY_BYTES).unwrap() + 1);
     for length in [empty, long] {
         let mut bad = store.clone();
         // Whether a cell of this length would still end within the page.
         let fits = PAGE_BYTES - cell >= LEAF_CELL_HEADER_BYTES + usize::from(length);
-        let at = if fits { cell } else { PAGE_BYTES - LEAF_CELL_HEADER_BYTES - usize::from(length) };
-        write(&mut bad, leaf, PAGE_HEADER_BYTES, &u16::try_from(at).unwrap().to_le_bytes());
+        let at = if fits {
+            cell
+        } else {
+            PAGE_BYTES - LEAF_CELL_HEADER_BYTES - usize::from(length)
+        };
+        write(
+            &mut bad,
+            leaf,
+            PAGE_HEADER_BYTES,
+            &u16::try_from(at).unwrap().to_le_bytes(),
+        );
         write(&mut bad, leaf, at, &[length.to_le_bytes(), [0; 2]].concat());
         let mut cursor = ValuesCursor::new(&bad, &tree, TREE).unwrap();
-        assert!(is_damage(cursor.first()) && !cursor.is_at_value(), "{length} bytes");
-        assert!(is_damage(cursor.next()) && !cursor.is_at_value(), "{length} bytes");
-        assert!(cursor.last().unwrap() && cursor.value() == value(1_499), "the other leaves are served");
+        assert!(
+            is_damage(cursor.first()) && !cursor.is_at_value(),
+            "{length} bytes"
+        );
+        assert!(
+            is_damage(cursor.next()) && !cursor.is_at_value(),
+            "{length} bytes"
+        );
+        assert!(
+            cursor.last().unwrap() && cursor.value() == value(1_499),
+            "the other leaves are served"
+        );
         assert!(!bad.report().is_clean(), "{length} bytes");
     }
 }
 
 #[test]
 fn noise_never_panics() {
-    let seed = std::env::var("CALAMUS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(14);
+    let seed = std::env::var("CALAMUS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(14);
     println!("CALAMUS_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let (store, tree) = sound();
@@ -192,11 +276,23 @@ fn noise_never_panics() {
             for number in [0, 7, 1_499] {
                 let _ = contains(&bad, &tree, key, &value(number));
             }
-            let Ok(mut cursor) = ValuesCursor::new(&bad, &tree, key) else { continue };
-            let mut there = if round % 2 == 0 { cursor.seek(&value(700)) } else { cursor.seek_back(&value(700)) };
+            let Ok(mut cursor) = ValuesCursor::new(&bad, &tree, key) else {
+                continue;
+            };
+            let mut there = if round % 2 == 0 {
+                cursor.seek(&value(700))
+            } else {
+                cursor.seek_back(&value(700))
+            };
             for _ in 0..300 {
                 match there {
-                    Ok(true) => there = if round % 2 == 0 { cursor.next() } else { cursor.previous() },
+                    Ok(true) => {
+                        there = if round % 2 == 0 {
+                            cursor.next()
+                        } else {
+                            cursor.previous()
+                        }
+                    }
                     Ok(false) => break,
                     Err(error) => {
                         assert!(is_damage(Err::<(), _>(error)) && !cursor.is_at_value());

@@ -14,8 +14,8 @@ use super::read::place_of;
 use super::{add, contains, count_values, remove_value, remove_values};
 use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{
-    MAX_KEY_BYTES, ReadError, SettleLimits, SettlePlace, SplitPolicy, TreeKind, TreeState, count_range, destroy, get,
-    remove, remove_range, settle_leaf,
+    MAX_KEY_BYTES, ReadError, SettleLimits, SettlePlace, SplitPolicy, TreeKind, TreeState,
+    count_range, destroy, get, remove, remove_range, settle_leaf,
 };
 
 type MultiModel = BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>;
@@ -74,7 +74,10 @@ enum ValueShape {
 fn key_bytes(key: u16) -> Vec<u8> {
     let mut bytes = key.to_be_bytes().to_vec();
     // No list fits under the longest key, and at most one value under the second longest.
-    bytes.resize([2, 3, 40, 700, 2_000, MAX_KEY_BYTES][usize::from(key % 6)], b'k');
+    bytes.resize(
+        [2, 3, 40, 700, 2_000, MAX_KEY_BYTES][usize::from(key % 6)],
+        b'k',
+    );
     bytes
 }
 
@@ -87,7 +90,10 @@ fn value_bytes(shape: ValueShape, value: u16) -> Vec<u8> {
         ValueShape::Long => {
             let mut long = vec![b'v'; [0, 0, 3, 500][usize::from(value % 4)]];
             long.extend_from_slice(&bytes);
-            long.resize([2, 30, 300, 1_000, MAX_KEY_BYTES][usize::from(value % 5)].max(long.len()), b'w');
+            long.resize(
+                [2, 30, 300, 1_000, MAX_KEY_BYTES][usize::from(value % 5)].max(long.len()),
+                b'w',
+            );
             long
         }
     }
@@ -153,7 +159,9 @@ impl MultiRun {
     }
 
     fn form(&self, key: &[u8]) -> StorageForm {
-        let Some(place) = place_of(&self.store, &self.tree, key).unwrap() else { return StorageForm::Nothing };
+        let Some(place) = place_of(&self.store, &self.tree, key).unwrap() else {
+            return StorageForm::Nothing;
+        };
         match place.values(&self.store).unwrap() {
             Values::List(_) => StorageForm::List,
             Values::Tree(TreeState { height: 1, .. }) => StorageForm::Page,
@@ -165,7 +173,14 @@ impl MultiRun {
         self.txn += 1;
         let (key, value) = (key_bytes(key), value_bytes(self.shape, value));
         let before = self.form(&key);
-        let added = add(&mut self.store, &mut self.tree, &key, &value, TxnId(self.txn)).unwrap();
+        let added = add(
+            &mut self.store,
+            &mut self.tree,
+            &key,
+            &value,
+            TxnId(self.txn),
+        )
+        .unwrap();
         self.transitions.insert((before, self.form(&key)));
         assert_eq!(added, self.model.entry(key).or_default().insert(value));
         self.mutations += 1;
@@ -175,10 +190,19 @@ impl MultiRun {
         self.txn += 1;
         let (key, value) = (key_bytes(key), value_bytes(self.shape, value));
         let before = self.form(&key);
-        let removed = remove_value(&mut self.store, &mut self.tree, &key, &value, TxnId(self.txn)).unwrap();
+        let removed = remove_value(
+            &mut self.store,
+            &mut self.tree,
+            &key,
+            &value,
+            TxnId(self.txn),
+        )
+        .unwrap();
         self.transitions.insert((before, self.form(&key)));
         self.mutations += 1;
-        let Some(values) = self.model.get_mut(&key) else { return assert!(!removed) };
+        let Some(values) = self.model.get_mut(&key) else {
+            return assert!(!removed);
+        };
         assert_eq!(removed, values.remove(&value));
         if values.is_empty() {
             self.model.remove(&key);
@@ -188,7 +212,11 @@ impl MultiRun {
     /// Moves pages into the first `percent` of the file, a few at a time.
     fn settle(&mut self, percent: u32) {
         let end = PageNumber((u64::from(self.store.page_count) * u64::from(percent) / 100) as u32);
-        let limits = SettleLimits { end, pages: 3, longest_run: 3 };
+        let limits = SettleLimits {
+            end,
+            pages: 3,
+            longest_run: 3,
+        };
         let (mut place, before) = (SettlePlace::default(), self.tree);
         loop {
             let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
@@ -202,19 +230,49 @@ impl MultiRun {
                 None => break,
             }
         }
-        assert_eq!(TreeState { root: before.root, ..self.tree }, before);
+        assert_eq!(
+            TreeState {
+                root: before.root,
+                ..self.tree
+            },
+            before
+        );
     }
 
     fn apply(&mut self, operation: &MultiOperation) {
         match operation.clone() {
-            MultiOperation::Add { key, value, count, descending } => {
+            MultiOperation::Add {
+                key,
+                value,
+                count,
+                descending,
+            } => {
                 for index in 0..count {
-                    self.add(key, if descending { value + count - index } else { value + index });
+                    self.add(
+                        key,
+                        if descending {
+                            value + count - index
+                        } else {
+                            value + index
+                        },
+                    );
                 }
             }
-            MultiOperation::Remove { key, value, count, descending } => {
+            MultiOperation::Remove {
+                key,
+                value,
+                count,
+                descending,
+            } => {
                 for index in 0..count {
-                    self.remove(key, if descending { value + count - index } else { value + index });
+                    self.remove(
+                        key,
+                        if descending {
+                            value + count - index
+                        } else {
+                            value + index
+                        },
+                    );
                 }
             }
             MultiOperation::RemoveKey { key } => {
@@ -230,17 +288,27 @@ impl MultiRun {
                 );
                 self.remove_values(key, start, end);
             }
-            MultiOperation::RemoveRange { start, end } => self.remove_range(start.map(key_bytes), end.map(key_bytes)),
+            MultiOperation::RemoveRange { start, end } => {
+                self.remove_range(start.map(key_bytes), end.map(key_bytes))
+            }
             MultiOperation::Settle { percent } => self.settle(percent),
             MultiOperation::Reopen => {
                 self.tree = TreeState::decode(&self.tree.encode()).unwrap();
                 self.store.trim();
-                self.store.allocator = crate::tree::alloc::Allocator::load(&self.store, self.store.page_count).unwrap();
+                self.store.allocator =
+                    crate::tree::alloc::Allocator::load(&self.store, self.store.page_count)
+                        .unwrap();
             }
             MultiOperation::Destroy => self.destroy(),
         }
         assert_eq!(self.tree.entries, self.model.len() as u64);
-        assert_eq!(self.tree.values, self.model.values().map(|values| values.len() as u64).sum::<u64>());
+        assert_eq!(
+            self.tree.values,
+            self.model
+                .values()
+                .map(|values| values.len() as u64)
+                .sum::<u64>()
+        );
         assert_eq!(self.tree.pages, self.store.allocated());
         assert_eq!(self.store.mutations, self.mutations);
     }
@@ -248,13 +316,27 @@ impl MultiRun {
     fn remove_values(&mut self, key: u16, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) {
         self.txn += 1;
         let (key, before) = (key_bytes(key), self.form(&key_bytes(key)));
-        let (from, to) = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
-        let removed = remove_values(&mut self.store, &mut self.tree, &key, from, to, TxnId(self.txn)).unwrap();
+        let (from, to) = (
+            start.as_ref().map(Vec::as_slice),
+            end.as_ref().map(Vec::as_slice),
+        );
+        let removed = remove_values(
+            &mut self.store,
+            &mut self.tree,
+            &key,
+            from,
+            to,
+            TxnId(self.txn),
+        )
+        .unwrap();
         self.transitions.insert((before, self.form(&key)));
         self.mutations += 1;
-        let Some(values) = self.model.get_mut(&key) else { return assert_eq!(removed, 0) };
+        let Some(values) = self.model.get_mut(&key) else {
+            return assert_eq!(removed, 0);
+        };
         let count = values.len();
-        values.retain(|value| !std::ops::RangeBounds::contains(&(start.clone(), end.clone()), value));
+        values
+            .retain(|value| !std::ops::RangeBounds::contains(&(start.clone(), end.clone()), value));
         assert_eq!(removed, (count - values.len()) as u64);
         if values.is_empty() {
             self.model.remove(&key);
@@ -262,11 +344,15 @@ impl MultiRun {
     }
 
     fn remove_range(&mut self, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) {
-        let (from, to) = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+        let (from, to) = (
+            start.as_ref().map(Vec::as_slice),
+            end.as_ref().map(Vec::as_slice),
+        );
         let expected = count_range(&self.store, &self.tree, from, to).unwrap();
         let removed = remove_range(&mut self.store, &mut self.tree, from, to).unwrap();
         let before = self.model.len();
-        self.model.retain(|key, _| !std::ops::RangeBounds::contains(&(start.clone(), end.clone()), key));
+        self.model
+            .retain(|key, _| !std::ops::RangeBounds::contains(&(start.clone(), end.clone()), key));
         assert_eq!(removed, (before - self.model.len()) as u64);
         assert_eq!(removed, expected);
         self.mutations += 1;
@@ -282,12 +368,18 @@ impl MultiRun {
 
     fn look(&self) {
         for (key, values) in &self.model {
-            assert_eq!(count_values(&self.store, &self.tree, key).unwrap(), values.len() as u64);
+            assert_eq!(
+                count_values(&self.store, &self.tree, key).unwrap(),
+                values.len() as u64
+            );
             for value in values {
                 assert!(contains(&self.store, &self.tree, key, value).unwrap());
                 let beside = [value.as_slice(), &[0]].concat();
                 let expected = values.contains(&beside);
-                assert_eq!(contains(&self.store, &self.tree, key, &beside).unwrap(), expected);
+                assert_eq!(
+                    contains(&self.store, &self.tree, key, &beside).unwrap(),
+                    expected
+                );
             }
         }
         assert_eq!(count_values(&self.store, &self.tree, b"none").unwrap(), 0);
@@ -297,7 +389,10 @@ impl MultiRun {
 }
 
 fn cases() -> u32 {
-    std::env::var("CALAMUS_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(48)
+    std::env::var("CALAMUS_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(48)
 }
 
 proptest! {
@@ -323,9 +418,19 @@ proptest! {
 fn values_go_from_list_to_page_to_tree_and_back() {
     for key in 0..6 {
         let mut run = MultiRun::new(ValueShape::Number, SplitPolicy::default());
-        run.apply(&MultiOperation::Add { key, value: 0, count: 900, descending: false });
+        run.apply(&MultiOperation::Add {
+            key,
+            value: 0,
+            count: 900,
+            descending: false,
+        });
         run.look();
-        run.apply(&MultiOperation::Remove { key, value: 0, count: 900, descending: key % 2 == 0 });
+        run.apply(&MultiOperation::Remove {
+            key,
+            value: 0,
+            count: 900,
+            descending: key % 2 == 0,
+        });
         run.remove(key, 900);
         run.remove(key, 0);
         run.look();
@@ -343,16 +448,27 @@ fn values_go_from_list_to_page_to_tree_and_back() {
                 (StorageForm::List, StorageForm::Nothing),
             ]);
         } else {
-            expected.extend([(StorageForm::Nothing, StorageForm::Page), (StorageForm::Page, StorageForm::Nothing)]);
+            expected.extend([
+                (StorageForm::Nothing, StorageForm::Page),
+                (StorageForm::Page, StorageForm::Nothing),
+            ]);
         }
-        assert!(run.transitions.is_superset(&expected), "key {key}: {:?}", run.transitions);
+        assert!(
+            run.transitions.is_superset(&expected),
+            "key {key}: {:?}",
+            run.transitions
+        );
         assert_eq!(
-            run.transitions.contains(&(StorageForm::Page, StorageForm::List)),
+            run.transitions
+                .contains(&(StorageForm::Page, StorageForm::List)),
             list_fits,
             "key {key}: {:?}",
             run.transitions
         );
-        assert_eq!((run.tree, run.store.allocated()), (TreeState::empty(TreeKind::Multi), 0));
+        assert_eq!(
+            (run.tree, run.store.allocated()),
+            (TreeState::empty(TreeKind::Multi), 0)
+        );
     }
 }
 
@@ -370,16 +486,38 @@ fn the_form_is_stable_at_the_size_limit() {
         run.remove(0, limit);
         run.add(0, limit);
     }
-    assert_eq!(run.transitions, BTreeSet::from([(StorageForm::Page, StorageForm::Page)]));
+    assert_eq!(
+        run.transitions,
+        BTreeSet::from([(StorageForm::Page, StorageForm::Page)])
+    );
 }
 
 #[test]
 fn trees_of_one_kind_are_not_read_as_the_other() {
-    let (store, plain, multi) = (TestStore::new(), TreeState::default(), TreeState::empty(TreeKind::Multi));
-    assert!(matches!(contains(&store, &plain, b"k", b"v"), Err(ReadError::OtherKind(TreeKind::Plain))));
-    assert!(matches!(count_values(&store, &plain, b"k"), Err(ReadError::OtherKind(TreeKind::Plain))));
-    assert!(matches!(get(&store, &multi, b"k"), Err(ReadError::OtherKind(TreeKind::Multi))));
+    let (store, plain, multi) = (
+        TestStore::new(),
+        TreeState::default(),
+        TreeState::empty(TreeKind::Multi),
+    );
+    assert!(matches!(
+        contains(&store, &plain, b"k", b"v"),
+        Err(ReadError::OtherKind(TreeKind::Plain))
+    ));
+    assert!(matches!(
+        count_values(&store, &plain, b"k"),
+        Err(ReadError::OtherKind(TreeKind::Plain))
+    ));
+    assert!(matches!(
+        get(&store, &multi, b"k"),
+        Err(ReadError::OtherKind(TreeKind::Multi))
+    ));
     let mut cursor = crate::tree::btree::Cursor::new(&store, multi);
-    assert!(matches!(cursor.first(), Err(ReadError::OtherKind(TreeKind::Multi))));
-    assert!(matches!(cursor.seek_back(b"k"), Err(ReadError::OtherKind(TreeKind::Multi))));
+    assert!(matches!(
+        cursor.first(),
+        Err(ReadError::OtherKind(TreeKind::Multi))
+    ));
+    assert!(matches!(
+        cursor.seek_back(b"k"),
+        Err(ReadError::OtherKind(TreeKind::Multi))
+    ));
 }

@@ -20,14 +20,18 @@
 use calamus_disk::ids::PageNumber;
 use calamus_disk::le::{u16_at, u32_at, u64_at};
 
-use crate::tree::btree::node::{LEAF_CELL_HEADER_BYTES, MAX_INLINE_CELL_BYTES, PageDefect, SUB_TREE_BYTES};
+use crate::tree::btree::node::{
+    LEAF_CELL_HEADER_BYTES, MAX_INLINE_CELL_BYTES, PageDefect, SUB_TREE_BYTES,
+};
 use crate::tree::btree::{MAX_HEIGHT, MAX_KEY_BYTES, TreeState};
 
 const LIST: u8 = 1;
 const TREE: u8 = 2;
 const LIST_HEADER_BYTES: usize = 4;
 const END_BYTES: usize = 2;
-const _: () = assert!(SUB_TREE_BYTES == 24 && MAX_INLINE_CELL_BYTES + MAX_KEY_BYTES + END_BYTES <= u16::MAX as usize);
+const _: () = assert!(
+    SUB_TREE_BYTES == 24 && MAX_INLINE_CELL_BYTES + MAX_KEY_BYTES + END_BYTES <= u16::MAX as usize
+);
 
 /// The values of a key.
 #[derive(Clone, Copy, Debug)]
@@ -43,9 +47,9 @@ impl<'p> Values<'p> {
     pub(crate) fn parse(payload: &'p [u8]) -> Result<Self, PageDefect> {
         match payload.first() {
             Some(&LIST) => List::parse(payload).map(Self::List),
-            Some(&TREE) => {
-                decode_tree(payload).map(Self::Tree).ok_or(PageDefect("an invalid reference to a tree of values"))
-            }
+            Some(&TREE) => decode_tree(payload)
+                .map(Self::Tree)
+                .ok_or(PageDefect("an invalid reference to a tree of values")),
             _ => Err(PageDefect("values in an unknown format")),
         }
     }
@@ -65,7 +69,8 @@ pub(crate) fn list_fits(key_bytes: usize, list_bytes: usize) -> bool {
 
 /// Whether a list is small enough to replace a tree of values.
 pub(crate) fn list_fits_well(key_bytes: usize, list_bytes: usize) -> bool {
-    list_fits(key_bytes, 0) && list_bytes <= (MAX_INLINE_CELL_BYTES - LEAF_CELL_HEADER_BYTES - key_bytes) / 2
+    list_fits(key_bytes, 0)
+        && list_bytes <= (MAX_INLINE_CELL_BYTES - LEAF_CELL_HEADER_BYTES - key_bytes) / 2
 }
 
 /// The encoded size of a list of `count` values that have `value_bytes` in total.
@@ -82,14 +87,18 @@ pub(crate) struct List<'p> {
 
 impl<'p> List<'p> {
     fn parse(payload: &'p [u8]) -> Result<Self, PageDefect> {
-        let list = Self::of_checked(payload).ok_or(PageDefect("a list of values that ends too early"))?;
+        let list =
+            Self::of_checked(payload).ok_or(PageDefect("a list of values that ends too early"))?;
         if payload[1] != 0 || list.count() == 0 {
             return Err(PageDefect("a list of values with an impossible header"));
         }
         let (mut start, mut previous): (usize, &[u8]) = (0, &[]);
         for slot in 0..list.count() {
             let end = list.end(slot);
-            let value = list.values.get(start..end).ok_or(PageDefect("a value ends outside its list"))?;
+            let value = list
+                .values
+                .get(start..end)
+                .ok_or(PageDefect("a value ends outside its list"))?;
             if value.is_empty() || value.len() > MAX_KEY_BYTES {
                 return Err(PageDefect("a value of invalid length"));
             }
@@ -145,7 +154,12 @@ impl<'p> List<'p> {
 
     /// Encodes the list with `value` inserted at `slot`.
     pub(crate) fn with(self, slot: usize, value: &[u8]) -> Vec<u8> {
-        encode_list(self.iter().take(slot).chain([value]).chain(self.iter().skip(slot)))
+        encode_list(
+            self.iter()
+                .take(slot)
+                .chain([value])
+                .chain(self.iter().skip(slot)),
+        )
     }
 
     /// Encodes the list without the value at `slot`.
@@ -161,7 +175,11 @@ pub(crate) fn encode_list<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8>
     for value in values {
         joined.extend_from_slice(value);
         count += 1;
-        payload.extend_from_slice(&u16::try_from(joined.len()).expect("at most a cell and one value").to_le_bytes());
+        payload.extend_from_slice(
+            &u16::try_from(joined.len())
+                .expect("at most a cell and one value")
+                .to_le_bytes(),
+        );
     }
     assert!(count > 0, "a key has at least one value");
     payload[2..4].copy_from_slice(&count.to_le_bytes());
@@ -190,7 +208,10 @@ fn decode_tree(payload: &[u8]) -> Option<TreeState> {
         pages: u64_at(payload, 16),
         ..TreeState::default()
     };
-    let sound = root != 0 && (1..=MAX_HEIGHT).contains(&usize::from(tree.height)) && tree.entries > 0 && tree.pages > 0;
+    let sound = root != 0
+        && (1..=MAX_HEIGHT).contains(&usize::from(tree.height))
+        && tree.entries > 0
+        && tree.pages > 0;
     (sound && payload[2..4] == [0; 2]).then_some(tree)
 }
 
@@ -219,10 +240,21 @@ mod tests {
             pages: 0x66,
             ..Default::default()
         };
-        let mut bytes = [2, 2, 0, 0, 1, 2, 3, 4, 0x55, 0, 0, 0, 0, 0, 0, 0, 0x66, 0, 0, 0, 0, 0, 0, 0];
+        let mut bytes = [
+            2, 2, 0, 0, 1, 2, 3, 4, 0x55, 0, 0, 0, 0, 0, 0, 0, 0x66, 0, 0, 0, 0, 0, 0, 0,
+        ];
         assert_eq!(encode_tree(&tree), bytes);
         assert!(matches!(Values::parse(&bytes), Ok(Values::Tree(found)) if found == tree));
-        for (offset, value) in [(0, 0), (0, 3), (1, 0), (1, 33), (2, 1), (3, 1), (8, 0), (16, 0)] {
+        for (offset, value) in [
+            (0, 0),
+            (0, 3),
+            (1, 0),
+            (1, 33),
+            (2, 1),
+            (3, 1),
+            (8, 0),
+            (16, 0),
+        ] {
             let before = std::mem::replace(&mut bytes[offset], value);
             assert!(Values::parse(&bytes).is_err(), "byte {offset} = {value}");
             bytes[offset] = before;
@@ -237,27 +269,53 @@ mod tests {
         let good = encode_list([&b"a"[..], b"b", b"c"].into_iter());
         assert!(list(&good).is_ok());
         for length in 0..good.len() {
-            assert!(Values::parse(&good[..length]).is_err(), "its first {length} bytes");
+            assert!(
+                Values::parse(&good[..length]).is_err(),
+                "its first {length} bytes"
+            );
         }
         // Reserved byte, wrong counts, descending ends, duplicate values, too many bytes, wrong order.
-        for (offset, value) in
-            [(1, 1), (2, 0), (2, 2), (2, 4), (3, 1), (4, 0), (4, 2), (6, 1), (8, 9), (10, b'b'), (11, b'a')]
-        {
+        for (offset, value) in [
+            (1, 1),
+            (2, 0),
+            (2, 2),
+            (2, 4),
+            (3, 1),
+            (4, 0),
+            (4, 2),
+            (6, 1),
+            (8, 9),
+            (10, b'b'),
+            (11, b'a'),
+        ] {
             let mut bad = good.clone();
             bad[offset] = value;
             assert!(Values::parse(&bad).is_err(), "byte {offset} = {value}");
         }
-        assert!(Values::parse(&[&good[..], &[0]].concat()).is_err(), "one byte more");
+        assert!(
+            Values::parse(&[&good[..], &[0]].concat()).is_err(),
+            "one byte more"
+        );
         let long = vec![7; MAX_KEY_BYTES + 1];
-        assert!(Values::parse(&encode_list([&long[..]].into_iter())).is_err(), "a value that is too long");
+        assert!(
+            Values::parse(&encode_list([&long[..]].into_iter())).is_err(),
+            "a value that is too long"
+        );
     }
 
     #[test]
     fn find_insert_and_remove_in_a_list() {
         let payload = encode_list([&b"b"[..], b"d"].into_iter());
-        let Ok(Values::List(values)) = Values::parse(&payload) else { panic!("a list") };
+        let Ok(Values::List(values)) = Values::parse(&payload) else {
+            panic!("a list")
+        };
         assert_eq!(
-            [values.find(b"a"), values.find(b"b"), values.find(b"c"), values.find(b"e")],
+            [
+                values.find(b"a"),
+                values.find(b"b"),
+                values.find(b"c"),
+                values.find(b"e")
+            ],
             [Err(0), Ok(0), Err(1), Err(2)]
         );
         assert_eq!(list(&values.with(1, b"c")).unwrap(), [b"b", b"c", b"d"]);

@@ -19,12 +19,17 @@ pub(super) struct PayloadRef<'a> {
 
 impl PayloadRef<'_> {
     /// Parses and validates the payload.
-    pub(super) fn values<S: PageSource + ?Sized>(&self, source: &S) -> Result<Values<'_>, ReadError> {
-        Values::parse(&self.page.bytes()[self.payload.clone()]).map_err(|damage| damaged(source, self.leaf, damage))
+    pub(super) fn values<S: PageSource + ?Sized>(
+        &self,
+        source: &S,
+    ) -> Result<Values<'_>, ReadError> {
+        Values::parse(&self.page.bytes()[self.payload.clone()])
+            .map_err(|damage| damaged(source, self.leaf, damage))
     }
 
     fn list(&self) -> List<'_> {
-        List::of_checked(&self.page.bytes()[self.payload.clone()]).expect("checked when the cursor was created")
+        List::of_checked(&self.page.bytes()[self.payload.clone()])
+            .expect("checked when the cursor was created")
     }
 }
 
@@ -38,11 +43,17 @@ pub(super) fn place_of<'a, S: PageSource + ?Sized>(
     let found = find(source, tree, key, |place, page, cell| match cell.payload {
         CellPayload::Inline(bytes) => {
             let payload = cell.payload_offset..cell.payload_offset + bytes.len();
-            Ok(PayloadRef { leaf: place.page, page: page.clone(), payload })
+            Ok(PayloadRef {
+                leaf: place.page,
+                page: page.clone(),
+                payload,
+            })
         }
-        CellPayload::Overflow(..) => {
-            Err(damaged(source, place.page, PageDefect("an overflow run in a multi-value tree")))
-        }
+        CellPayload::Overflow(..) => Err(damaged(
+            source,
+            place.page,
+            PageDefect("an overflow run in a multi-value tree"),
+        )),
     });
     found?.transpose()
 }
@@ -63,7 +74,9 @@ pub fn contains<S: PageSource + ?Sized>(
     key: &[u8],
     value: &[u8],
 ) -> Result<bool, ReadError> {
-    let Some(place) = place_of(source, tree, key)? else { return Ok(false) };
+    let Some(place) = place_of(source, tree, key)? else {
+        return Ok(false);
+    };
     match place.values(source)? {
         Values::List(list) => Ok(list.find(value).is_ok()),
         Values::Tree(values) => {
@@ -76,7 +89,11 @@ pub fn contains<S: PageSource + ?Sized>(
 }
 
 /// The number of values of a key, as recorded in its cell.
-pub fn count_values<S: PageSource + ?Sized>(source: &S, tree: &TreeState, key: &[u8]) -> Result<u64, ReadError> {
+pub fn count_values<S: PageSource + ?Sized>(
+    source: &S,
+    tree: &TreeState,
+    key: &[u8],
+) -> Result<u64, ReadError> {
     place_of(source, tree, key)?.map_or(Ok(0), |place| Ok(place.values(source)?.count()))
 }
 
@@ -93,8 +110,18 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState) -> Self {
-        let cursor = Cursor::new(source, TreeState { kind: TreeKind::Plain, ..tree });
-        Self { source, cursor, kind: tree.kind }
+        let cursor = Cursor::new(
+            source,
+            TreeState {
+                kind: TreeKind::Plain,
+                ..tree
+            },
+        );
+        Self {
+            source,
+            cursor,
+            kind: tree.kind,
+        }
     }
 
     /// Moves to the first key, and returns whether it exists.
@@ -118,7 +145,10 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     }
 
     /// Moves to the next key, and returns whether it exists.
-    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "items borrow from the cursor"
+    )]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         self.cursor.next()
     }
@@ -156,7 +186,14 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     pub fn values(&self) -> Result<ValuesCursor<'a, S>, ReadError> {
         self.kind.require(TreeKind::Multi)?;
         let (leaf, page, payload) = self.cursor.place_in_leaf()?;
-        ValuesCursor::at(self.source, PayloadRef { leaf, page, payload })
+        ValuesCursor::at(
+            self.source,
+            PayloadRef {
+                leaf,
+                page,
+                payload,
+            },
+        )
     }
 }
 
@@ -166,7 +203,10 @@ pub struct ValuesCursor<'a, S: PageSource + ?Sized> {
     count: u64,
 }
 
-#[expect(clippy::large_enum_variant, reason = "reading allocates nothing, and a cursor is not copied")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "reading allocates nothing, and a cursor is not copied"
+)]
 enum ValueSet<'a, S: PageSource + ?Sized> {
     /// The key does not exist.
     Nothing,
@@ -187,13 +227,17 @@ impl<'a, S: PageSource + ?Sized> ValuesCursor<'a, S> {
     /// The values of a key of a multi-value tree.
     #[doc(hidden)]
     pub fn new(source: &'a S, tree: &TreeState, key: &[u8]) -> Result<Self, ReadError> {
-        place_of(source, tree, key)?.map_or_else(|| Ok(Self::nothing()), |place| Self::at(source, place))
+        place_of(source, tree, key)?
+            .map_or_else(|| Ok(Self::nothing()), |place| Self::at(source, place))
     }
 
     /// A cursor without values.
     #[must_use]
     pub fn nothing() -> Self {
-        Self { over: ValueSet::Nothing, count: 0 }
+        Self {
+            over: ValueSet::Nothing,
+            count: 0,
+        }
     }
 
     pub(super) fn at(source: &'a S, place: PayloadRef<'a>) -> Result<Self, ReadError> {
@@ -265,7 +309,10 @@ impl<'a, S: PageSource + ?Sized> ValuesCursor<'a, S> {
     }
 
     /// Moves to the next value, and returns whether it exists.
-    #[expect(clippy::should_implement_trait, reason = "items borrow from the cursor")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "items borrow from the cursor"
+    )]
     pub fn next(&mut self) -> Result<bool, ReadError> {
         let in_list = |list: &List<'_>, position| match position {
             ListPosition::Unpositioned | ListPosition::BeforeFirst => ListPosition::At(0),
@@ -278,7 +325,9 @@ impl<'a, S: PageSource + ?Sized> ValuesCursor<'a, S> {
     /// Moves to the previous value, and returns whether it exists.
     pub fn previous(&mut self) -> Result<bool, ReadError> {
         let in_list = |list: &List<'_>, position| match position {
-            ListPosition::Unpositioned | ListPosition::AfterLast => ListPosition::At(list.count() - 1),
+            ListPosition::Unpositioned | ListPosition::AfterLast => {
+                ListPosition::At(list.count() - 1)
+            }
             ListPosition::At(slot) if slot > 0 => ListPosition::At(slot - 1),
             ListPosition::At(_) | ListPosition::BeforeFirst => ListPosition::BeforeFirst,
         };

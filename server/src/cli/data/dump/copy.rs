@@ -60,16 +60,25 @@ impl Dump<'_> {
     /// Writes all entries, and completes the output.
     pub async fn run(&mut self) -> Result<Dumped, DumpError> {
         // Verify before the scan starts, so that its snapshot is not held meanwhile.
-        let valid = self.output.verify(&self.progress.marks).map_err(DumpError::Output)?;
+        let valid = self
+            .output
+            .verify(&self.progress.marks)
+            .map_err(DumpError::Output)?;
         self.progress.marks.truncate(valid);
         let (mut kept, mut rescans) = (u64::MAX, 0);
         loop {
-            let (scan, kind) = scan_rest(self.client, &mut self.progress).await.map_err(DumpError::Refused)?;
-            self.output.rewind(&self.progress.marks).map_err(DumpError::Output)?;
+            let (scan, kind) = scan_rest(self.client, &mut self.progress)
+                .await
+                .map_err(DumpError::Refused)?;
+            self.output
+                .rewind(&self.progress.marks)
+                .map_err(DumpError::Output)?;
             let start = self.progress.marks.last().cloned().unwrap_or_default();
             kept = kept.min(start.entries);
             match self.copy(scan, kind, start).await {
-                Err(DumpError::Broken(_)) if self.output.is_file() && rescans < MAX_RESCANS => rescans += 1,
+                Err(DumpError::Broken(_)) if self.output.is_file() && rescans < MAX_RESCANS => {
+                    rescans += 1
+                }
                 copied => {
                     let end = copied?;
                     self.output.complete().map_err(DumpError::Output)?;
@@ -80,7 +89,12 @@ impl Dump<'_> {
     }
 
     /// Writes the entries after `at`, and the end of the format. Returns the end of the output.
-    async fn copy(&mut self, mut scan: ScanStream, kind: TreeKind, mut at: Mark) -> Result<Mark, DumpError> {
+    async fn copy(
+        &mut self,
+        mut scan: ScanStream,
+        kind: TreeKind,
+        mut at: Mark,
+    ) -> Result<Mark, DumpError> {
         let format = self.progress.job.output;
         let mut piece = Vec::with_capacity(2 * PIECE_BYTES);
         let mut saved = None;
@@ -94,7 +108,9 @@ impl Dump<'_> {
             self.bar.unset_length();
         }
         self.bar.set_position(at.entries);
-        while let Some(Entry { key, value, .. }) = scan.try_next().await.map_err(DumpError::Broken)? {
+        while let Some(Entry { key, value, .. }) =
+            scan.try_next().await.map_err(DumpError::Broken)?
+        {
             // The scan starts with the last key that is already written.
             if key == at.key {
                 continue;
@@ -117,7 +133,10 @@ impl Dump<'_> {
                 }
             }
         }
-        let snapshot = Position { timeline: self.progress.timeline, ..Position::after_txn(self.progress.txn_id) };
+        let snapshot = Position {
+            timeline: self.progress.timeline,
+            ..Position::after_txn(self.progress.txn_id)
+        };
         format.end(&mut piece, at.entries, &snapshot);
         self.write(&mut piece, &mut at)?;
         Ok(at)
@@ -133,7 +152,12 @@ impl Dump<'_> {
     }
 
     /// Records that the output has all of `key`. `saved` is when the position file was last written.
-    fn mark(&mut self, key: &[u8], at: &mut Mark, saved: &mut Option<Instant>) -> Result<(), DumpError> {
+    fn mark(
+        &mut self,
+        key: &[u8],
+        at: &mut Mark,
+        saved: &mut Option<Instant>,
+    ) -> Result<(), DumpError> {
         at.key = key.to_vec();
         self.progress.add(at.clone());
         if saved.is_none_or(|saved| saved.elapsed() >= SAVE_EVERY) {
@@ -145,6 +169,7 @@ impl Dump<'_> {
 
     /// Writes the position file, if there is one.
     pub fn save(&self) -> io::Result<()> {
-        self.position_file.map_or(Ok(()), |path| self.progress.save(path))
+        self.position_file
+            .map_or(Ok(()), |path| self.progress.save(path))
     }
 }

@@ -33,7 +33,10 @@ pub(in crate::cli::data) const MULTI_VALUE_COLUMN: &str = "multi_value";
 pub(in crate::cli::data) enum Format {
     Entries,
     Jsonl,
-    Csv { separator: u8, for_spreadsheet: bool },
+    Csv {
+        separator: u8,
+        for_spreadsheet: bool,
+    },
 }
 
 impl Format {
@@ -44,11 +47,21 @@ impl Format {
             TreeKind::Plain => (PLAIN_FORMAT, PLAIN_COLUMN),
         };
         let text = match self {
-            Format::Entries => format!("{}\n", json!({ "calamus_dump": { "format": format, "tree": tree } })),
+            Format::Entries => format!(
+                "{}\n",
+                json!({ "calamus_dump": { "format": format, "tree": tree } })
+            ),
             Format::Jsonl => String::new(),
-            Format::Csv { separator, for_spreadsheet } => {
+            Format::Csv {
+                separator,
+                for_spreadsheet,
+            } => {
                 // Without the byte-order mark, Excel assumes a legacy encoding.
-                format!("{}key{}{column}\r\n", if for_spreadsheet { "\u{feff}" } else { "" }, char::from(separator))
+                format!(
+                    "{}key{}{column}\r\n",
+                    if for_spreadsheet { "\u{feff}" } else { "" },
+                    char::from(separator)
+                )
             }
         };
         out.extend_from_slice(text.as_bytes());
@@ -62,14 +75,27 @@ impl Format {
                 push_field(out, b",\"value", value);
                 out.extend_from_slice(b"}\n");
             }
-            Format::Jsonl => out.extend(scan::document(value).ok_or("its value is not a JSON object")?),
-            Format::Csv { separator, for_spreadsheet } => {
+            Format::Jsonl => {
+                out.extend(scan::document(value).ok_or("its value is not a JSON object")?)
+            }
+            Format::Csv {
+                separator,
+                for_spreadsheet,
+            } => {
                 str::from_utf8(key).map_err(|_| "CSV holds only text, and the key is not UTF-8")?;
-                str::from_utf8(value).map_err(|_| "CSV holds only text, and its value is not UTF-8")?;
+                str::from_utf8(value)
+                    .map_err(|_| "CSV holds only text, and its value is not UTF-8")?;
                 // Without quotes, this key could look like the header of an appended file.
-                let is_like_header =
-                    key.ends_with(b"key") && [PLAIN_COLUMN, MULTI_VALUE_COLUMN].map(str::as_bytes).contains(&value);
-                push_cell(out, key, for_spreadsheet, is_like_header || needs_quotes(key));
+                let is_like_header = key.ends_with(b"key")
+                    && [PLAIN_COLUMN, MULTI_VALUE_COLUMN]
+                        .map(str::as_bytes)
+                        .contains(&value);
+                push_cell(
+                    out,
+                    key,
+                    for_spreadsheet,
+                    is_like_header || needs_quotes(key),
+                );
                 out.push(separator);
                 push_cell(out, value, for_spreadsheet, needs_quotes(value));
                 out.extend_from_slice(b"\r\n");
@@ -103,7 +129,10 @@ fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
 /// Whether a reader could split or trim the cell. Every usual separator counts, because a spreadsheet may assume any.
 fn needs_quotes(cell: &[u8]) -> bool {
     let [comma, semicolon, tab, bar] = spreadsheet::SEPARATORS;
-    [cell.first(), cell.last()].into_iter().flatten().any(|edge| *edge <= b' ')
+    [cell.first(), cell.last()]
+        .into_iter()
+        .flatten()
+        .any(|edge| *edge <= b' ')
         || memchr3(comma, semicolon, tab, cell).is_some()
         || memchr3(b'"', b'\n', b'\r', cell).is_some()
         || memchr(bar, cell).is_some()

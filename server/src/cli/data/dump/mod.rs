@@ -80,25 +80,42 @@ enum FormatName {
 impl DumpArgs {
     /// The format that the flags or the file's name ask for.
     fn format(&self) -> Result<Format, Failure> {
-        let extension = self.file.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        let extension = self
+            .file
+            .extension()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .to_lowercase();
         let has_csv_flags = self.for_spreadsheet || self.separator.is_some();
         let usual = match extension.as_str() {
             "gz" | "zst" | "xz" | "bz2" | "zip" | "xlsx" | "xls" | "ods" => {
-                let next =
-                    "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus dump TREE | gzip > FILE";
-                return Err(usage(&format!("cannot write a .{extension} file"), "a dump is plain text", next));
+                let next = "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus dump TREE | gzip > FILE";
+                return Err(usage(
+                    &format!("cannot write a .{extension} file"),
+                    "a dump is plain text",
+                    next,
+                ));
             }
             "csv" | "tsv" => FormatName::Csv,
             "jsonl" | "ndjson" => FormatName::Jsonl,
             _ if has_csv_flags => FormatName::Csv,
             _ => FormatName::Entries,
         };
-        let separator = self.separator.unwrap_or(if extension == "tsv" { b'\t' } else { b',' });
+        let separator = self
+            .separator
+            .unwrap_or(if extension == "tsv" { b'\t' } else { b',' });
         match self.format.unwrap_or(usual) {
-            FormatName::Csv => Ok(Format::Csv { separator, for_spreadsheet: self.for_spreadsheet }),
+            FormatName::Csv => Ok(Format::Csv {
+                separator,
+                for_spreadsheet: self.for_spreadsheet,
+            }),
             _ if has_csv_flags => {
                 let why = "this dump has another format";
-                Err(usage("--for-spreadsheet and --separator are for CSV", why, "use --format csv, or leave them out"))
+                Err(usage(
+                    "--for-spreadsheet and --separator are for CSV",
+                    why,
+                    "use --format csv, or leave them out",
+                ))
             }
             FormatName::Entries => Ok(Format::Entries),
             FormatName::Jsonl => Ok(Format::Jsonl),
@@ -106,8 +123,16 @@ impl DumpArgs {
     }
 
     fn unwritable(&self, error: &io::Error) -> Failure {
-        let name = if is_stdout(&self.file) { "stdout".to_owned() } else { self.file.display().to_string() };
-        Failure::new(format!("cannot write {name}"), error, "check the path, and the free space there")
+        let name = if is_stdout(&self.file) {
+            "stdout".to_owned()
+        } else {
+            self.file.display().to_string()
+        };
+        Failure::new(
+            format!("cannot write {name}"),
+            error,
+            "check the path, and the free space there",
+        )
     }
 
     /// Prints a report: to stdout, or to stderr if stdout has the dump.
@@ -127,38 +152,78 @@ fn usage(what: &str, why: &str, next: &str) -> Failure {
 
 pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     let (format, (start, end)) = (args.format()?, bounds(&args.range.bounds(args.hex)?)?);
-    if args.position.as_ref().is_some_and(|position| *position == args.file) {
-        return Err(usage("--position names the dump itself", "it needs a file of its own", "name another file"));
+    if args
+        .position
+        .as_ref()
+        .is_some_and(|position| *position == args.file)
+    {
+        return Err(usage(
+            "--position names the dump itself",
+            "it needs a file of its own",
+            "name another file",
+        ));
     }
-    let is_stream = is_stdout(&args.file) || args.file.metadata().is_ok_and(|metadata| !metadata.is_file());
+    let is_stream = is_stdout(&args.file)
+        || args
+            .file
+            .metadata()
+            .is_ok_and(|metadata| !metadata.is_file());
     if args.position.is_some() && is_stream {
         let why = "a resumed dump may have to take back what it wrote";
-        return Err(usage("--position needs a regular file", why, "name one after the tree, or leave --position out"));
+        return Err(usage(
+            "--position needs a regular file",
+            why,
+            "name one after the tree, or leave --position out",
+        ));
     }
     let client = &args.data.connect().await?;
-    let job = Job { cluster_id: client.topology().cluster_id, tree: args.tree.clone(), start, end, output: format };
+    let job = Job {
+        cluster_id: client.topology().cluster_id,
+        tree: args.tree.clone(),
+        start,
+        end,
+        output: format,
+    };
     let progress = match &args.position {
         None => Progress::new(job),
         Some(path) => Progress::resume(path, job).map_err(|why| {
             let what = format!("cannot resume from position file {}", path.display());
-            Failure::new(what, why, "remove that file to dump everything from the first key")
+            Failure::new(
+                what,
+                why,
+                "remove that file to dump everything from the first key",
+            )
         })?,
     };
     let (is_resumed, begun) = (!progress.marks.is_empty(), Instant::now());
     let output = Output::open(&args.file).map_err(|error| args.unwritable(&error))?;
     let _interrupt = args.position.is_none().then(|| output.discard_on_signal());
     let bar = progress_bar(client, &args).await;
-    let mut dump = Dump { client, output, progress, position_file: args.position.as_deref(), bar };
+    let mut dump = Dump {
+        client,
+        output,
+        progress,
+        position_file: args.position.as_deref(),
+        bar,
+    };
     let ended = dump.run().await;
     dump.bar.finish_and_clear();
     match ended {
         Ok(dumped) => {
             // A position file that stays is harmless: its marks match no partial file.
             let _ = args.position.as_ref().map(std::fs::remove_file);
-            args.report(&summary(&args, &dump.progress, &dumped, is_resumed, begun.elapsed().as_secs_f64()))
+            args.report(&summary(
+                &args,
+                &dump.progress,
+                &dumped,
+                is_resumed,
+                begun.elapsed().as_secs_f64(),
+            ))
         }
         // The reader has closed the pipe, as `head` does.
-        Err(DumpError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(Exit::Done),
+        Err(DumpError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Ok(Exit::Done)
+        }
         Err(error) => {
             let can_resume = args.position.is_some() && !dump.progress.marks.is_empty();
             if can_resume {
@@ -174,28 +239,61 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
 
 /// Returns the inclusive start and the exclusive end of a range. An empty end means that the range has no upper bound.
 fn bounds(range: &Range) -> Result<(Vec<u8>, Vec<u8>), Failure> {
-    let invalid = |(_, why): (_, String)| usage("the range is invalid", &why, "check --prefix, --from and --to");
+    let invalid = |(_, why): (_, String)| {
+        usage(
+            "the range is invalid",
+            &why,
+            "check --prefix, --from and --to",
+        )
+    };
     let range = KeyRange::from_message(Some(range)).map_err(invalid)?;
-    Ok((range.start().to_vec(), range.end().unwrap_or_default().to_vec()))
+    Ok((
+        range.start().to_vec(),
+        range.end().unwrap_or_default().to_vec(),
+    ))
 }
 
 /// A bar on stderr, if that is a terminal which does not show the dump itself.
 async fn progress_bar(client: &Client, args: &DumpArgs) -> ProgressBar {
-    if args.data.json() || !io::stderr().is_terminal() || (is_stdout(&args.file) && io::stdout().is_terminal()) {
+    if args.data.json()
+        || !io::stderr().is_terminal()
+        || (is_stdout(&args.file) && io::stdout().is_terminal())
+    {
         return ProgressBar::hidden();
     }
-    let listed = if args.range.is_given() { None } else { client.trees(ReadAs::default(), true).await.ok() };
-    let (bar, style) = match listed.and_then(|listed| listed.trees.into_iter().find(|tree| tree.name == args.tree)) {
-        Some(tree) => {
-            (ProgressBar::new(tree.entries), "{bar:32} {pos}/{len} entries  {msg}  {elapsed} elapsed, {eta} left")
-        }
-        None => (ProgressBar::no_length(), "{pos} entries  {msg}  {elapsed} elapsed"),
+    let listed = if args.range.is_given() {
+        None
+    } else {
+        client.trees(ReadAs::default(), true).await.ok()
+    };
+    let (bar, style) = match listed
+        .and_then(|listed| listed.trees.into_iter().find(|tree| tree.name == args.tree))
+    {
+        Some(tree) => (
+            ProgressBar::new(tree.entries),
+            "{bar:32} {pos}/{len} entries  {msg}  {elapsed} elapsed, {eta} left",
+        ),
+        None => (
+            ProgressBar::no_length(),
+            "{pos} entries  {msg}  {elapsed} elapsed",
+        ),
     };
     bar.with_style(ProgressStyle::with_template(style).expect("the template is valid"))
 }
 
-fn summary(args: &DumpArgs, progress: &Progress, dumped: &Dumped, is_resumed: bool, seconds: f64) -> String {
-    let (Dumped { end, kept, rescans }, Progress { txn_id, timeline, .. }) = (dumped, progress);
+fn summary(
+    args: &DumpArgs,
+    progress: &Progress,
+    dumped: &Dumped,
+    is_resumed: bool,
+    seconds: f64,
+) -> String {
+    let (
+        Dumped { end, kept, rescans },
+        Progress {
+            txn_id, timeline, ..
+        },
+    ) = (dumped, progress);
     if args.data.json() {
         let summary = json!({
             "entries": end.entries, "bytes": end.bytes, "output_bytes": end.offset, "seconds": seconds,
@@ -204,11 +302,17 @@ fn summary(args: &DumpArgs, progress: &Progress, dumped: &Dumped, is_resumed: bo
         return format!("{summary}\n");
     }
     let first = match kept {
-        0 if is_resumed => "started over: the written part is gone, or may no longer equal the tree\n".to_owned(),
+        0 if is_resumed => {
+            "started over: the written part is gone, or may no longer equal the tree\n".to_owned()
+        }
         0 => String::new(),
         kept => format!("resumed after entry {kept}\n"),
     };
-    let last = if *rescans == 0 { String::new() } else { format!("broken scans       {rescans} replaced\n") };
+    let last = if *rescans == 0 {
+        String::new()
+    } else {
+        format!("broken scans       {rescans} replaced\n")
+    };
     let (entries, megabytes) = (end.entries, end.offset as f64 / 1e6);
     format!(
         "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} s)\nsnapshot           txn {txn_id}\n{last}"
@@ -225,37 +329,65 @@ fn failure(args: &DumpArgs, error: DumpError, is_stream: bool, can_resume: bool)
                 reason => next_step(reason),
             };
             let failure = Failure::new(format!("cannot dump {}", args.tree), &error, next);
-            let exit = if error.0.reason == "no_such_tree" { Exit::No } else { Exit::Failed };
+            let exit = if error.0.reason == "no_such_tree" {
+                Exit::No
+            } else {
+                Exit::Failed
+            };
             (error.0.reason, failure.with_exit(exit))
         }
         DumpError::Broken(error) => {
             // The client's advice to scan on from the last key would mix two snapshots.
             let why = error.0.message.split(';').next().unwrap_or_default();
             let failure = if is_stream {
-                Failure::new("the dump is incomplete", why, "dump to a file, which survives a broken scan")
+                Failure::new(
+                    "the dump is incomplete",
+                    why,
+                    "dump to a file, which survives a broken scan",
+                )
             } else {
                 let next = "check `calamus cluster status`; if writes expire the snapshot, dump when there are fewer";
-                Failure::new(format!("the dump gave up after {} broken scans", MAX_RESCANS + 1), why, next)
+                Failure::new(
+                    format!("the dump gave up after {} broken scans", MAX_RESCANS + 1),
+                    why,
+                    next,
+                )
             };
             (error.0.reason, failure)
         }
         DumpError::Unfit { key, why } => {
-            let what = format!("cannot dump the entry with the key `{}`", shorten(&escape(&key)));
-            let next = "use --format entries, which holds any bytes; or change or delete that entry";
+            let what = format!(
+                "cannot dump the entry with the key `{}`",
+                shorten(&escape(&key))
+            );
+            let next =
+                "use --format entries, which holds any bytes; or change or delete that entry";
             ("unfit_entry".to_owned(), Failure::new(what, why, next))
         }
         DumpError::Output(error) => ("io".to_owned(), args.unwritable(&error)),
-        DumpError::PositionFile(error) => {
-            ("io".to_owned(), Failure::new("cannot write the position file", error, "check the path after --position"))
-        }
+        DumpError::PositionFile(error) => (
+            "io".to_owned(),
+            Failure::new(
+                "cannot write the position file",
+                error,
+                "check the path after --position",
+            ),
+        ),
     };
     if can_resume {
-        failure.next += if failure.next.is_empty() { "" } else { "\n        then " };
+        failure.next += if failure.next.is_empty() {
+            ""
+        } else {
+            "\n        then "
+        };
         failure.next += "run the same command to resume";
     }
     if args.data.json() {
         // The failure matters more than an error on stdout.
-        let _ = args.report(&format!("{}\n", json!({ "error": word, "message": failure.to_string() })));
+        let _ = args.report(&format!(
+            "{}\n",
+            json!({ "error": word, "message": failure.to_string() })
+        ));
     }
     failure
 }

@@ -39,15 +39,30 @@ impl Output {
     pub fn open(path: &Path) -> io::Result<Output> {
         let existing = fs::metadata(path).ok();
         if is_stdout(path) {
-            return Ok(Output::new(io::stdout().as_fd().try_clone_to_owned()?.into(), None));
+            return Ok(Output::new(
+                io::stdout().as_fd().try_clone_to_owned()?.into(),
+                None,
+            ));
         }
-        if existing.as_ref().is_some_and(|metadata| !metadata.is_file()) {
+        if existing
+            .as_ref()
+            .is_some_and(|metadata| !metadata.is_file())
+        {
             return Ok(Output::new(File::options().write(true).open(path)?, None));
         }
         // Replace the target of a symbolic link, not the link.
-        let complete = if existing.is_some() { fs::canonicalize(path) } else { std::path::absolute(path) }?;
+        let complete = if existing.is_some() {
+            fs::canonicalize(path)
+        } else {
+            std::path::absolute(path)
+        }?;
         let partial = complete.with_added_extension("partial");
-        let file = private::options().read(true).write(true).create(true).truncate(false).open(&partial)?;
+        let file = private::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&partial)?;
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another dump is writing it"));
         }
@@ -57,7 +72,14 @@ impl Output {
     }
 
     fn new(file: File, paths: Option<Paths>) -> Output {
-        Output { file, paths, offset: 0, hasher: Xxh3::new(), unsynced_bytes: 0, syncing: None }
+        Output {
+            file,
+            paths,
+            offset: 0,
+            hasher: Xxh3::new(),
+            unsynced_bytes: 0,
+            syncing: None,
+        }
     }
 
     /// Whether the destination is a regular file, so that a dump can resume.
@@ -72,10 +94,15 @@ impl Output {
             return Ok(0);
         }
         self.file.rewind()?;
-        let (mut reader, mut hasher) = (BufReader::with_capacity(1 << 20, &self.file), Hashing(Xxh3::new()));
+        let (mut reader, mut hasher) = (
+            BufReader::with_capacity(1 << 20, &self.file),
+            Hashing(Xxh3::new()),
+        );
         for (valid, mark) in marks.iter().enumerate() {
             let length = mark.offset.saturating_sub(self.offset);
-            if io::copy(&mut reader.by_ref().take(length), &mut hasher)? < length || hasher.0.digest() != mark.hash {
+            if io::copy(&mut reader.by_ref().take(length), &mut hasher)? < length
+                || hasher.0.digest() != mark.hash
+            {
                 return Ok(valid);
             }
             (self.offset, self.hasher) = (mark.offset, hasher.0.clone());
@@ -86,7 +113,9 @@ impl Output {
     /// Cuts the file off after the last of `marks`, which must have been verified.
     pub fn rewind(&mut self, marks: &[Mark]) -> io::Result<()> {
         // The hash has to be computed again if the file is cut before the verified point.
-        if marks.last().map_or(0, |mark| mark.offset) != self.offset && self.verify(marks)? < marks.len() {
+        if marks.last().map_or(0, |mark| mark.offset) != self.offset
+            && self.verify(marks)? < marks.len()
+        {
             return Err(io::Error::other("another program has changed it"));
         }
         if self.is_file() {
@@ -106,32 +135,46 @@ impl Output {
         if is_due && self.syncing.as_ref().is_none_or(JoinHandle::is_finished) {
             self.wait_for_sync()?;
             let file = self.file.try_clone()?;
-            (self.syncing, self.unsynced_bytes) = (Some(thread::Builder::new().spawn(move || file.sync_data())?), 0);
+            (self.syncing, self.unsynced_bytes) = (
+                Some(thread::Builder::new().spawn(move || file.sync_data())?),
+                0,
+            );
         }
         Ok((self.offset, self.hasher.digest()))
     }
 
     fn wait_for_sync(&mut self) -> io::Result<()> {
-        self.syncing.take().map_or(Ok(()), |thread| thread.join().expect("a sync does not panic"))
+        self.syncing.take().map_or(Ok(()), |thread| {
+            thread.join().expect("a sync does not panic")
+        })
     }
 
     /// Makes a file durable under its name.
     pub fn complete(&mut self) -> io::Result<()> {
         self.wait_for_sync()?;
-        let Some(Paths { partial, complete }) = &self.paths else { return Ok(()) };
+        let Some(Paths { partial, complete }) = &self.paths else {
+            return Ok(());
+        };
         // A file that is replaced keeps the mode that its owner gave it.
         if let Ok(replaced) = fs::metadata(complete) {
             self.file.set_permissions(replaced.permissions())?;
         }
         self.file.sync_all()?;
         fs::rename(partial, complete)?;
-        File::open(complete.parent().expect("an absolute path of a file has a parent"))?.sync_all()
+        File::open(
+            complete
+                .parent()
+                .expect("an absolute path of a file has a parent"),
+        )?
+        .sync_all()
     }
 
     /// Makes a signal remove the partial file, for as long as the guard lives.
     pub fn discard_on_signal(&self) -> Option<interrupt::Guard> {
         let partial = self.paths.as_ref()?.partial.clone();
-        Some(interrupt::guard(Duration::ZERO, move || drop(fs::remove_file(partial))))
+        Some(interrupt::guard(Duration::ZERO, move || {
+            drop(fs::remove_file(partial))
+        }))
     }
 
     /// Removes the partial file.
@@ -142,7 +185,9 @@ impl Output {
 }
 
 pub(super) fn is_stdout(path: &Path) -> bool {
-    ["-", "/dev/stdout", "/dev/fd/1"].iter().any(|name| path == Path::new(name))
+    ["-", "/dev/stdout", "/dev/fd/1"]
+        .iter()
+        .any(|name| path == Path::new(name))
 }
 
 /// A writer that only hashes.

@@ -54,7 +54,13 @@ pub(super) struct Progress {
 
 impl Progress {
     pub fn new(job: Job) -> Progress {
-        Progress { dump_format: FORMAT, job, timeline: 0, txn_id: 0, marks: Vec::new() }
+        Progress {
+            dump_format: FORMAT,
+            job,
+            timeline: 0,
+            txn_id: 0,
+            marks: Vec::new(),
+        }
     }
 
     /// Reads the position file, and checks that it belongs to `job`. Without a file, the dump begins.
@@ -64,14 +70,20 @@ impl Progress {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Progress::new(job)),
             Err(error) => return Err(error.to_string()),
         };
-        let found: Progress =
-            serde_json::from_slice(&bytes).map_err(|error| format!("it is damaged, or not from a dump: {error}"))?;
+        let found: Progress = serde_json::from_slice(&bytes)
+            .map_err(|error| format!("it is damaged, or not from a dump: {error}"))?;
         let then = &found.job;
         let differences = [
             (found.dump_format != FORMAT, "version of calamus".to_owned()),
-            (then.cluster_id != job.cluster_id, format!("cluster, {}", then.cluster_id)),
+            (
+                then.cluster_id != job.cluster_id,
+                format!("cluster, {}", then.cluster_id),
+            ),
             (then.tree != job.tree, format!("tree, {}", then.tree)),
-            ((&then.start, &then.end) != (&job.start, &job.end), "range of keys".to_owned()),
+            (
+                (&then.start, &then.end) != (&job.start, &job.end),
+                "range of keys".to_owned(),
+            ),
             (then.output != job.output, "format".to_owned()),
         ];
         match differences.into_iter().find(|(differs, _)| *differs) {

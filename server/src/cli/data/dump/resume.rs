@@ -18,7 +18,8 @@
 use std::time::Duration;
 
 use calamus_client::{
-    Change, Client, Position, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent, WatchFrom, range,
+    Change, Client, Position, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent,
+    WatchFrom, range,
 };
 use calamus_engine::tree::btree::TreeKind;
 use calamus_replication::error::reason;
@@ -29,11 +30,17 @@ use super::position::Progress;
 const HEARTBEAT: Duration = Duration::from_millis(50);
 
 /// Starts a scan at the key of the last mark that is still valid, and moves `progress` to that scan's snapshot.
-pub(super) async fn scan_rest(client: &Client, progress: &mut Progress) -> Result<(ScanStream, TreeKind), ReadError> {
+pub(super) async fn scan_rest(
+    client: &Client,
+    progress: &mut Progress,
+) -> Result<(ScanStream, TreeKind), ReadError> {
     loop {
         let job = &progress.job;
         let start = progress.marks.last().map_or(&job.start, |mark| &mark.key);
-        let options = ScanOptions { range: range::between(start.clone(), job.end.clone()), ..ScanOptions::default() };
+        let options = ScanOptions {
+            range: range::between(start.clone(), job.end.clone()),
+            ..ScanOptions::default()
+        };
         let (scan, kind) = scan_either_kind(client, &job.tree, options).await?;
         let (timeline, txn_id) = (scan.read_point().timeline, scan.read_point().txn_id);
         let valid = if timeline == progress.timeline && txn_id >= progress.txn_id {
@@ -64,13 +71,36 @@ async fn scan_either_kind(
 }
 
 /// Counts the marks that precede every key which changed after the snapshot of `progress`, up to txn `until`.
-async fn unchanged_marks(client: &Client, progress: &Progress, until: u64) -> Result<usize, WatchError> {
-    let Progress { job, marks, timeline, txn_id, .. } = progress;
-    let Some(last) = marks.last().filter(|_| until > *txn_id) else { return Ok(marks.len()) };
-    let from = WatchFrom::After(Position { timeline: *timeline, ..Position::after_txn(*txn_id) });
-    let mut watch = client.tree(&job.tree).watch(&job.start..=&last.key, from).keys_only().heartbeat(HEARTBEAT);
+async fn unchanged_marks(
+    client: &Client,
+    progress: &Progress,
+    until: u64,
+) -> Result<usize, WatchError> {
+    let Progress {
+        job,
+        marks,
+        timeline,
+        txn_id,
+        ..
+    } = progress;
+    let Some(last) = marks.last().filter(|_| until > *txn_id) else {
+        return Ok(marks.len());
+    };
+    let from = WatchFrom::After(Position {
+        timeline: *timeline,
+        ..Position::after_txn(*txn_id)
+    });
+    let mut watch = client
+        .tree(&job.tree)
+        .watch(&job.start..=&last.key, from)
+        .keys_only()
+        .heartbeat(HEARTBEAT);
     let mut valid = marks.len();
-    while valid > 0 && watch.position().is_none_or(|position| position.txn_id < until) {
+    while valid > 0
+        && watch
+            .position()
+            .is_none_or(|position| position.txn_id < until)
+    {
         if let WatchEvent::Txn(txn) = watch.next_event().await?
             && txn.txn_id <= until
         {

@@ -25,7 +25,11 @@ pub struct TextOffset {
 #[derive(Debug)]
 pub enum InputError {
     /// This line is invalid.
-    Line { line: u64, what: String, next: String },
+    Line {
+        line: u64,
+        what: String,
+        next: String,
+    },
     /// Reading failed at this line.
     Io { line: u64, error: io::Error },
 }
@@ -47,12 +51,23 @@ impl Buffer {
     /// `input` must be at its start. With `plain`, skipping seeks in that file.
     pub fn new(input: Text, plain: Option<File>) -> Buffer {
         let (bytes, at, ended, place, after_return) = Default::default();
-        Buffer { input, plain, bytes, at, ended, place, after_return }
+        Buffer {
+            input,
+            plain,
+            bytes,
+            at,
+            ended,
+            place,
+            after_return,
+        }
     }
 
     /// A buffer for a text in memory.
     pub fn of(text: &[u8]) -> Buffer {
-        Buffer::new(Text::Whole(Box::new(io::Cursor::new(text.to_owned()))), None)
+        Buffer::new(
+            Text::Whole(Box::new(io::Cursor::new(text.to_owned()))),
+            None,
+        )
     }
 
     /// The bytes that are read but not consumed.
@@ -93,7 +108,9 @@ impl Buffer {
     pub fn consume(&mut self, bytes: usize) {
         let passed = &self.bytes[self.at..self.at + bytes];
         self.place.lines += line_ends(passed, self.after_return);
-        self.after_return = passed.last().map_or(self.after_return, |last| *last == b'\r');
+        self.after_return = passed
+            .last()
+            .map_or(self.after_return, |last| *last == b'\r');
         self.place.offset += bytes as u64;
         self.at += bytes;
     }
@@ -105,8 +122,14 @@ impl Buffer {
         }
         if let Some(mut file) = self.plain.take() {
             let sought = file.seek(SeekFrom::Start(place.offset));
-            sought.map_err(|error| InputError::Io { line: place.lines + 1, error })?;
-            *self = Buffer { place, ..Buffer::new(Text::Whole(Box::new(file)), None) };
+            sought.map_err(|error| InputError::Io {
+                line: place.lines + 1,
+                error,
+            })?;
+            *self = Buffer {
+                place,
+                ..Buffer::new(Text::Whole(Box::new(file)), None)
+            };
         }
         while self.place.offset < place.offset && !self.peek(1)?.is_empty() {
             self.consume((place.offset - self.place.offset).min(self.rest().len() as u64) as usize);
@@ -121,16 +144,26 @@ impl Buffer {
         self.bytes.drain(..self.at);
         self.at = 0;
         let before = self.bytes.len();
-        let enough = if before < CHUNK_BYTES { before + 1 } else { before * 2 };
+        let enough = if before < CHUNK_BYTES {
+            before + 1
+        } else {
+            before * 2
+        };
         while !self.ended && self.bytes.len() < enough {
             let length = self.bytes.len();
             self.bytes.resize(length + CHUNK_BYTES, 0);
             let read = self.input.read(&mut self.bytes[length..]);
-            self.bytes.truncate(length + read.as_ref().copied().unwrap_or(0));
+            self.bytes
+                .truncate(length + read.as_ref().copied().unwrap_or(0));
             match read {
                 Ok(count) => self.ended = count == 0,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(InputError::Io { line: self.place.lines + 1, error }),
+                Err(error) => {
+                    return Err(InputError::Io {
+                        line: self.place.lines + 1,
+                        error,
+                    });
+                }
             }
         }
         Ok(self.bytes.len() > before)
@@ -145,6 +178,14 @@ impl Buffer {
 
 /// Counts line breaks: LF, CR or CRLF.
 fn line_ends(text: &[u8], after_return: bool) -> u64 {
-    let follows_return = |at: usize| if at == 0 { after_return } else { text[at - 1] == b'\r' };
-    memchr::memchr2_iter(b'\n', b'\r', text).filter(|at| text[*at] == b'\r' || !follows_return(*at)).count() as u64
+    let follows_return = |at: usize| {
+        if at == 0 {
+            after_return
+        } else {
+            text[at - 1] == b'\r'
+        }
+    };
+    memchr::memchr2_iter(b'\n', b'\r', text)
+        .filter(|at| text[*at] == b'\r' || !follows_return(*at))
+        .count() as u64
 }

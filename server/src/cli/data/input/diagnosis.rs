@@ -9,7 +9,10 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     pub fn new(what: impl Into<String>, next: impl Into<String>) -> Diagnosis {
-        Diagnosis { what: what.into(), next: next.into() }
+        Diagnosis {
+            what: what.into(),
+            next: next.into(),
+        }
     }
 }
 
@@ -37,12 +40,24 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("/*", "a comment", "JSON has no comments: remove it"),
     ("#", "a comment", "JSON has no comments: remove it"),
     ("<!--", "a comment", "JSON has no comments: remove it"),
-    ("```", "a code fence", "remove the lines that begin with ```"),
-    ("~~~", "a code fence", "remove the lines that begin with ~~~"),
+    (
+        "```",
+        "a code fence",
+        "remove the lines that begin with ```",
+    ),
+    (
+        "~~~",
+        "a code fence",
+        "remove the lines that begin with ~~~",
+    ),
     ("'", "a single quote where JSON has \"", PYTHON),
     ("`", "a backquote where JSON has \"", "replace it with \""),
     ("\u{2033}", "the sign \u{2033} where JSON has \"", QUOTES),
-    ("\u{ff02}", "the full-width quote \u{ff02} where JSON has \"", QUOTES),
+    (
+        "\u{ff02}",
+        "the full-width quote \u{ff02} where JSON has \"",
+        QUOTES,
+    ),
     ("NaN", "the value NaN", NO_NUMBER),
     ("nan", "the value nan", NO_NUMBER),
     ("Infinity", "the value Infinity", NO_NUMBER),
@@ -62,21 +77,49 @@ const KNOWN: &[(&str, &str, &str)] = &[
     ("TRUE", "TRUE in capital letters", "write it as true"),
     ("FALSE", "FALSE in capital letters", "write it as false"),
     ("NULL", "NULL in capital letters", "write it as null"),
-    ("undefined", "JavaScript's undefined", "write null, or leave the field out"),
-    ("...", "an ellipsis: the text was shortened when it was printed", "write all of it to the file"),
-    ("\u{2026}", "an ellipsis: the text was shortened when it was printed", "write all of it to the file"),
-    ("\\\"", "a backslash before a quote: this is JSON within a string", "unquote it first: jq -r ."),
-    ("\u{1b}", "a terminal colour code", "write the file without colours (jq -M, --color=never)"),
+    (
+        "undefined",
+        "JavaScript's undefined",
+        "write null, or leave the field out",
+    ),
+    (
+        "...",
+        "an ellipsis: the text was shortened when it was printed",
+        "write all of it to the file",
+    ),
+    (
+        "\u{2026}",
+        "an ellipsis: the text was shortened when it was printed",
+        "write all of it to the file",
+    ),
+    (
+        "\\\"",
+        "a backslash before a quote: this is JSON within a string",
+        "unquote it first: jq -r .",
+    ),
+    (
+        "\u{1b}",
+        "a terminal colour code",
+        "write the file without colours (jq -M, --color=never)",
+    ),
     (
         "\0",
         "a NUL byte: the file is damaged, or UTF-16 was appended to it, as PowerShell does with >>",
         "write the file again, all of it as UTF-8",
     ),
     // The bytes of `{"`, read as UTF-16.
-    ("\u{227b}", "UTF-8 that was appended to a file in UTF-16", "write the file again, all of it as UTF-8"),
+    (
+        "\u{227b}",
+        "UTF-8 that was appended to a file in UTF-16",
+        "write the file again, all of it as UTF-8",
+    ),
     ("\u{a0}", "a no-break space (U+00A0)", BLANKS),
     ("\u{200b}", "an invisible character (U+200B)", "remove it"),
-    ("\u{feff}", "a byte-order mark within the document", "remove it"),
+    (
+        "\u{feff}",
+        "a byte-order mark within the document",
+        "remove it",
+    ),
     ("\u{3000}", "a full-width space (U+3000)", BLANKS),
     ("\u{2028}", "the line separator U+2028", BLANKS),
 ];
@@ -84,24 +127,45 @@ const KNOWN: &[(&str, &str, &str)] = &[
 /// Diagnoses the unexpected token at the start of `rest`.
 pub(super) fn unexpected(rest: &[u8], wanted: Expected) -> Diagnosis {
     let rest = rest.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    if let Some(quote @ ('\u{2018}'..='\u{201a}' | '\u{201c}'..='\u{201e}' | '«' | '»')) = rest.chars().next() {
-        return Diagnosis::new(format!("the typographic quote {quote} where JSON has \""), QUOTES);
+    if let Some(quote @ ('\u{2018}'..='\u{201a}' | '\u{201c}'..='\u{201e}' | '«' | '»')) =
+        rest.chars().next()
+    {
+        return Diagnosis::new(
+            format!("the typographic quote {quote} where JSON has \""),
+            QUOTES,
+        );
     }
     let known = |(begin, ..): &&(&str, &str, &str)| {
         let is_word = begin.ends_with(|last: char| last.is_ascii_alphabetic());
-        rest.strip_prefix(begin).is_some_and(|after| !(is_word && after.starts_with(char::is_alphanumeric)))
+        rest.strip_prefix(begin)
+            .is_some_and(|after| !(is_word && after.starts_with(char::is_alphanumeric)))
     };
-    KNOWN.iter().find(known).map_or_else(|| unknown(rest, wanted), |&(_, what, next)| Diagnosis::new(what, next))
+    KNOWN.iter().find(known).map_or_else(
+        || unknown(rest, wanted),
+        |&(_, what, next)| Diagnosis::new(what, next),
+    )
 }
 
 /// Escapes control characters.
 fn visible(text: impl Iterator<Item = char>) -> String {
-    let one = |c: char| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    let one = |c: char| {
+        if c.is_control() {
+            format!("\\u{:04x}", u32::from(c))
+        } else {
+            c.to_string()
+        }
+    };
     text.map(one).collect()
 }
 
 fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
-    let ends = |c: char| c.is_whitespace() || matches!(c, ',' | ':' | '{' | '}' | '[' | ']' | '"' | '\'' | '=' | ';');
+    let ends = |c: char| {
+        c.is_whitespace()
+            || matches!(
+                c,
+                ',' | ':' | '{' | '}' | '[' | ']' | '"' | '\'' | '=' | ';'
+            )
+    };
     let word = visible(rest.split(ends).next().unwrap_or_default().chars().take(24));
     let first = visible(rest.chars().take(1));
     let is_number = word.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.'));
@@ -111,15 +175,27 @@ fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
         Expected::Value => "a value",
         Expected::Document => "a document",
     };
-    let misplaced = |token: &str, next: &str| Diagnosis::new(format!("`{token}` where {expected} belongs"), next);
+    let misplaced = |token: &str, next: &str| {
+        Diagnosis::new(format!("`{token}` where {expected} belongs"), next)
+    };
     match wanted {
         _ if word.is_empty() => misplaced(&first, "add the missing part, or remove it"),
-        Expected::Name if is_number => misplaced(&word, "quote field names, and use a decimal point, not a comma"),
-        Expected::Name => Diagnosis::new(format!("the name {word} without quotes"), format!("write it as \"{word}\"")),
-        Expected::Value if is_number => {
-            Diagnosis::new(format!("`{word}`, which is not a JSON number"), "write a plain decimal number, or a string")
-        }
-        Expected::Value => Diagnosis::new(format!("the text {word} without quotes"), format!("write it as \"{word}\"")),
+        Expected::Name if is_number => misplaced(
+            &word,
+            "quote field names, and use a decimal point, not a comma",
+        ),
+        Expected::Name => Diagnosis::new(
+            format!("the name {word} without quotes"),
+            format!("write it as \"{word}\""),
+        ),
+        Expected::Value if is_number => Diagnosis::new(
+            format!("`{word}`, which is not a JSON number"),
+            "write a plain decimal number, or a string",
+        ),
+        Expected::Value => Diagnosis::new(
+            format!("the text {word} without quotes"),
+            format!("write it as \"{word}\""),
+        ),
         _ => misplaced(&word, "a document must be a JSON object: { ... }"),
     }
 }
@@ -127,25 +203,49 @@ fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
 /// Decodes the word around `at` as Latin-1, which agrees with Windows-1252 on letters. Empty if that gives control characters.
 fn word(text: &[u8], at: usize) -> String {
     let is_word = |byte: &u8| *byte >= 0x80 || byte.is_ascii_alphanumeric();
-    let begin = at - text[..at].iter().rev().take(20).take_while(|byte| is_word(byte)).count();
-    let word: String =
-        text[begin..].iter().take(24).take_while(|byte| is_word(byte)).map(|byte| char::from(*byte)).collect();
-    if word.chars().any(char::is_control) { String::new() } else { word }
+    let begin = at
+        - text[..at]
+            .iter()
+            .rev()
+            .take(20)
+            .take_while(|byte| is_word(byte))
+            .count();
+    let word: String = text[begin..]
+        .iter()
+        .take(24)
+        .take_while(|byte| is_word(byte))
+        .map(|byte| char::from(*byte))
+        .collect();
+    if word.chars().any(char::is_control) {
+        String::new()
+    } else {
+        word
+    }
 }
 
 /// Diagnoses the invalid UTF-8 at `at`. The rest of `text` shows whether the whole file has another encoding.
 pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
     let (byte, word) = (text[at], word(text, at));
     if text.utf8_chunks().any(|chunk| !chunk.valid().is_ascii()) {
-        let what = format!("the byte {byte:02x} in `{word}` is not UTF-8, though other letters of the file are");
-        return Diagnosis { what, next: "write that word again as UTF-8".to_owned() };
+        let what = format!(
+            "the byte {byte:02x} in `{word}` is not UTF-8, though other letters of the file are"
+        );
+        return Diagnosis {
+            what,
+            next: "write that word again as UTF-8".to_owned(),
+        };
     }
     let what = format!("the byte {byte:02x} is not UTF-8: the file is in another encoding");
     if word.is_empty() {
-        let next =
-            "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): iconv -f NAME -t UTF-8 FILE";
-        return Diagnosis { what, next: next.to_owned() };
+        let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): iconv -f NAME -t UTF-8 FILE";
+        return Diagnosis {
+            what,
+            next: next.to_owned(),
+        };
     }
     let what = format!("{what}, for example Windows-1252 or Latin-1 (then it is in `{word}`)");
-    Diagnosis { what, next: "save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE".to_owned() }
+    Diagnosis {
+        what,
+        next: "save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE".to_owned(),
+    }
 }

@@ -58,7 +58,11 @@ impl Documents {
             text,
             source,
             max_bytes,
-            state: if place.in_array { ArrayState::AfterElement } else { ArrayState::Outside },
+            state: if place.in_array {
+                ArrayState::AfterElement
+            } else {
+                ArrayState::Outside
+            },
             last_line: place.lines + 1,
             is_empty: place.offset == 0,
             has_document: place.offset > 0,
@@ -67,7 +71,10 @@ impl Documents {
 
     /// The point after the last document, and after its line break if one follows.
     pub fn place(&self) -> TextOffset {
-        TextOffset { in_array: self.state != ArrayState::Outside, ..self.text.place() }
+        TextOffset {
+            in_array: self.state != ArrayState::Outside,
+            ..self.text.place()
+        }
     }
 
     /// Whether the input is an idle pipe, and no further line is buffered.
@@ -78,8 +85,16 @@ impl Documents {
     /// The error for a well-formed document that cannot be loaded.
     pub fn invalid(&self, line: u64, Diagnosis { what, next }: Diagnosis) -> InputError {
         // The suggested filter applies to one document, so map it over the array.
-        let next = if self.place().in_array { next.replace("jq -c '", "jq -c '.[] | ") } else { next };
-        InputError::Line { line, what, next: self.source.advice(&next) }
+        let next = if self.place().in_array {
+            next.replace("jq -c '", "jq -c '.[] | ")
+        } else {
+            next
+        };
+        InputError::Line {
+            line,
+            what,
+            next: self.source.advice(&next),
+        }
     }
 
     /// A shortcut for a caller that parses documents itself, so that each is scanned only once. If a whole line is
@@ -127,7 +142,9 @@ impl Documents {
                 (b'[', ArrayState::Outside) if self.has_document || !self.is_other_format()? => {
                     self.state = ArrayState::ArrayBegins
                 }
-                (b']', ArrayState::ArrayBegins | ArrayState::AfterElement) => self.state = ArrayState::Outside,
+                (b']', ArrayState::ArrayBegins | ArrayState::AfterElement) => {
+                    self.state = ArrayState::Outside
+                }
                 (b',', ArrayState::AfterElement) => self.state = ArrayState::AfterComma,
                 _ => {
                     self.is_empty = false;
@@ -147,7 +164,9 @@ impl Documents {
             match json::object(text, field, self.text.has_ended()) {
                 Ok(object) => break object,
                 Err(ScanError::Bad { at, cause }) => return Err(self.bad(at, cause)),
-                Err(ScanError::Incomplete) if text.len() > self.max_bytes || self.text.has_ended() => {
+                Err(ScanError::Incomplete)
+                    if text.len() > self.max_bytes || self.text.has_ended() =>
+                {
                     return Err(self.unterminated());
                 }
                 Err(ScanError::Incomplete) => drop(self.text.read_more()?),
@@ -164,22 +183,35 @@ impl Documents {
         self.text.consume(object.end);
         self.last_line = self.text.line_at(0);
         self.has_document = true;
-        self.state = if self.state == ArrayState::Outside { ArrayState::Outside } else { ArrayState::AfterElement };
+        self.state = if self.state == ArrayState::Outside {
+            ArrayState::Outside
+        } else {
+            ArrayState::AfterElement
+        };
         // Consume the line break too, if it is already buffered.
         let rest = self.text.rest();
-        let blanks = rest.iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r')).count();
+        let blanks = rest
+            .iter()
+            .take_while(|byte| matches!(byte, b' ' | b'\t' | b'\r'))
+            .count();
         if rest.get(blanks) == Some(&b'\n') {
             self.text.consume(blanks + 1);
         }
-        Ok(RawDocument { line, text, field: object.field })
+        Ok(RawDocument {
+            line,
+            text,
+            field: object.field,
+        })
     }
 
     /// Skips trailing Ctrl+Z and NUL bytes. Some programs and file systems pad the last block with NULs.
     fn skip_padding(&mut self) -> Result<(), InputError> {
         loop {
             let rest = self.text.rest();
-            let count =
-                rest.iter().take_while(|byte| matches!(**byte, 0 | END_OF_FILE) || byte.is_ascii_whitespace()).count();
+            let count = rest
+                .iter()
+                .take_while(|byte| matches!(**byte, 0 | END_OF_FILE) || byte.is_ascii_whitespace())
+                .count();
             if count < rest.len() {
                 return Err(self.unexpected()?);
             }
@@ -194,9 +226,14 @@ impl Documents {
         if self.state == ArrayState::Outside {
             return Ok(None);
         }
-        let what = "the file ends within an array: its end was cut off, or a `]` is missing".to_owned();
+        let what =
+            "the file ends within an array: its end was cut off, or a `]` is missing".to_owned();
         let next = "write or copy the file again, or add the `]`".to_owned();
-        Err(InputError::Line { line: self.last_line, what, next })
+        Err(InputError::Line {
+            line: self.last_line,
+            what,
+            next,
+        })
     }
 
     /// Whether the input has a recognised format other than JSON.
@@ -213,14 +250,27 @@ impl Documents {
             let format = formats::binary(&beginning).or_else(|| formats::text(&beginning));
             let format = format.or_else(|| formats::unknown_binary(&beginning));
             if let Some(format) = format {
-                let make = if format.next.contains("FILE") { "make JSON lines of it: " } else { "" };
-                let (what, next) = (format!("this is not JSON but {}", format.what), format!("{make}{}", format.next));
+                let make = if format.next.contains("FILE") {
+                    "make JSON lines of it: "
+                } else {
+                    ""
+                };
+                let (what, next) = (
+                    format!("this is not JSON but {}", format.what),
+                    format!("{make}{}", format.next),
+                );
                 return Ok(self.bad_at(0, Diagnosis { what, next }));
             }
         }
         if beginning.starts_with(b"\x1f\x8b") {
             let next = "decompress the parts while joining them: zcat -f PART1 PART2".to_owned();
-            return Ok(self.bad_at(0, Diagnosis { what: "data compressed by gzip after other text".to_owned(), next }));
+            return Ok(self.bad_at(
+                0,
+                Diagnosis {
+                    what: "data compressed by gzip after other text".to_owned(),
+                    next,
+                },
+            ));
         }
         if let Some(at @ 0..4) = invalid_utf8(&beginning) {
             return Ok(self.not_utf8(at));
@@ -229,34 +279,62 @@ impl Documents {
         // These errors belong to the previous token, which may be on an earlier line.
         let earlier = match (beginning[0], state) {
             (b']', ArrayState::AfterComma) => Some(("a comma before `]`", "remove the comma")),
-            (b'{', ArrayState::AfterElement) => Some(("a comma is missing after a document", "write it, or the `]`")),
+            (b'{', ArrayState::AfterElement) => Some((
+                "a comma is missing after a document",
+                "write it, or the `]`",
+            )),
             _ => None,
         };
         if let Some((what, next)) = earlier {
-            return Ok(InputError::Line { line: self.last_line, what: what.to_owned(), next: next.to_owned() });
+            return Ok(InputError::Line {
+                line: self.last_line,
+                what: what.to_owned(),
+                next: next.to_owned(),
+            });
         }
-        let first_line = beginning.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let first_line = beginning
+            .split(|byte| *byte == b'\n')
+            .next()
+            .unwrap_or_default();
         let cause = match (beginning[0], state) {
-            (b',', ArrayState::Outside) => {
-                cause("a comma after a document", "remove the comma, or put all documents into [ ]")
-            }
+            (b',', ArrayState::Outside) => cause(
+                "a comma after a document",
+                "remove the comma, or put all documents into [ ]",
+            ),
             (b';', ArrayState::Outside) => cause("a `;` after a document", "remove it"),
             (b'}', _) => cause("a `}` without its `{`", "remove it, or add the `{`"),
-            (b']', ArrayState::Outside) => cause("a `]` without its `[`", "remove it, or add the `[` at the beginning"),
+            (b']', ArrayState::Outside) => cause(
+                "a `]` without its `[`",
+                "remove it, or add the `[` at the beginning",
+            ),
             (b'"', _) if beginning.starts_with(b"\"{\"\"") => cause(
                 "a cell of a spreadsheet that holds JSON, with its quotes doubled",
                 r#"sed -E 's/^[^{]*//; s/[^}]*$//; s/""/"/g' FILE"#,
             ),
-            (b'"', _) if beginning.starts_with(b"\"{") => {
-                cause("a string that holds JSON, where a document belongs", "unquote it first: jq -r . FILE")
-            }
-            (b'"', _) => cause("a string where a document belongs", "a document is an object: { ... }"),
+            (b'"', _) if beginning.starts_with(b"\"{") => cause(
+                "a string that holds JSON, where a document belongs",
+                "unquote it first: jq -r . FILE",
+            ),
+            (b'"', _) => cause(
+                "a string where a document belongs",
+                "a document is an object: { ... }",
+            ),
             (b'[', _) if beginning[1..].trim_ascii_start().starts_with(b"{") => {
                 cause(NESTED, "flatten the arrays: jq -c '.[][]' FILE")
             }
-            (b'[', _) => cause(NESTED, "name the elements: jq -c '.[] | {id: .[0], name: .[1]}' FILE"),
-            (b'0'..=b'9', _) if first_line.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) => {
-                cause("a number where a document belongs", "a document is an object: { ... }")
+            (b'[', _) => cause(
+                NESTED,
+                "name the elements: jq -c '.[] | {id: .[0], name: .[1]}' FILE",
+            ),
+            (b'0'..=b'9', _)
+                if first_line
+                    .iter()
+                    .all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) =>
+            {
+                cause(
+                    "a number where a document belongs",
+                    "a document is an object: { ... }",
+                )
             }
             _ => diagnosis::unexpected(&beginning, Expected::Document),
         };
@@ -267,8 +345,14 @@ impl Documents {
     fn unterminated(&self) -> InputError {
         let text = self.text.rest();
         let cause = if text.len() > self.max_bytes {
-            let what = format!("the document that begins here has more than {} MiB", self.max_bytes >> 20);
-            Diagnosis::new(what, "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE")
+            let what = format!(
+                "the document that begins here has more than {} MiB",
+                self.max_bytes >> 20
+            );
+            Diagnosis::new(
+                what,
+                "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE",
+            )
         } else {
             let what = "the document that begins here has no end: the file was cut off, or a bracket is missing";
             Diagnosis::new(what, "write or copy the file again, or add the bracket")
@@ -279,7 +363,8 @@ impl Documents {
     /// The error for a syntax problem within a document. Invalid UTF-8 before it takes precedence.
     fn bad(&self, at: usize, cause: Diagnosis) -> InputError {
         let text = self.text.rest();
-        invalid_utf8(&text[..(at + 4).min(text.len())]).map_or_else(|| self.bad_at(at, cause), |at| self.not_utf8(at))
+        invalid_utf8(&text[..(at + 4).min(text.len())])
+            .map_or_else(|| self.bad_at(at, cause), |at| self.not_utf8(at))
     }
 
     fn not_utf8(&self, at: usize) -> InputError {
@@ -293,5 +378,8 @@ impl Documents {
 
 /// The offset of the first invalid UTF-8 sequence. An incomplete character at the end does not count.
 pub(super) fn invalid_utf8(text: &[u8]) -> Option<usize> {
-    std::str::from_utf8(text).err().filter(|error| error.error_len().is_some()).map(|error| error.valid_up_to())
+    std::str::from_utf8(text)
+        .err()
+        .filter(|error| error.error_len().is_some())
+        .map(|error| error.valid_up_to())
 }

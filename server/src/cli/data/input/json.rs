@@ -32,12 +32,22 @@ pub enum ScanError {
 
 /// Scans the object at the start of `text`. `whole` means that no more input follows.
 pub fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, ScanError> {
-    let mut scanner = Scanner { text, at: 0, depth: 0, field, whole, found: None };
+    let mut scanner = Scanner {
+        text,
+        at: 0,
+        depth: 0,
+        field,
+        whole,
+        found: None,
+    };
     if scanner.byte()? != b'{' {
         return Err(scanner.unexpected(Expected::Document));
     }
     scanner.value()?;
-    Ok(Object { end: scanner.at, field: scanner.found })
+    Ok(Object {
+        end: scanner.at,
+        field: scanner.found,
+    })
 }
 
 /// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object unchanged.
@@ -77,7 +87,10 @@ impl Scanner<'_> {
     }
 
     fn bad(&self, at: usize, what: impl Into<String>, next: impl Into<String>) -> ScanError {
-        ScanError::Bad { at, cause: Diagnosis::new(what, next) }
+        ScanError::Bad {
+            at,
+            cause: Diagnosis::new(what, next),
+        }
     }
 
     /// Diagnoses the token at the current offset.
@@ -86,7 +99,10 @@ impl Scanner<'_> {
         if rest.len() < DIAGNOSIS_BYTES && !self.whole {
             return ScanError::Incomplete;
         }
-        ScanError::Bad { at: self.at, cause: diagnosis::unexpected(&rest[..rest.len().min(DIAGNOSIS_BYTES)], wanted) }
+        ScanError::Bad {
+            at: self.at,
+            cause: diagnosis::unexpected(&rest[..rest.len().min(DIAGNOSIS_BYTES)], wanted),
+        }
     }
 
     /// Reports that `what` is missing at offset `after`, unless the next token is a recognised mistake.
@@ -95,18 +111,31 @@ impl Scanner<'_> {
             ScanError::Bad { cause, .. } if cause.what.is_empty() => {
                 if self.text[after - 1] == b'"' && self.text[self.at].is_ascii_alphabetic() {
                     let what = format!("a string ends before `{}`", char::from(self.text[self.at]));
-                    return self.bad(after, what, "write a quote within a string as \\\", or add the missing comma");
+                    return self.bad(
+                        after,
+                        what,
+                        "write a quote within a string as \\\", or add the missing comma",
+                    );
                 }
                 let begin = after.saturating_sub(24);
-                let before = String::from_utf8_lossy(&self.text[begin..after]).replace('\u{fffd}', "");
-                self.bad(after, format!("{what} is missing after `{}`", before.trim()), format!("add the {what}"))
+                let before =
+                    String::from_utf8_lossy(&self.text[begin..after]).replace('\u{fffd}', "");
+                self.bad(
+                    after,
+                    format!("{what} is missing after `{}`", before.trim()),
+                    format!("add the {what}"),
+                )
             }
             other => other,
         }
     }
 
     /// Scans the comma-separated elements of an object or array, from its opening bracket to `close`.
-    fn elements(&mut self, close: u8, element: impl Fn(&mut Self) -> Result<(), ScanError>) -> Result<(), ScanError> {
+    fn elements(
+        &mut self,
+        close: u8,
+        element: impl Fn(&mut Self) -> Result<(), ScanError>,
+    ) -> Result<(), ScanError> {
         if self.depth == MAX_DEPTH {
             let what = format!("objects and arrays are nested more than {MAX_DEPTH} levels deep");
             return Err(self.bad(self.at, what, "store the inner part as a separate document"));
@@ -124,7 +153,11 @@ impl Scanner<'_> {
             let comma = self.at;
             self.at += 1;
             if self.next()? == close {
-                return Err(self.bad(comma, format!("a comma before `{}`", char::from(close)), "remove the comma"));
+                return Err(self.bad(
+                    comma,
+                    format!("a comma before `{}`", char::from(close)),
+                    "remove the comma",
+                ));
             }
         }
         self.depth -= 1;
@@ -186,13 +219,21 @@ impl Scanner<'_> {
                 b'\\' => self.escape()?,
                 b'\n' | b'\r' => {
                     let what = "a string does not end on its line: a `\"` is missing, or it has a line break";
-                    return Err(self.bad(self.at, what, "write the `\"`, or the line break as \\n"));
+                    return Err(self.bad(
+                        self.at,
+                        what,
+                        "write the `\"`, or the line break as \\n",
+                    ));
                 }
                 b'\t' => return Err(self.bad(self.at, "a tab within a string", "write it as \\t")),
                 0 => return Err(self.unexpected(Expected::Value)),
                 byte if byte < 0x20 => {
                     let what = format!("the control character {byte:02x} within a string");
-                    return Err(self.bad(self.at, what, format!("write it as \\u{byte:04x}, or remove it")));
+                    return Err(self.bad(
+                        self.at,
+                        what,
+                        format!("write it as \\u{byte:04x}, or remove it"),
+                    ));
                 }
                 _ => self.at += 1,
             }
@@ -209,7 +250,11 @@ impl Scanner<'_> {
             b'u' => {
                 for _ in 0..4 {
                     if !self.byte()?.is_ascii_hexdigit() {
-                        return Err(self.bad(begin, "`\\u` without four hex digits", "write a backslash as \\\\"));
+                        return Err(self.bad(
+                            begin,
+                            "`\\u` without four hex digits",
+                            "write a backslash as \\\\",
+                        ));
                     }
                     self.at += 1;
                 }
@@ -217,7 +262,10 @@ impl Scanner<'_> {
             }
             _ => {
                 let what = match kind.is_ascii_graphic() {
-                    true => format!("`\\{}` within a string has no meaning in JSON", char::from(kind)),
+                    true => format!(
+                        "`\\{}` within a string has no meaning in JSON",
+                        char::from(kind)
+                    ),
                     false => "an invalid backslash escape within a string".to_owned(),
                 };
                 Err(self.bad(begin, what, "write a backslash as \\\\"))
@@ -248,7 +296,9 @@ impl Scanner<'_> {
             self.at += usize::from(matches!(self.byte()?, b'+' | b'-'));
             good = self.digits()? > 0;
         }
-        if good && !matches!(self.byte()?, b'.' | b'_' | b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b':') {
+        if good
+            && !matches!(self.byte()?, b'.' | b'_' | b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b':')
+        {
             return Ok(());
         }
         self.at = begin;
@@ -286,7 +336,10 @@ mod tests {
             (r#"{"id":1}"#, Some("1")),
             (r#"{"a":{"id":2},"id" : "x" }, more"#, Some(r#""x""#)),
             (r#"{"a":[{"id":2}],"ID":3}"#, None),
-            (r#"{"i\u0064":184467440737095516160000000000}"#, Some("184467440737095516160000000000")),
+            (
+                r#"{"i\u0064":184467440737095516160000000000}"#,
+                Some("184467440737095516160000000000"),
+            ),
             (r#"{"id":1,"id":2.50}"#, Some("2.50")),
             ("{}", None),
         ];
@@ -301,40 +354,63 @@ mod tests {
         let text = r#"{"id":"a\"é","n":[-1.5e+3,true,null,{}],"o":{"x":false}}"#;
         for end in 0..text.len() {
             assert!(
-                matches!(object(&text.as_bytes()[..end], "id", false), Err(ScanError::Incomplete)),
+                matches!(
+                    object(&text.as_bytes()[..end], "id", false),
+                    Err(ScanError::Incomplete)
+                ),
                 "{}",
                 &text[..end.min(9)]
             );
         }
-        assert_eq!(object(text.as_bytes(), "id", false).unwrap().end, text.len());
+        assert_eq!(
+            object(text.as_bytes(), "id", false).unwrap().end,
+            text.len()
+        );
     }
 
     #[test]
     fn deep_nesting_is_refused_at_once() {
-        let deep = |levels: usize| format!("{{\"a\":{}1{}}}", "[".repeat(levels - 1), "]".repeat(levels - 1));
+        let deep = |levels: usize| {
+            format!(
+                "{{\"a\":{}1{}}}",
+                "[".repeat(levels - 1),
+                "]".repeat(levels - 1)
+            )
+        };
         assert!(object(deep(MAX_DEPTH).as_bytes(), "id", true).is_ok());
         assert!(serde_json::from_str::<serde_json::Value>(&deep(MAX_DEPTH)).is_ok());
         assert!(cause(&deep(MAX_DEPTH + 1)).1.contains("levels deep"));
-        assert!(cause(&format!("{{\"a\":{}", "[".repeat(1_000_000))).1.contains("levels deep"));
+        assert!(
+            cause(&format!("{{\"a\":{}", "[".repeat(1_000_000)))
+                .1
+                .contains("levels deep")
+        );
     }
 
     #[test]
     fn one_line_has_the_same_content() {
         let text = "{\r\n  \"a b\" : \"x \\\\\",\n\t\"c\\\"  d\": [ 1.50 , {} ]\n}";
-        assert_eq!(on_one_line(text.into()), br#"{"a b":"x \\","c\"  d":[1.50,{}]}"#);
+        assert_eq!(
+            on_one_line(text.into()),
+            br#"{"a b":"x \\","c\"  d":[1.50,{}]}"#
+        );
     }
 
     /// Mutates a document at random, and compares the result with `serde_json`.
     #[test]
     fn the_scanner_accepts_the_same_input_as_serde_json() {
-        let sample = r#"{"id":"a\n\u00e9","n":[-1.5e+3,0,10,true,false,null,{},[]],"o":{"x":"/"}}"#.as_bytes();
+        let sample = r#"{"id":"a\n\u00e9","n":[-1.5e+3,0,10,true,false,null,{},[]],"o":{"x":"/"}}"#
+            .as_bytes();
         let bytes = b"{}[],:\"\\ 01.-+eEtfnu\n\t'/#aN";
         let mut rng = SmallRng::seed_from_u64(7);
         let mut taken = 0;
         for _ in 0..60_000 {
             let mut text = sample.to_vec();
             for _ in 0..rng.random_range(1..3) {
-                let (at, byte) = (rng.random_range(1..text.len()), bytes[rng.random_range(0..bytes.len())]);
+                let (at, byte) = (
+                    rng.random_range(1..text.len()),
+                    bytes[rng.random_range(0..bytes.len())],
+                );
                 match rng.random_range(0..3) {
                     0 => text[at] = byte,
                     1 => text.insert(at, byte),
@@ -342,7 +418,10 @@ mod tests {
                 }
             }
             let mut stream = serde_json::Deserializer::from_slice(&text).into_iter::<IgnoredAny>();
-            let theirs = stream.next().is_some_and(|first| first.is_ok()).then(|| stream.byte_offset());
+            let theirs = stream
+                .next()
+                .is_some_and(|first| first.is_ok())
+                .then(|| stream.byte_offset());
             let ours = object(&text, "id", true).ok().map(|object| object.end);
             assert_eq!(ours, theirs, "{}", String::from_utf8_lossy(&text));
             taken += usize::from(ours.is_some());

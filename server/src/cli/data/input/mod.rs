@@ -62,43 +62,93 @@ impl Input {
     /// If the input is unreadable or binary. The failure names its format.
     pub fn open(path: &Path, command: &'static str) -> Result<Input, Failure> {
         let is_stdin = path == Path::new("-");
-        let name = if is_stdin { "stdin".to_owned() } else { path.display().to_string() };
-        let unreadable = |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
+        let name = if is_stdin {
+            "stdin".to_owned()
+        } else {
+            path.display().to_string()
+        };
+        let unreadable =
+            |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
         let (file, file_bytes) = if is_stdin {
             if io::stdin().is_terminal() {
                 eprintln!("calamus: reading from the terminal; Ctrl+D ends it");
             }
-            (File::from(io::stdin().as_fd().try_clone_to_owned().map_err(unreadable)?), None)
+            (
+                File::from(
+                    io::stdin()
+                        .as_fd()
+                        .try_clone_to_owned()
+                        .map_err(unreadable)?,
+                ),
+                None,
+            )
         } else {
             let missing = |error| {
                 let is_address = name.starts_with("http://") || name.starts_with("https://");
                 let fetch = format!("fetch it: curl -fsSL '{name}' | calamus {command} - ...");
-                let next = if is_address { fetch } else { "check the path".to_owned() };
+                let next = if is_address {
+                    fetch
+                } else {
+                    "check the path".to_owned()
+                };
                 Failure::new(format!("cannot open {name}"), error, next)
             };
             let file = File::open(path).map_err(missing)?;
             let metadata = file.metadata().map_err(unreadable)?;
             if metadata.is_dir() {
-                let next = format!("name a file in it, or give all of them: cat {name}/* | calamus {command} - ...");
-                return Err(Failure::new(format!("{name} is a folder"), "a file is needed, or - for stdin", next));
+                let next = format!(
+                    "name a file in it, or give all of them: cat {name}/* | calamus {command} - ..."
+                );
+                return Err(Failure::new(
+                    format!("{name} is a folder"),
+                    "a file is needed, or - for stdin",
+                    next,
+                ));
             }
             (file, metadata.is_file().then_some(metadata.len()))
         };
         let plain = file.try_clone().map_err(unreadable)?;
-        let (reader, encoding, is_gzip) = decode(Box::new(plain)).map_err(unreadable)?.map_err(|format| {
-            let takes = if command == "txn" { "JSON" } else { "JSON or CSV" };
-            let why = format!("`calamus {command}` takes {takes} as text; nothing was written");
-            let next = InputSource::new(name.clone(), command).advice(&format.next);
-            let exit = if command == "txn" { Exit::Usage } else { Exit::Failed };
-            Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
-        })?;
-        let source = InputSource { name, command, encoding, is_gzip };
-        Ok(Input { source, file, file_bytes, is_plain: encoding == UTF_8 && !is_gzip, reader })
+        let (reader, encoding, is_gzip) =
+            decode(Box::new(plain))
+                .map_err(unreadable)?
+                .map_err(|format| {
+                    let takes = if command == "txn" {
+                        "JSON"
+                    } else {
+                        "JSON or CSV"
+                    };
+                    let why =
+                        format!("`calamus {command}` takes {takes} as text; nothing was written");
+                    let next = InputSource::new(name.clone(), command).advice(&format.next);
+                    let exit = if command == "txn" {
+                        Exit::Usage
+                    } else {
+                        Exit::Failed
+                    };
+                    Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
+                })?;
+        let source = InputSource {
+            name,
+            command,
+            encoding,
+            is_gzip,
+        };
+        Ok(Input {
+            source,
+            file,
+            file_bytes,
+            is_plain: encoding == UTF_8 && !is_gzip,
+            reader,
+        })
     }
 
     /// Returns the decoded text.
     pub fn text(self) -> Text {
-        if self.file_bytes.is_none() { Text::pipe(self.reader) } else { Text::Whole(self.reader) }
+        if self.file_bytes.is_none() {
+            Text::pipe(self.reader)
+        } else {
+            Text::Whole(self.reader)
+        }
     }
 
     /// Returns the decoded text, for a parser.
@@ -125,23 +175,41 @@ pub(super) struct InputSource {
 impl InputSource {
     /// An uncompressed UTF-8 input.
     pub fn new(name: String, command: &'static str) -> InputSource {
-        InputSource { name, command, encoding: UTF_8, is_gzip: false }
+        InputSource {
+            name,
+            command,
+            encoding: UTF_8,
+            is_gzip: false,
+        }
     }
 
     /// Whether the name ends as that of a table does.
     fn is_named_csv(&self) -> bool {
         let name = self.name.to_lowercase();
-        [".csv", ".tsv"].iter().any(|extension| name.trim_end_matches(".gz").ends_with(extension))
+        [".csv", ".tsv"]
+            .iter()
+            .any(|extension| name.trim_end_matches(".gz").ends_with(extension))
     }
 
     /// The error for the line of byte `at` in the rest of `text`.
-    fn bad_line(&self, text: &Buffer, at: usize, Diagnosis { what, next }: Diagnosis) -> InputError {
-        InputError::Line { line: text.line_at(at), what, next: self.advice(&next) }
+    fn bad_line(
+        &self,
+        text: &Buffer,
+        at: usize,
+        Diagnosis { what, next }: Diagnosis,
+    ) -> InputError {
+        InputError::Line {
+            line: text.line_at(at),
+            what,
+            next: self.advice(&next),
+        }
     }
 
     /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into `calamus`.
     pub fn advice(&self, advice: &str) -> String {
-        if self.command == "txn" && (advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE) {
+        if self.command == "txn"
+            && (advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE)
+        {
             return "`calamus load` is for tables; `calamus txn --help` shows the format of a transaction".to_owned();
         }
         if !advice.contains("FILE") {
@@ -154,9 +222,21 @@ impl InputSource {
             name => format!("'{}'", name.replace('\'', "'\\''")),
         };
         // The suggested tools read neither gzip nor UTF-16, so the shell converts the file for them.
-        let file = if self.is_gzip { format!("<(gzip -dc {file})") } else { file };
-        let file = if self.encoding == UTF_8 { file } else { format!("<(iconv -f {} -t UTF-8 {file})", self.encoding) };
-        let note = if advice.contains("jq -c") { JQ_NOTE } else { "" };
+        let file = if self.is_gzip {
+            format!("<(gzip -dc {file})")
+        } else {
+            file
+        };
+        let file = if self.encoding == UTF_8 {
+            file
+        } else {
+            format!("<(iconv -f {} -t UTF-8 {file})", self.encoding)
+        };
+        let note = if advice.contains("jq -c") {
+            JQ_NOTE
+        } else {
+            ""
+        };
         let advice = advice.replace("FILE", &file);
         format!("{advice} | calamus {} - ...{note}", self.command)
     }
@@ -185,7 +265,9 @@ fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagno
     fill(&mut *reader, &mut head, HEAD_BYTES)?;
     let is_gzip = head.starts_with(b"\x1f\x8b");
     if is_gzip {
-        reader = Box::new(MultiGzDecoder::new(Cursor::new(std::mem::take(&mut head)).chain(reader)));
+        reader = Box::new(MultiGzDecoder::new(
+            Cursor::new(std::mem::take(&mut head)).chain(reader),
+        ));
         fill(&mut *reader, &mut head, HEAD_BYTES)?;
     }
     // Text has no NUL bytes, apart from UTF-16.
@@ -198,10 +280,14 @@ fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagno
     let refused = |what: &str, advice: &str| Ok(Err(Diagnosis::new(what, advice)));
     let encoding = match head[..head.len().min(4)] {
         [0, 0, 0, 0] => {
-            let advice = "write or copy it again: a crash or an interrupted copy destroyed its content";
+            let advice =
+                "write or copy it again: a crash or an interrupted copy destroyed its content";
             return refused("nothing but NUL bytes at its beginning", advice);
         }
-        [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] | [b'{' | b'[', 0, 0, 0] | [0, 0, 0, b'{' | b'['] => {
+        [0xff, 0xfe, 0, 0]
+        | [0, 0, 0xfe, 0xff]
+        | [b'{' | b'[', 0, 0, 0]
+        | [0, 0, 0, b'{' | b'['] => {
             return refused("in UTF-32", "iconv -f UTF-32 -t UTF-8 FILE");
         }
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16",
@@ -212,6 +298,10 @@ fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagno
     };
     let is_big_endian = head.starts_with(b"\xfe\xff") || encoding == "UTF-16BE";
     let whole = Cursor::new(head).chain(reader);
-    reader = if encoding == UTF_8 { Box::new(whole) } else { Box::new(Utf16::new(whole, is_big_endian)) };
+    reader = if encoding == UTF_8 {
+        Box::new(whole)
+    } else {
+        Box::new(Utf16::new(whole, is_big_endian))
+    };
     Ok(Ok((reader, encoding, is_gzip)))
 }

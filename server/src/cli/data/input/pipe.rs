@@ -14,19 +14,27 @@ pub enum Text {
     /// A file, which is never idle.
     Whole(Box<dyn Read + Send>),
     /// The chunks from the reading thread, and the current one. An empty chunk marks the end.
-    Pipe { chunks: Receiver<io::Result<Vec<u8>>>, chunk: io::Result<Cursor<Vec<u8>>> },
+    Pipe {
+        chunks: Receiver<io::Result<Vec<u8>>>,
+        chunk: io::Result<Cursor<Vec<u8>>>,
+    },
 }
 
 impl Text {
     pub fn pipe(input: Box<dyn Read + Send>) -> Text {
         let (sender, chunks) = sync_channel(4);
         thread::spawn(move || pump(input, &sender));
-        Text::Pipe { chunks, chunk: Ok(Cursor::default()) }
+        Text::Pipe {
+            chunks,
+            chunk: Ok(Cursor::default()),
+        }
     }
 
     /// Waits briefly for data, and returns `true` if nothing arrives. An input that has ended is not idle.
     pub fn is_idle(&mut self) -> bool {
-        let Text::Pipe { chunks, chunk } = self else { return false };
+        let Text::Pipe { chunks, chunk } = self else {
+            return false;
+        };
         if is_consumed(chunk) {
             match chunks.recv_timeout(IDLE_AFTER) {
                 Ok(next) => *chunk = next.map(Cursor::new),
@@ -42,7 +50,10 @@ fn pump(mut input: Box<dyn Read + Send>, sender: &SyncSender<io::Result<Vec<u8>>
     loop {
         let mut chunk = vec![0; CHUNK_BYTES];
         let read = input.read(&mut chunk);
-        if read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
+        if read
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
+        {
             continue;
         }
         let is_last = !matches!(read, Ok(1..));
@@ -57,7 +68,9 @@ fn pump(mut input: Box<dyn Read + Send>, sender: &SyncSender<io::Result<Vec<u8>>
 }
 
 fn is_consumed(chunk: &io::Result<Cursor<Vec<u8>>>) -> bool {
-    chunk.as_ref().is_ok_and(|chunk| chunk.position() == chunk.get_ref().len() as u64)
+    chunk
+        .as_ref()
+        .is_ok_and(|chunk| chunk.position() == chunk.get_ref().len() as u64)
 }
 
 impl Read for Text {

@@ -25,7 +25,10 @@ impl Limits {
     /// clients they are smaller, so that the queued and in-flight batches take at most about 256 MiB.
     pub fn new(documents: u32, clients: u32) -> Limits {
         let bytes = ((128 << 20) / clients as usize).min(4 << 20);
-        Limits { documents: documents as usize, bytes }
+        Limits {
+            documents: documents as usize,
+            bytes,
+        }
     }
 }
 
@@ -65,9 +68,16 @@ impl Batch {
     /// Where the documents are in the input, for a message.
     pub fn lines(&self) -> String {
         let lines = || self.documents.iter().map(|one| one.line);
-        let range = format!("lines {} to {}", lines().min().unwrap_or(0), lines().max().unwrap_or(0));
+        let range = format!(
+            "lines {} to {}",
+            lines().min().unwrap_or(0),
+            lines().max().unwrap_or(0)
+        );
         if self.is_scattered {
-            format!("{} of the documents in {range} (sent in key order)", self.documents.len())
+            format!(
+                "{} of the documents in {range} (sent in key order)",
+                self.documents.len()
+            )
         } else {
             range
         }
@@ -101,15 +111,35 @@ pub(super) struct Batches {
 
 impl Batches {
     pub fn new(reader: Reader, limits: Limits, keys: Keys, loaded: u64) -> Batches {
-        assert!(limits.documents > 0, "a batch must hold at least one document");
+        assert!(
+            limits.documents > 0,
+            "a batch must hold at least one document"
+        );
         let (number, kept, ended, end, sorting, sorted, merge, failure) = Default::default();
         let ascending = Some(Bytes::new());
-        Batches { reader, limits, keys, number, kept, ended, loaded, end, sorting, ascending, sorted, merge, failure }
+        Batches {
+            reader,
+            limits,
+            keys,
+            number,
+            kept,
+            ended,
+            loaded,
+            end,
+            sorting,
+            ascending,
+            sorted,
+            merge,
+            failure,
+        }
     }
 
     /// Sets whether a large input is sorted: see [`window`].
     pub fn sorting(self, wanted: bool) -> Batches {
-        Batches { sorting: wanted.then_some((window::UNSORTED_BYTES, window::MEMORY_BYTES)), ..self }
+        Batches {
+            sorting: wanted.then_some((window::UNSORTED_BYTES, window::MEMORY_BYTES)),
+            ..self
+        }
     }
 
     /// Whether the input had only whitespace.
@@ -121,23 +151,36 @@ impl Batches {
         if let Some(kept) = self.kept.take() {
             return Ok(Some(kept));
         }
-        let Some((document, place)) = self.reader.next()? else { return Ok(None) };
-        self.ascending = self.ascending.take().filter(|last| *last < document.key).map(|_| document.key.clone());
+        let Some((document, place)) = self.reader.next()? else {
+            return Ok(None);
+        };
+        self.ascending = self
+            .ascending
+            .take()
+            .filter(|last| *last < document.key)
+            .map(|_| document.key.clone());
         Ok(Some((document, place)))
     }
 
     /// Returns the next batch, or `None` at the end. After an error, the caller must stop.
     pub fn next_batch(&mut self) -> Result<Option<Batch>, InputError> {
         let next = match self.sorting {
-            Some((from, memory)) if self.end.offset >= from && self.ascending.is_none() => self.next_sorted(memory)?,
+            Some((from, memory)) if self.end.offset >= from && self.ascending.is_none() => {
+                self.next_sorted(memory)?
+            }
             _ => self.next_in_file()?,
         };
-        let Some(mut batch) = next else { return Ok(None) };
+        let Some(mut batch) = next else {
+            return Ok(None);
+        };
         batch.number = self.number;
         // In a multi-value tree no value replaces another, so equal keys need no order.
         let has_order = self.reader.kind() != TreeKind::Multi;
         for document in batch.documents.iter_mut().filter(|_| has_order) {
-            let here = LastSeen { line: document.line, batch: batch.number };
+            let here = LastSeen {
+                line: document.line,
+                batch: batch.number,
+            };
             if let Some(earlier) = self.keys.note(&document.key, here) {
                 document.earlier_line = Some(earlier.line);
                 // Within a batch, the puts already run in order.
@@ -155,11 +198,18 @@ impl Batches {
         if self.sorted.is_empty() {
             let window = self.next_window(memory).map_err(|error| InputError::Io {
                 line: self.end.lines + 1,
-                error: io::Error::new(error.kind(), format!("a temporary file of the sort: {error}")),
+                error: io::Error::new(
+                    error.kind(),
+                    format!("a temporary file of the sort: {error}"),
+                ),
             })?;
             self.sorted = window.into_batches(self.limits).into();
         }
-        self.sorted.pop_front().map(Ok).or_else(|| self.failure.take().map(Err)).transpose()
+        self.sorted
+            .pop_front()
+            .map(Ok)
+            .or_else(|| self.failure.take().map(Err))
+            .transpose()
     }
 
     /// The next piece of the merge, or else the next window of the input. It is empty at the end.
@@ -238,8 +288,12 @@ mod tests {
 
     fn open(text: &[u8], documents: usize, bytes: usize) -> Batches {
         let source = InputSource::new("in".to_owned(), "load");
-        let reading = Reading { key: Some("id"), ..Reading::default() };
-        let reader = Reader::open(Buffer::of(text), &source, reading, TextOffset::default()).unwrap();
+        let reading = Reading {
+            key: Some("id"),
+            ..Reading::default()
+        };
+        let reader =
+            Reader::open(Buffer::of(text), &source, reading, TextOffset::default()).unwrap();
         let keys = Keys::new(watch::channel(0).1);
         Batches::new(reader, Limits { documents, bytes }, keys, 0)
     }
@@ -251,42 +305,68 @@ mod tests {
 
     /// Loads 12,050 lines with 3,001 keys and a bad line. Returns how often the position moved after the unsorted start.
     fn sort_and_check(memory: u64) -> usize {
-        let text: String = (0..12_050).map(|line| format!("{{\"id\":{}}}\n", line * 7_919 % 3_001)).collect();
+        let text: String = (0..12_050)
+            .map(|line| format!("{{\"id\":{}}}\n", line * 7_919 % 3_001))
+            .collect();
         let mut batches = open(format!("{text}bad\n").as_bytes(), 100, 1 << 20);
         batches.sorting = Some((2_000, memory));
-        let (mut lines, mut seen, mut ends) = (Vec::new(), std::collections::HashMap::new(), Vec::new());
+        let (mut lines, mut seen, mut ends) =
+            (Vec::new(), std::collections::HashMap::new(), Vec::new());
         while let Ok(batch) = batches.next_batch() {
             let batch = batch.expect("the bad line is reported");
             for document in batch.documents {
-                assert_eq!(document.value, format!("{{\"id\":{}}}", (document.line - 1) * 7_919 % 3_001));
-                if let Some((line, number)) = seen.insert(document.key, (document.line, batch.number)) {
-                    assert!(line < document.line && (number == batch.number || number < batch.after));
+                assert_eq!(
+                    document.value,
+                    format!("{{\"id\":{}}}", (document.line - 1) * 7_919 % 3_001)
+                );
+                if let Some((line, number)) =
+                    seen.insert(document.key, (document.line, batch.number))
+                {
+                    assert!(
+                        line < document.line && (number == batch.number || number < batch.after)
+                    );
                 }
                 lines.push(document.line);
             }
             let end = batch.end.lines;
-            assert_eq!(lines.iter().filter(|line| **line <= end).count() as u64, end, "the position skips no line");
+            assert_eq!(
+                lines.iter().filter(|line| **line <= end).count() as u64,
+                end,
+                "the position skips no line"
+            );
             ends.push(end);
         }
         assert!(lines[..200].is_sorted() && !lines.is_sorted());
         lines.sort_unstable();
-        assert_eq!((lines, ends.last()), ((1..=12_000).collect(), Some(&12_000)));
+        assert_eq!(
+            (lines, ends.last()),
+            ((1..=12_000).collect(), Some(&12_000))
+        );
         ends.dedup();
         ends.len() - 2
     }
 
     #[test]
     fn sorting_keeps_the_order_of_each_key_and_loads_all_before_a_bad_batch() {
-        assert_eq!(sort_and_check(1_200 << 10), 2, "windows with many equal keys are not merged");
+        assert_eq!(
+            sort_and_check(1_200 << 10),
+            2,
+            "windows with many equal keys are not merged"
+        );
         assert_eq!(sort_and_check(256 << 10), 1, "eight windows are merged");
-        assert_eq!(sort_and_check(64 << 10), 2, "a merge takes at most 16 of the 30 windows");
+        assert_eq!(
+            sort_and_check(64 << 10),
+            2,
+            "a merge takes at most 16 of the 30 windows"
+        );
     }
 
     #[test]
     fn ascending_keys_are_sent_as_they_are_read() {
         let mut batches = open(b"id\n1\n2\n3\n4\n5\n0\n7\n6\n", 2, 1 << 20);
         batches.sorting = Some((1, 1 << 20));
-        let scattered = std::iter::from_fn(|| batches.next_batch().unwrap()).map(|batch| batch.is_scattered);
+        let scattered =
+            std::iter::from_fn(|| batches.next_batch().unwrap()).map(|batch| batch.is_scattered);
         assert_eq!(scattered.collect::<Vec<_>>(), [false, false, false, true]);
     }
 
@@ -295,24 +375,62 @@ mod tests {
         let mut batches = open(&b"{\"id\":1}\n".repeat(4), 2, 1 << 20);
         batches.sorting = Some((1, 1 << 20));
         let mut next = || batches.next_batch().unwrap().unwrap().lines();
-        assert_eq!([next(), next()], ["lines 1 to 2", "2 of the documents in lines 3 to 4 (sent in key order)"]);
+        assert_eq!(
+            [next(), next()],
+            [
+                "lines 1 to 2",
+                "2 of the documents in lines 3 to 4 (sent in key order)"
+            ]
+        );
     }
 
     #[test]
     fn batches_are_cut_by_count_and_by_size_and_every_byte_is_accounted_for() {
         let text = b"{\"id\":\"a\"}\n\n{\"id\":2}\r\n{\"id\":\"c\", \"x\":[1]}\n \n{\"id\":\"d\"}";
         let batches = cut(text, 3, 1 << 20);
-        let keys = |batch: &Batch| batch.documents.iter().map(|one| one.key.clone()).collect::<Vec<Bytes>>();
-        assert_eq!(batches.iter().map(keys).collect::<Vec<_>>(), [vec!["a", "2", "c"], vec!["d"]]);
+        let keys = |batch: &Batch| {
+            batch
+                .documents
+                .iter()
+                .map(|one| one.key.clone())
+                .collect::<Vec<Bytes>>()
+        };
+        assert_eq!(
+            batches.iter().map(keys).collect::<Vec<_>>(),
+            [vec!["a", "2", "c"], vec!["d"]]
+        );
         assert_eq!(batches[0].documents[1].value, "{\"id\":2}");
-        let places: Vec<_> = batches.iter().map(|batch| (batch.number, batch.end.offset, batch.end.lines)).collect();
+        let places: Vec<_> = batches
+            .iter()
+            .map(|batch| (batch.number, batch.end.offset, batch.end.lines))
+            .collect();
         assert_eq!(places, [(0, 42, 4), (1, text.len() as u64, 5)]);
 
         let line = b"{\"id\":\"a\"}\n";
         let batches = cut(&line.repeat(7), 100, 25);
-        assert_eq!(batches.iter().map(|batch| batch.documents.len()).collect::<Vec<_>>(), [2, 2, 2, 1]);
-        assert_eq!(batches.iter().map(|batch| batch.end.offset).collect::<Vec<_>>(), [22, 44, 66, 77]);
-        assert_eq!(batches.iter().map(|batch| batch.after).collect::<Vec<_>>(), [0, 1, 2, 3], "each has the same key");
-        assert_eq!(cut(&line.repeat(2), 100, 1).len(), 2, "a document larger than the limit gets its own batch");
+        assert_eq!(
+            batches
+                .iter()
+                .map(|batch| batch.documents.len())
+                .collect::<Vec<_>>(),
+            [2, 2, 2, 1]
+        );
+        assert_eq!(
+            batches
+                .iter()
+                .map(|batch| batch.end.offset)
+                .collect::<Vec<_>>(),
+            [22, 44, 66, 77]
+        );
+        assert_eq!(
+            batches.iter().map(|batch| batch.after).collect::<Vec<_>>(),
+            [0, 1, 2, 3],
+            "each has the same key"
+        );
+        assert_eq!(
+            cut(&line.repeat(2), 100, 1).len(),
+            2,
+            "a document larger than the limit gets its own batch"
+        );
     }
 }

@@ -30,8 +30,13 @@ impl Beginning {
         loop {
             let head = &text.rest()[..text.rest().len().min(SEARCH_BYTES)];
             let is_final = text.has_ended() || head.len() == SEARCH_BYTES;
-            let bare: Vec<u8> = head.iter().copied().filter(|byte| !is_padding(*byte)).collect();
-            let may_fit = |sign: &[u8]| bare.starts_with(sign) || (!is_final && sign.starts_with(&bare));
+            let bare: Vec<u8> = head
+                .iter()
+                .copied()
+                .filter(|byte| !is_padding(*byte))
+                .collect();
+            let may_fit =
+                |sign: &[u8]| bare.starts_with(sign) || (!is_final && sign.starts_with(&bare));
             match SIGNS.into_iter().find(|(sign, _)| may_fit(sign)) {
                 None => return Ok(Beginning::Other),
                 Some((sign, beginning)) if bare.starts_with(sign) => return Ok(beginning),
@@ -53,16 +58,29 @@ mod tests {
     #[test]
     fn a_dump_is_recognised_however_it_was_saved() {
         for (text, expected) in [
-            (r#"{"calamus_dump":{"format":1,"tree":"t"}}"#, Beginning::Dump),
-            ("\u{feff}\r\n{\r\n  \"calamus_dump\": {\r\n    \"format\": 2,", Beginning::MultiValueDump),
-            ("\u{feff}\"key\";\"multi_value\"\r\n", Beginning::MultiValueTable),
+            (
+                r#"{"calamus_dump":{"format":1,"tree":"t"}}"#,
+                Beginning::Dump,
+            ),
+            (
+                "\u{feff}\r\n{\r\n  \"calamus_dump\": {\r\n    \"format\": 2,",
+                Beginning::MultiValueDump,
+            ),
+            (
+                "\u{feff}\"key\";\"multi_value\"\r\n",
+                Beginning::MultiValueTable,
+            ),
             ("key\tmulti_value", Beginning::MultiValueTable),
             ("key,value\r\n", Beginning::Other),
             (r#"{"calamus":1}"#, Beginning::Other),
             ("{", Beginning::Other),
             ("", Beginning::Other),
         ] {
-            assert_eq!(Beginning::of(&mut Buffer::of(text.as_bytes())).unwrap(), expected, "{text}");
+            assert_eq!(
+                Beginning::of(&mut Buffer::of(text.as_bytes())).unwrap(),
+                expected,
+                "{text}"
+            );
         }
     }
 }

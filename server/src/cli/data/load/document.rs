@@ -11,7 +11,12 @@ const ANOTHER_KEY: &str = "give the document a key, or name another field with -
 
 /// Returns the key and value to write. The key is in `field`.
 pub(super) fn entry(field: &str, found: RawDocument) -> Result<(Vec<u8>, Vec<u8>), Diagnosis> {
-    let missing = || Diagnosis::new(format!("there is no field `{field}`"), missing_key_advice(field, &found.text));
+    let missing = || {
+        Diagnosis::new(
+            format!("there is no field `{field}`"),
+            missing_key_advice(field, &found.text),
+        )
+    };
     let at = found.field.ok_or_else(missing)?;
     Ok((key(field, &found.text[at])?, json::on_one_line(found.text)))
 }
@@ -22,18 +27,31 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
         b'"' => {
             let text = serde_json::from_slice::<String>(raw).map(String::into_bytes);
             let next = "complete the surrogate pair, or name another field with --key";
-            return text.map_err(|_| Diagnosis::new(format!("field `{field}` has half a character"), next));
+            return text.map_err(|_| {
+                Diagnosis::new(format!("field `{field}` has half a character"), next)
+            });
         }
-        b'-' | b'0'..=b'9' if raw.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9')) => return Ok(raw.to_vec()),
+        b'-' | b'0'..=b'9' if raw.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9')) => {
+            return Ok(raw.to_vec());
+        }
         b'-' | b'0'..=b'9' => {
             let number = String::from_utf8_lossy(raw);
-            let what = format!("field `{field}` is {}, a number with a fraction or an exponent", shorten(&number));
+            let what = format!(
+                "field `{field}` is {}, a number with a fraction or an exponent",
+                shorten(&number)
+            );
             // Floating point represents integers exactly only up to about 9e15.
-            if number.parse::<f64>().is_ok_and(|number| number.fract() == 0.0 && number.abs() < 9e15) {
+            if number
+                .parse::<f64>()
+                .is_ok_and(|number| number.fract() == 0.0 && number.abs() < 9e15)
+            {
                 let filter = "(if . == floor and fabs < 9e15 then floor else . end)";
                 return Err(Diagnosis::new(
                     what,
-                    format!("write it as an integer: jq -c '{} |= {filter}' FILE", path(field)),
+                    format!(
+                        "write it as an integer: jq -c '{} |= {filter}' FILE",
+                        path(field)
+                    ),
                 ));
             }
             return Err(Diagnosis::new(what, ANOTHER_KEY));
@@ -75,12 +93,21 @@ fn is_key(value: &Value) -> bool {
 
 /// Returns the `jq` path of the first array of objects, searching up to `depth` nested objects.
 fn list(fields: &Map<String, Value>, depth: u32) -> Option<String> {
-    let is_list = |value: &Value| value.as_array().is_some_and(|list| list.first().is_some_and(Value::is_object));
+    let is_list = |value: &Value| {
+        value
+            .as_array()
+            .is_some_and(|list| list.first().is_some_and(Value::is_object))
+    };
     if let Some((name, _)) = fields.iter().find(|(_, value)| is_list(value)) {
         return Some(path(name));
     }
-    let inner = |(name, value): (&String, &Value)| Some(path(name) + &list(value.as_object()?, depth - 1)?);
-    if depth == 0 { None } else { fields.iter().find_map(inner) }
+    let inner =
+        |(name, value): (&String, &Value)| Some(path(name) + &list(value.as_object()?, depth - 1)?);
+    if depth == 0 {
+        None
+    } else {
+        fields.iter().find_map(inner)
+    }
 }
 
 /// Guesses why the key field is missing: the documents or the key are nested, or the name is spelled differently.
@@ -96,36 +123,61 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
         return "these are entries of a tree: load them with --entries; to keep each whole line, use --key key"
             .to_owned();
     }
-    let in_list = |path: String| format!("if the documents are in the list `{path}`: jq -c '{path}[]' FILE");
+    let in_list =
+        |path: String| format!("if the documents are in the list `{path}`: jq -c '{path}[]' FILE");
     if let Some(path) = list(&fields, 0) {
         return in_list(path);
     }
-    let bare = |name: &str| name.trim_matches(|c: char| c.is_whitespace() || matches!(c, '.' | BOM)).to_lowercase();
+    let bare = |name: &str| {
+        name.trim_matches(|c: char| c.is_whitespace() || matches!(c, '.' | BOM))
+            .to_lowercase()
+    };
     if let Some(same) = fields.keys().find(|name| bare(name) == bare(field)) {
         return match same.contains(BOM) {
-            true => "its name begins with an invisible byte-order mark: sed 's/\\xef\\xbb\\xbf//g' FILE".to_owned(),
-            false => format!("there is `{same}`: use --key '{same}' if all documents have it, or rename it here"),
+            true => {
+                "its name begins with an invisible byte-order mark: sed 's/\\xef\\xbb\\xbf//g' FILE"
+                    .to_owned()
+            }
+            false => format!(
+                "there is `{same}`: use --key '{same}' if all documents have it, or rename it here"
+            ),
         };
     }
-    if let Some((outer, _)) = fields.iter().find(|(_, value)| value.get(field).is_some_and(is_key)) {
-        return format!("there is one in `{outer}`: jq -c '{0} = {1}{0}' FILE", path(field), path(outer));
+    if let Some((outer, _)) = fields
+        .iter()
+        .find(|(_, value)| value.get(field).is_some_and(is_key))
+    {
+        return format!(
+            "there is one in `{outer}`: jq -c '{0} = {1}{0}' FILE",
+            path(field),
+            path(outer)
+        );
     }
     if let Some((outer, inner)) = field.split_once('.')
-        && fields.get(outer).is_some_and(|value| value.get(inner).is_some_and(is_key))
+        && fields
+            .get(outer)
+            .is_some_and(|value| value.get(inner).is_some_and(is_key))
     {
         let copy = format!("jq -c '{1} = {0}{1}' FILE", path(outer), path(inner));
-        return format!("the key must be a top-level field; copy it there, and use --key {inner}: {copy}");
+        return format!(
+            "the key must be a top-level field; copy it there, and use --key {inner}: {copy}"
+        );
     }
     if let Some(path) = list(&fields, 3) {
         return in_list(path);
     }
     if fields.len() > 1 && fields.values().all(Value::is_object) {
         let id = Value::from(field);
-        return format!("if its fields are the documents: jq -c 'to_entries[] | .value + {{{id}: .key}}' FILE");
+        return format!(
+            "if its fields are the documents: jq -c 'to_entries[] | .value + {{{id}: .key}}' FILE"
+        );
     }
     let names: Vec<&str> = fields.keys().take(8).map(String::as_str).collect();
     match names.is_empty() {
         true => "the document is empty: remove it".to_owned(),
-        false => format!("name another one with --key, or add it; there are: {}", names.join(", ")),
+        false => format!(
+            "name another one with --key, or add it; there are: {}",
+            names.join(", ")
+        ),
     }
 }

@@ -7,9 +7,9 @@ use crate::cli::data::bytes::from_json;
 use crate::cli::data::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
 use crate::cli::data::input::Diagnosis;
 
-const FORM: &str =
-    "with --entries, lines are as `calamus dump` or `calamus scan --json` write them; load documents with --key FIELD";
-const DUMP_AGAIN: &str = "dump or copy it again; to load an edited or partial dump, remove its `calamus_dump` lines";
+const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write them; load documents with --key FIELD";
+const DUMP_AGAIN: &str =
+    "dump or copy it again; to load an edited or partial dump, remove its `calamus_dump` lines";
 
 /// An entry, or the first or last line of a dump. The hex fields are exact; `scan` adds text fields for readability.
 #[derive(Deserialize)]
@@ -37,12 +37,17 @@ pub(super) type Entry = (Vec<u8>, Vec<u8>);
 
 impl Line {
     pub fn parse(text: &[u8]) -> Result<Line, Diagnosis> {
-        serde_json::from_slice(text).map_err(|_| Diagnosis::new("this is not an entry of a tree", FORM))
+        serde_json::from_slice(text)
+            .map_err(|_| Diagnosis::new("this is not an entry of a tree", FORM))
     }
 
     /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has begun and not ended.
     /// A dump must be of the `kind` of tree that is being loaded.
-    pub fn entry(self, in_dump: &mut Option<u64>, kind: TreeKind) -> Result<Option<Entry>, Diagnosis> {
+    pub fn entry(
+        self,
+        in_dump: &mut Option<u64>,
+        kind: TreeKind,
+    ) -> Result<Option<Entry>, Diagnosis> {
         if let Some(Begin { format }) = self.calamus_dump {
             check_format(format, kind)?;
             return check_ended(in_dump.replace(0)).map(|()| None);
@@ -50,13 +55,18 @@ impl Line {
         if let Some(End { entries }) = self.calamus_dump_end {
             let what = match in_dump.take() {
                 Some(found) if found == entries => return Ok(None),
-                Some(found) => format!("the dump was written with {entries} entries, but has {found}"),
+                Some(found) => {
+                    format!("the dump was written with {entries} entries, but has {found}")
+                }
                 None => "a dump ends here, but its first line is missing".to_owned(),
             };
             return Err(Diagnosis::new(what, DUMP_AGAIN));
         }
         *in_dump = in_dump.map(|entries| entries + 1);
-        Ok(Some((bytes("key", self.key, self.key_hex)?, bytes("value", self.value, self.value_hex)?)))
+        Ok(Some((
+            bytes("key", self.key, self.key_hex)?,
+            bytes("value", self.value, self.value_hex)?,
+        )))
     }
 }
 
@@ -72,7 +82,9 @@ fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
             "load it by itself, with --multi-value",
         )),
         _ => Err(Diagnosis::new(
-            format!("this dump has format {format}, and this program reads formats up to {MULTI_VALUE_FORMAT}"),
+            format!(
+                "this dump has format {format}, and this program reads formats up to {MULTI_VALUE_FORMAT}"
+            ),
             "load it with the version of calamus that wrote it",
         )),
     }
@@ -80,8 +92,13 @@ fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
 
 /// Fails if a dump has begun and not ended.
 pub(super) fn check_ended(in_dump: Option<u64>) -> Result<(), Diagnosis> {
-    let Some(entries) = in_dump else { return Ok(()) };
-    Err(Diagnosis::new(format!("the dump is cut off after {entries} entries: its last line is missing"), DUMP_AGAIN))
+    let Some(entries) = in_dump else {
+        return Ok(());
+    };
+    Err(Diagnosis::new(
+        format!("the dump is cut off after {entries} entries: its last line is missing"),
+        DUMP_AGAIN,
+    ))
 }
 
 fn bytes(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, Diagnosis> {

@@ -26,13 +26,19 @@ pub(super) struct Keys {
 
 impl Keys {
     pub fn new(next: watch::Receiver<u64>) -> Keys {
-        Keys { places: HashMap::new(), hasher: RandomState::new(), next, limit: MAX_KEYS }
+        Keys {
+            places: HashMap::new(),
+            hasher: RandomState::new(),
+            next,
+            limit: MAX_KEYS,
+        }
     }
 
     /// Records a key that an earlier run loaded, unless the table is full.
     pub fn note_loaded(&mut self, key: &[u8], line: u64) {
         if self.places.len() < MAX_KEYS {
-            self.places.insert(self.hasher.hash_one(key), LastSeen { line, batch: 0 });
+            self.places
+                .insert(self.hasher.hash_one(key), LastSeen { line, batch: 0 });
         }
     }
 
@@ -55,14 +61,24 @@ mod tests {
     #[test]
     fn keys_in_flight_are_never_evicted() {
         let (acknowledged, next) = watch::channel(0);
-        let mut keys = Keys { limit: 4, ..Keys::new(next) };
-        let at = |batch| LastSeen { line: batch + 1, batch };
+        let mut keys = Keys {
+            limit: 4,
+            ..Keys::new(next)
+        };
+        let at = |batch| LastSeen {
+            line: batch + 1,
+            batch,
+        };
         for batch in 0..4 {
             assert_eq!(keys.note(&[batch as u8], at(batch)), None);
         }
         acknowledged.send_replace(2);
         assert_eq!(keys.note(b"new", at(4)), None);
-        assert_eq!(keys.note(&[0], at(5)), None, "an acknowledged key is evicted");
+        assert_eq!(
+            keys.note(&[0], at(5)),
+            None,
+            "an acknowledged key is evicted"
+        );
         assert_eq!(keys.note(&[2], at(5)), Some(at(2)));
         assert_eq!(keys.note(&[2], at(6)), Some(at(5)));
     }

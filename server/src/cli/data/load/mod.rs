@@ -117,7 +117,9 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
     if args.position.is_some() && input.file_bytes.is_none() {
         let why = format!("{} cannot be read a second time", input.source.name);
         let next = "save the documents to a file, and load that; or leave --position out";
-        return Err(Failure::new("--position needs a regular file", why, next).with_exit(Exit::Usage));
+        return Err(
+            Failure::new("--position needs a regular file", why, next).with_exit(Exit::Usage)
+        );
     }
     let client = &args.data.connect().await?.streaming();
     load(client, &args, input).await
@@ -126,15 +128,30 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
 async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
     let position = position(client, args, &input)?;
     let append = |path: &PathBuf| {
-        let file = calamus_disk::private::options().append(true).create(true).open(path);
-        file.map_err(|error| Failure::new(format!("cannot append to {}", path.display()), error, "check the path"))
+        let file = calamus_disk::private::options()
+            .append(true)
+            .create(true)
+            .open(path);
+        file.map_err(|error| {
+            Failure::new(
+                format!("cannot append to {}", path.display()),
+                error,
+                "check the path",
+            )
+        })
     };
     let acknowledged = args.acknowledged.as_ref().map(append).transpose()?;
     let bar = progress(args, &input, &position);
     let plain = (args.position.is_some() && input.is_plain).then(|| PrefixHash::new(&input.file));
-    let plain = plain.transpose().map_err(|error| unreadable(args, &error))?;
+    let plain = plain
+        .transpose()
+        .map_err(|error| unreadable(args, &error))?;
     let (source, loaded) = (input.source.clone(), position.offset);
-    let place = if loaded <= MAX_REREAD_BYTES { TextOffset::default() } else { position.place() };
+    let place = if loaded <= MAX_REREAD_BYTES {
+        TextOffset::default()
+    } else {
+        position.place()
+    };
     // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client keeps the file's order.
     let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
     let reading = Reading {
@@ -146,19 +163,44 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     };
     let (summary, stopped) = match Reader::open(input.buffer(), &source, reading, place) {
         Ok(reader) => {
-            let usual = if matches!(reader, Reader::Documents { .. }) { DOCUMENTS_PER_BATCH } else { ROWS_PER_BATCH };
-            let (limits, header_line) = (Limits::new(args.batch.unwrap_or(usual), args.clients), reader.header_line());
+            let usual = if matches!(reader, Reader::Documents { .. }) {
+                DOCUMENTS_PER_BATCH
+            } else {
+                ROWS_PER_BATCH
+            };
+            let (limits, header_line) = (
+                Limits::new(args.batch.unwrap_or(usual), args.clients),
+                reader.header_line(),
+            );
             let kind = reader.kind();
             // The sort spreads the documents of one key over many batches, but the values of one key belong together.
             let may_sort = may_sort && kind != TreeKind::Multi;
-            let sender = send::Sender { client, args, kind, acknowledged, plain, bar: bar.clone() };
+            let sender = send::Sender {
+                client,
+                args,
+                kind,
+                acknowledged,
+                plain,
+                bar: bar.clone(),
+            };
             let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
             let (summary, stopped) = sender.send_all(batches, position).await;
-            (Summary { header_line, ..summary }, stopped)
+            (
+                Summary {
+                    header_line,
+                    ..summary
+                },
+                stopped,
+            )
         }
         Err(error @ InputError::Line { .. }) if reading.must_be_dump => {
             bar.finish_and_clear();
-            let refused = finish(args, &source.name, &Summary::new(position.lines), Some(LoadError::Input(error)));
+            let refused = finish(
+                args,
+                &source.name,
+                &Summary::new(position.lines),
+                Some(LoadError::Input(error)),
+            );
             return refused.map_err(|failure| failure.with_exit(Exit::Usage));
         }
         Err(error) => (Summary::new(position.lines), Some(LoadError::Input(error))),
@@ -169,20 +211,38 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
 
 /// Returns the position at which the load starts.
 fn position(client: &Client, args: &LoadArgs, input: &Input) -> Result<Position, Failure> {
-    let Some(path) = &args.position else { return Ok(Position::default()) };
-    let guard = if args.from_spreadsheet { " --from-spreadsheet" } else { "" };
-    let entries = if args.multi_value { "--multi-value" } else { "--entries" };
+    let Some(path) = &args.position else {
+        return Ok(Position::default());
+    };
+    let guard = if args.from_spreadsheet {
+        " --from-spreadsheet"
+    } else {
+        ""
+    };
+    let entries = if args.multi_value {
+        "--multi-value"
+    } else {
+        "--entries"
+    };
     let key = format!("{}{guard}", args.key.as_deref().unwrap_or(entries));
     let begin = Position::of(&input.file, &args.tree, &key, &client.topology().cluster_id);
     let begin = begin.map_err(|error| unreadable(args, &error))?;
     Position::resume(path, begin, &input.file, input.is_plain).map_err(|why| {
         let what = format!("cannot resume from position file {}", path.display());
-        Failure::new(what, why, "remove that file to load everything from the first line")
+        Failure::new(
+            what,
+            why,
+            "remove that file to load everything from the first line",
+        )
     })
 }
 
 fn unreadable(args: &LoadArgs, error: &io::Error) -> Failure {
-    Failure::new(format!("cannot read {}", args.file.display()), error, "check the file and its disk")
+    Failure::new(
+        format!("cannot read {}", args.file.display()),
+        error,
+        "check the file and its disk",
+    )
 }
 
 fn progress(args: &LoadArgs, input: &Input, position: &Position) -> ProgressBar {
@@ -191,10 +251,14 @@ fn progress(args: &LoadArgs, input: &Input, position: &Position) -> ProgressBar 
     }
     // The bar is drawn on stderr, and only on a terminal.
     let (bar, style) = match input.file_bytes.filter(|_| input.is_plain) {
-        Some(bytes) => {
-            (ProgressBar::new(bytes), "{bar:32} {bytes}/{total_bytes}  {msg}  {elapsed} elapsed, {eta} left")
-        }
-        None => (ProgressBar::no_length(), "{bytes}  {msg}  {elapsed} elapsed"),
+        Some(bytes) => (
+            ProgressBar::new(bytes),
+            "{bar:32} {bytes}/{total_bytes}  {msg}  {elapsed} elapsed, {eta} left",
+        ),
+        None => (
+            ProgressBar::no_length(),
+            "{bytes}  {msg}  {elapsed} elapsed",
+        ),
     };
     let bar = bar.with_style(ProgressStyle::with_template(style).expect("the template is valid"));
     bar.set_position(position.offset);
@@ -202,10 +266,20 @@ fn progress(args: &LoadArgs, input: &Input, position: &Position) -> ProgressBar 
 }
 
 /// Prints the summary, or returns the reason why the load ended early.
-fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadError>) -> Result<Exit, Failure> {
+fn finish(
+    args: &LoadArgs,
+    file: &str,
+    summary: &Summary,
+    stopped: Option<LoadError>,
+) -> Result<Exit, Failure> {
     let Some(stopped) = stopped else {
-        let text = if args.data.json() { format!("{}\n", summary.json()) } else { summary.text(file) };
-        return print(text.as_bytes(), Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown));
+        let text = if args.data.json() {
+            format!("{}\n", summary.json())
+        } else {
+            summary.text(file)
+        };
+        return print(text.as_bytes(), Exit::Done)
+            .map_err(|failure| failure.with_exit(Exit::Unknown));
     };
     if !args.data.json() {
         // The failure matters more than an error on stdout.
@@ -221,11 +295,20 @@ fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadEr
         LoadError::Input(InputError::Line { line, what, next }) => {
             let why = match summary.documents {
                 0 => "nothing was written".to_owned(),
-                count => format!("{count} documents before it are loaded, but none from its batch or later"),
+                count => format!(
+                    "{count} documents before it are loaded, but none from its batch or later"
+                ),
             };
             document["line"] = line.into();
-            let next = if summary.documents == 0 { next } else { format!("{next}\n        then {again}") };
-            ("bad_line", Failure::new(format!("{file}, line {line}: {what}"), why, next))
+            let next = if summary.documents == 0 {
+                next
+            } else {
+                format!("{next}\n        then {again}")
+            };
+            (
+                "bad_line",
+                Failure::new(format!("{file}, line {line}: {what}"), why, next),
+            )
         }
         LoadError::Batch { lines, error } => {
             let unknown = error.outcome() == Outcome::Unknown;
@@ -238,15 +321,32 @@ fn finish(args: &LoadArgs, file: &str, summary: &Summary, stopped: Option<LoadEr
                 step => step,
             };
             let failure = Failure::new(what, so_far, format!("{first}; then {again}"));
-            if unknown { ("unknown", failure.with_exit(Exit::Unknown)) } else { ("not_committed", failure) }
+            if unknown {
+                ("unknown", failure.with_exit(Exit::Unknown))
+            } else {
+                ("not_committed", failure)
+            }
         }
         LoadError::Input(InputError::Io { line, error }) => {
-            let next = format!("write or copy the file again: it may be cut off or damaged; then {again}");
-            ("io", Failure::new(format!("{file}: cannot read line {line}; {so_far}"), error, next))
+            let next =
+                format!("write or copy the file again: it may be cut off or damaged; then {again}");
+            (
+                "io",
+                Failure::new(
+                    format!("{file}: cannot read line {line}; {so_far}"),
+                    error,
+                    next,
+                ),
+            )
         }
-        LoadError::Io { doing, error } => {
-            ("io", Failure::new(format!("{file}: cannot {doing}"), error, format!("{so_far}; {again}")))
-        }
+        LoadError::Io { doing, error } => (
+            "io",
+            Failure::new(
+                format!("{file}: cannot {doing}"),
+                error,
+                format!("{so_far}; {again}"),
+            ),
+        ),
     };
     document["error"] = word.into();
     document["message"] = failure.to_string().into();

@@ -58,7 +58,11 @@ pub(super) struct PrefixHash {
 
 impl PrefixHash {
     pub fn new(input: &File) -> io::Result<PrefixHash> {
-        Ok(PrefixHash { input: input.try_clone()?, hasher: Xxh3::new(), hashed: 0 })
+        Ok(PrefixHash {
+            input: input.try_clone()?,
+            hasher: Xxh3::new(),
+            hashed: 0,
+        })
     }
 
     /// The hash of all bytes before `offset`, which must not decrease from call to call.
@@ -78,44 +82,87 @@ impl Position {
         let file_bytes = input.metadata()?.len();
         let beginning_hash = format!("{:016x}", fnv1a(&piece(input, 0, file_bytes)?));
         let (tree, key, cluster_id) = (tree.to_owned(), key.to_owned(), cluster_id.to_owned());
-        Ok(Position { format: FORMAT, file_bytes, beginning_hash, tree, key, cluster_id, ..Position::default() })
+        Ok(Position {
+            format: FORMAT,
+            file_bytes,
+            beginning_hash,
+            tree,
+            key,
+            cluster_id,
+            ..Position::default()
+        })
     }
 
     pub fn place(&self) -> TextOffset {
-        TextOffset { offset: self.offset, lines: self.lines, in_array: self.in_array, in_dump: self.in_dump }
+        TextOffset {
+            offset: self.offset,
+            lines: self.lines,
+            in_array: self.in_array,
+            in_dump: self.in_dump,
+        }
     }
 
-    pub fn move_to(&mut self, TextOffset { offset, lines, in_array, in_dump }: TextOffset) {
+    pub fn move_to(
+        &mut self,
+        TextOffset {
+            offset,
+            lines,
+            in_array,
+            in_dump,
+        }: TextOffset,
+    ) {
         (self.offset, self.lines, self.in_array, self.in_dump) = (offset, lines, in_array, in_dump);
     }
 
     /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns `begin` if there is no
     /// file. A changed input is accepted if it is uncompressed UTF-8 (`is_plain`) and its acknowledged part is
     /// unchanged.
-    pub fn resume(path: &Path, begin: Position, input: &File, is_plain: bool) -> Result<Position, String> {
+    pub fn resume(
+        path: &Path,
+        begin: Position,
+        input: &File,
+        is_plain: bool,
+    ) -> Result<Position, String> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(begin),
             Err(e) => return Err(e.to_string()),
         };
-        let found: Position = serde_json::from_slice(&bytes).map_err(|e| format!("it is damaged: {e}"))?;
-        let differs = |what: &str, was: &str, is: &str| Err(format!("{what} was {was} then and is {is} now"));
+        let found: Position =
+            serde_json::from_slice(&bytes).map_err(|e| format!("it is damaged: {e}"))?;
+        let differs =
+            |what: &str, was: &str, is: &str| Err(format!("{what} was {was} then and is {is} now"));
         if found.format != begin.format {
-            return differs("its format", &found.format.to_string(), &begin.format.to_string());
+            return differs(
+                "its format",
+                &found.format.to_string(),
+                &begin.format.to_string(),
+            );
         }
         if (&found.tree, &found.key) != (&begin.tree, &begin.key) {
-            let (was, is) = (format!("{} by {}", found.tree, found.key), format!("{} by {}", begin.tree, begin.key));
+            let (was, is) = (
+                format!("{} by {}", found.tree, found.key),
+                format!("{} by {}", begin.tree, begin.key),
+            );
             return differs("the target", &was, &is);
         }
         if found.cluster_id != begin.cluster_id {
             return differs("the cluster", &found.cluster_id, &begin.cluster_id);
         }
         if is_plain && found.offset > found.file_bytes {
-            return Err(format!("it is damaged: offset {} is after the end of the input", found.offset));
+            return Err(format!(
+                "it is damaged: offset {} is after the end of the input",
+                found.offset
+            ));
         }
-        if let Some(then) = found.acknowledged_hash.as_ref().filter(|_| is_plain && found.offset <= begin.file_bytes) {
-            let now =
-                PrefixHash::new(input).and_then(|mut hash| hash.up_to(found.offset)).map_err(|e| e.to_string())?;
+        if let Some(then) = found
+            .acknowledged_hash
+            .as_ref()
+            .filter(|_| is_plain && found.offset <= begin.file_bytes)
+        {
+            let now = PrefixHash::new(input)
+                .and_then(|mut hash| hash.up_to(found.offset))
+                .map_err(|e| e.to_string())?;
             if now != *then {
                 return Err(format!(
                     "the first {} lines of the input have changed since they were loaded",
@@ -123,17 +170,32 @@ impl Position {
                 ));
             }
         } else if found.file_bytes != begin.file_bytes {
-            return differs("the input's size", &found.file_bytes.to_string(), &begin.file_bytes.to_string());
+            return differs(
+                "the input's size",
+                &found.file_bytes.to_string(),
+                &begin.file_bytes.to_string(),
+            );
         } else if found.beginning_hash != begin.beginning_hash {
-            return differs("the hash of the input's beginning", &found.beginning_hash, &begin.beginning_hash);
+            return differs(
+                "the hash of the input's beginning",
+                &found.beginning_hash,
+                &begin.beginning_hash,
+            );
         }
-        Ok(Position { file_bytes: begin.file_bytes, beginning_hash: begin.beginning_hash, ..found })
+        Ok(Position {
+            file_bytes: begin.file_bytes,
+            beginning_hash: begin.beginning_hash,
+            ..found
+        })
     }
 
     /// Replaces the file atomically. `plain` hashes the input, if that is uncompressed UTF-8.
     pub fn save(&self, path: &Path, mut plain: Option<&mut PrefixHash>) -> io::Result<()> {
         let acknowledged_hash = plain.as_mut().and_then(|hash| hash.up_to(self.offset).ok());
-        let mut content = Position { acknowledged_hash, ..self.clone() };
+        let mut content = Position {
+            acknowledged_hash,
+            ..self.clone()
+        };
         if plain.is_some() {
             // The input may have grown during the load.
             content.file_bytes = content.file_bytes.max(self.offset);
@@ -144,7 +206,9 @@ impl Position {
 
 /// 64-bit FNV-1a (Fowler, Noll, Vo). It detects a different file, not tampering.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]
@@ -168,24 +232,42 @@ mod tests {
         let resume = |begin| Position::resume(&path, begin, &file(), true);
         let begin = of("t", "id", "c");
         assert_eq!(resume(begin.clone()).unwrap(), begin);
-        let half = Position { offset: 3, lines: 1, ..begin.clone() };
+        let half = Position {
+            offset: 3,
+            lines: 1,
+            ..begin.clone()
+        };
         half.save(&path, None).unwrap();
         assert_eq!(resume(begin.clone()).unwrap(), half);
-        for (other, named) in
-            [(of("u", "id", "c"), "target"), (of("t", "k", "c"), "target"), (of("t", "id", "d"), "cluster")]
-        {
+        for (other, named) in [
+            (of("u", "id", "c"), "target"),
+            (of("t", "k", "c"), "target"),
+            (of("t", "id", "d"), "cluster"),
+        ] {
             let why = resume(other).unwrap_err();
             assert!(why.contains(named), "{why}");
         }
         fs::write(&input, "{ }\n{}").unwrap();
         assert!(resume(of("t", "id", "c")).unwrap_err().contains("hash"));
         fs::write(&input, "{}\n{}\n{}\n").unwrap();
-        assert!(resume(of("t", "id", "c")).unwrap_err().contains("size was 6 then and is 9 now"));
+        assert!(
+            resume(of("t", "id", "c"))
+                .unwrap_err()
+                .contains("size was 6 then and is 9 now")
+        );
         for bad in ["", "{}", "[", "{\"format\":1}"] {
             fs::write(&path, bad).unwrap();
-            assert!(resume(begin.clone()).unwrap_err().contains("damaged"), "{bad}");
+            assert!(
+                resume(begin.clone()).unwrap_err().contains("damaged"),
+                "{bad}"
+            );
         }
-        Position { offset: 7, ..begin.clone() }.save(&path, None).unwrap();
+        Position {
+            offset: 7,
+            ..begin.clone()
+        }
+        .save(&path, None)
+        .unwrap();
         assert!(resume(begin).unwrap_err().contains("after the end"));
     }
 
@@ -196,19 +278,45 @@ mod tests {
         fs::write(&input, "{\"a\":1}\n{\"a\":2,}\n").unwrap();
         let file = || File::open(&input).unwrap();
         let of = || Position::of(&file(), "t", "id", "c").unwrap();
-        Position { offset: 8, lines: 1, ..of() }.save(&path, Some(&mut PrefixHash::new(&file()).unwrap())).unwrap();
+        Position {
+            offset: 8,
+            lines: 1,
+            ..of()
+        }
+        .save(&path, Some(&mut PrefixHash::new(&file()).unwrap()))
+        .unwrap();
         fs::write(&input, "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").unwrap();
-        assert_eq!(Position::resume(&path, of(), &file(), true).unwrap().offset, 8);
+        assert_eq!(
+            Position::resume(&path, of(), &file(), true).unwrap().offset,
+            8
+        );
         fs::write(&input, "{\"a\":7}\n{\"a\":2}\n").unwrap();
-        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("have changed"));
+        assert!(
+            Position::resume(&path, of(), &file(), true)
+                .unwrap_err()
+                .contains("have changed")
+        );
         fs::write(&input, "{}").unwrap();
-        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("size"));
+        assert!(
+            Position::resume(&path, of(), &file(), true)
+                .unwrap_err()
+                .contains("size")
+        );
 
         let mut long = vec![b' '; 300_000];
         fs::write(&input, &long).unwrap();
-        Position { offset: 300_000, ..of() }.save(&path, Some(&mut PrefixHash::new(&file()).unwrap())).unwrap();
+        Position {
+            offset: 300_000,
+            ..of()
+        }
+        .save(&path, Some(&mut PrefixHash::new(&file()).unwrap()))
+        .unwrap();
         long[150_000] = b'x';
         fs::write(&input, &long).unwrap();
-        assert!(Position::resume(&path, of(), &file(), true).unwrap_err().contains("have changed"));
+        assert!(
+            Position::resume(&path, of(), &file(), true)
+                .unwrap_err()
+                .contains("have changed")
+        );
     }
 }

@@ -53,9 +53,20 @@ impl Reader {
         how: Reading<'_>,
         place: TextOffset,
     ) -> Result<Reader, InputError> {
-        let beginning = if how.key.is_none() { Beginning::of(&mut text)? } else { Beginning::Other };
-        let is_of_multi_value_tree = matches!(beginning, Beginning::MultiValueDump | Beginning::MultiValueTable);
-        let kind = if how.is_multi_value || is_of_multi_value_tree { TreeKind::Multi } else { TreeKind::Plain };
+        let beginning = if how.key.is_none() {
+            Beginning::of(&mut text)?
+        } else {
+            Beginning::Other
+        };
+        let is_of_multi_value_tree = matches!(
+            beginning,
+            Beginning::MultiValueDump | Beginning::MultiValueTable
+        );
+        let kind = if how.is_multi_value || is_of_multi_value_tree {
+            TreeKind::Multi
+        } else {
+            TreeKind::Plain
+        };
         let columns = match how.key {
             Some(name) => Columns::Including(name),
             None if beginning == Beginning::MultiValueTable => Columns::KeyAndMultiValue,
@@ -65,20 +76,35 @@ impl Reader {
             Recognised::Other(text) => text,
             Recognised::Table(mut table) => {
                 table.text.skip_to(place)?;
-                return Ok(Reader::Table { layout: Layout::new(&table, how, columns, kind), table });
+                return Ok(Reader::Table {
+                    layout: Layout::new(&table, how, columns, kind),
+                    table,
+                });
             }
         };
         if how.must_be_dump && !matches!(beginning, Beginning::Dump | Beginning::MultiValueDump) {
             let what = "this is not a dump, so the load must be told where the keys are".to_owned();
             let next = "for documents, name the field of the key with --key FIELD; for keys with values, add --entries";
-            return Err(InputError::Line { line: 1, what, next: next.to_owned() });
+            return Err(InputError::Line {
+                line: 1,
+                what,
+                next: next.to_owned(),
+            });
         }
         text.skip_to(place)?;
         // An object may exceed the value limit, to allow for whitespace, escapes and hex digits.
-        let documents = |values: usize| Documents::new(text, source.clone(), values * MAX_VALUE_BYTES);
+        let documents =
+            |values: usize| Documents::new(text, source.clone(), values * MAX_VALUE_BYTES);
         Ok(match how.key {
-            Some(field) => Reader::Documents { documents: documents(4), field: field.to_owned() },
-            None => Reader::Entries { documents: documents(9), in_dump: place.in_dump, kind },
+            Some(field) => Reader::Documents {
+                documents: documents(4),
+                field: field.to_owned(),
+            },
+            None => Reader::Entries {
+                documents: documents(9),
+                in_dump: place.in_dump,
+                kind,
+            },
         })
     }
 
@@ -93,13 +119,19 @@ impl Reader {
 
     /// The line of the header, if the input is a table.
     pub fn header_line(&self) -> Option<u64> {
-        if let Reader::Table { table, .. } = self { Some(table.header_line) } else { None }
+        if let Reader::Table { table, .. } = self {
+            Some(table.header_line)
+        } else {
+            None
+        }
     }
 
     /// Whether the input had only whitespace.
     pub fn is_empty(&self) -> bool {
         match self {
-            Reader::Documents { documents, .. } | Reader::Entries { documents, .. } => documents.is_empty,
+            Reader::Documents { documents, .. } | Reader::Entries { documents, .. } => {
+                documents.is_empty
+            }
             Reader::Table { .. } => false,
         }
     }
@@ -107,7 +139,9 @@ impl Reader {
     /// Whether the input is an idle pipe, and no further line is buffered.
     pub fn is_idle(&mut self) -> bool {
         match self {
-            Reader::Documents { documents, .. } | Reader::Entries { documents, .. } => documents.is_idle(),
+            Reader::Documents { documents, .. } | Reader::Entries { documents, .. } => {
+                documents.is_idle()
+            }
             Reader::Table { table, .. } => table.text.is_idle(),
         }
     }
@@ -116,17 +150,30 @@ impl Reader {
     pub fn next(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
         match self {
             Reader::Documents { documents, field } => next_document(documents, field),
-            Reader::Entries { documents, in_dump, kind } => next_entry(documents, in_dump, *kind),
+            Reader::Entries {
+                documents,
+                in_dump,
+                kind,
+            } => next_entry(documents, in_dump, *kind),
             Reader::Table { table, layout } => table.next(|row| layout.document(&row)),
         }
     }
 }
 
-fn next_document(documents: &mut Documents, field: &str) -> Result<Option<(Document, TextOffset)>, InputError> {
-    let Some(found) = documents.next(field)? else { return Ok(None) };
+fn next_document(
+    documents: &mut Documents,
+    field: &str,
+) -> Result<Option<(Document, TextOffset)>, InputError> {
+    let Some(found) = documents.next(field)? else {
+        return Ok(None);
+    };
     let line = found.line;
-    let document = document::entry(field, found).and_then(|(key, value)| checked(key, value, line, ("field", field)));
-    Ok(Some((document.map_err(|cause| documents.invalid(line, cause))?, documents.place())))
+    let document = document::entry(field, found)
+        .and_then(|(key, value)| checked(key, value, line, ("field", field)));
+    Ok(Some((
+        document.map_err(|cause| documents.invalid(line, cause))?,
+        documents.place(),
+    )))
 }
 
 fn next_entry(
@@ -141,15 +188,26 @@ fn next_entry(
                 Some(found) => (found.line, Line::parse(&found.text)),
                 None => {
                     let ended = entries::check_ended(*in_dump);
-                    return ended.map(|()| None).map_err(|cause| documents.invalid(documents.last_line, cause));
+                    return ended
+                        .map(|()| None)
+                        .map_err(|cause| documents.invalid(documents.last_line, cause));
                 }
             },
         };
         let invalid = |cause| documents.invalid(line, cause);
-        if let Some((key, value)) = parsed.and_then(|parsed| parsed.entry(in_dump, kind)).map_err(invalid)? {
+        if let Some((key, value)) = parsed
+            .and_then(|parsed| parsed.entry(in_dump, kind))
+            .map_err(invalid)?
+        {
             check_value(&value, kind).map_err(invalid)?;
             let document = checked(key, value, line, ("field", "key")).map_err(invalid)?;
-            return Ok(Some((document, TextOffset { in_dump: *in_dump, ..documents.place() })));
+            return Ok(Some((
+                document,
+                TextOffset {
+                    in_dump: *in_dump,
+                    ..documents.place()
+                },
+            )));
         }
     }
 }
@@ -181,7 +239,9 @@ impl Layout {
             (column, before)
         };
         let value = match columns {
-            Columns::Including(_) => Value::Object(table.columns().enumerate().map(member).collect()),
+            Columns::Including(_) => {
+                Value::Object(table.columns().enumerate().map(member).collect())
+            }
             Columns::KeyAndValue => Value::Cell(table.column(PLAIN_COLUMN)),
             Columns::KeyAndMultiValue => Value::Cell(table.column(MULTI_VALUE_COLUMN)),
         };
@@ -205,7 +265,10 @@ impl Layout {
                 for (column, before) in members {
                     let cell = row.cell(*column);
                     object.extend_from_slice(before);
-                    push_json_string(&mut object, str::from_utf8(self.restored(&cell)).expect("a row is UTF-8"));
+                    push_json_string(
+                        &mut object,
+                        str::from_utf8(self.restored(&cell)).expect("a row is UTF-8"),
+                    );
                 }
                 object.push(b'}');
                 object.shrink_to_fit();
@@ -233,22 +296,51 @@ fn check_value(value: &[u8], kind: TreeKind) -> Result<(), Diagnosis> {
     if kind != TreeKind::Multi || (1..=MAX_KEY_BYTES).contains(&value.len()) {
         return Ok(());
     }
-    let what = format!("the value has {} bytes; in a multi-value tree it has 1 to {MAX_KEY_BYTES}", value.len());
+    let what = format!(
+        "the value has {} bytes; in a multi-value tree it has 1 to {MAX_KEY_BYTES}",
+        value.len()
+    );
     Err(Diagnosis::new(what, "change or remove this entry"))
 }
 
 /// Checks the limits of a key and a value. The key comes from the `kind` of place with this `name`.
-fn checked(key: Vec<u8>, value: Vec<u8>, line: u64, (kind, name): (&str, &str)) -> Result<Document, Diagnosis> {
+fn checked(
+    key: Vec<u8>,
+    value: Vec<u8>,
+    line: u64,
+    (kind, name): (&str, &str),
+) -> Result<Document, Diagnosis> {
     let (what, next) = if key.is_empty() {
-        (format!("{kind} `{name}` is empty"), format!("give the document a key, or name another {kind}"))
+        (
+            format!("{kind} `{name}` is empty"),
+            format!("give the document a key, or name another {kind}"),
+        )
     } else if key.len() > MAX_KEY_BYTES {
-        let what = format!("{kind} `{name}` has {} bytes, the limit of a key is {MAX_KEY_BYTES}", key.len());
-        (what, format!("shorten it, or name another {kind} with --key"))
+        let what = format!(
+            "{kind} `{name}` has {} bytes, the limit of a key is {MAX_KEY_BYTES}",
+            key.len()
+        );
+        (
+            what,
+            format!("shorten it, or name another {kind} with --key"),
+        )
     } else if value.len() > MAX_VALUE_BYTES {
-        let list = if kind == "field" { "; if it holds the documents in a list: jq -c '.NAME[]' FILE" } else { "" };
-        (format!("the document has more than {MAX_VALUE_BYTES} bytes, the limit of a value"), format!("split it{list}"))
+        let list = if kind == "field" {
+            "; if it holds the documents in a list: jq -c '.NAME[]' FILE"
+        } else {
+            ""
+        };
+        (
+            format!("the document has more than {MAX_VALUE_BYTES} bytes, the limit of a value"),
+            format!("split it{list}"),
+        )
     } else {
-        return Ok(Document { key: key.into(), value: value.into(), line, earlier_line: None });
+        return Ok(Document {
+            key: key.into(),
+            value: value.into(),
+            line,
+            earlier_line: None,
+        });
     };
     Err(Diagnosis { what, next })
 }
@@ -267,16 +359,27 @@ mod tests {
         let input = Input::open(file.path(), "load").unwrap();
         let source = input.source.clone();
         let mut reader = Reader::open(input.buffer(), &source, Reading::default(), place).unwrap();
-        std::iter::from_fn(|| reader.next().unwrap()).map(|(one, end)| (one.key, one.line, end)).collect()
+        std::iter::from_fn(|| reader.next().unwrap())
+            .map(|(one, end)| (one.key, one.line, end))
+            .collect()
     }
 
     #[test]
     fn reading_resumes_after_any_entry() {
-        let entries = ["a", "b", "c"].map(|key| format!("{{\"key\":\"{key}\",\"value\":\"\"}}\n")).concat();
-        let dump =
-            format!("{{\"calamus_dump\":{{\"format\":1}}}}\n{entries}{{\"calamus_dump_end\":{{\"entries\":3}}}}\n");
-        for text in [dump.as_str(), "\u{feff}Title\r\nvalue;key\r\n\"1\n\";a\r\n2;b\r\n;\r\n3;c"] {
-            for content in [text.as_bytes().to_vec(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let entries = ["a", "b", "c"]
+            .map(|key| format!("{{\"key\":\"{key}\",\"value\":\"\"}}\n"))
+            .concat();
+        let dump = format!(
+            "{{\"calamus_dump\":{{\"format\":1}}}}\n{entries}{{\"calamus_dump_end\":{{\"entries\":3}}}}\n"
+        );
+        for text in [
+            dump.as_str(),
+            "\u{feff}Title\r\nvalue;key\r\n\"1\n\";a\r\n2;b\r\n;\r\n3;c",
+        ] {
+            for content in [
+                text.as_bytes().to_vec(),
+                text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            ] {
                 let all = read(&content, TextOffset::default());
                 assert_eq!(all.len(), 3);
                 for (number, (.., place)) in all.iter().enumerate() {

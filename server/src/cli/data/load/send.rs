@@ -73,7 +73,9 @@ impl Sender<'_> {
         let (queue, mut from_file) = mpsc::channel(clients);
         let (report_end, end) = oneshot::channel();
         // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread after the load has failed.
-        std::thread::spawn(move || drop(report_end.send((read(&mut batches, &queue), batches.is_empty()))));
+        std::thread::spawn(move || {
+            drop(report_end.send((read(&mut batches, &queue), batches.is_empty())))
+        });
         // An input without documents writes nothing, not even a session.
         let mut first = from_file.recv().await;
         let sessions = match &first {
@@ -110,7 +112,8 @@ impl Sender<'_> {
                 let _ = session.close().await;
             }
             let (read, is_empty) = end.await.expect("the reader does not panic");
-            (tracker.stopped, tracker.summary.is_empty) = (read.err().map(LoadError::Input), is_empty);
+            (tracker.stopped, tracker.summary.is_empty) =
+                (read.err().map(LoadError::Input), is_empty);
         }
         tracker.finish(begun)
     }
@@ -122,9 +125,15 @@ impl Sender<'_> {
         while sessions.len() < (self.args.clients as usize).div_ceil(CLIENTS_PER_SESSION) {
             match self.client.session_with(SESSION_TTL).await {
                 Ok(session) => sessions.push(session),
-                Err(TxnError::NotCommitted(why)) if !matches!(why.kind(), Unavailable | Timeout) => {
-                    let risk = "a batch that is sent again may overwrite a later line with the same key";
-                    let _ = writeln!(std::io::stderr(), "calamus: loading without a session ({why}): {risk}");
+                Err(TxnError::NotCommitted(why))
+                    if !matches!(why.kind(), Unavailable | Timeout) =>
+                {
+                    let risk =
+                        "a batch that is sent again may overwrite a later line with the same key";
+                    let _ = writeln!(
+                        std::io::stderr(),
+                        "calamus: loading without a session ({why}): {risk}"
+                    );
                     break;
                 }
                 Err(_) if begun.elapsed().as_secs_f64() < self.args.give_up => {
@@ -153,7 +162,10 @@ async fn keep_alive(sessions: &[Session]) -> Infallible {
 }
 
 fn failed(batch: &Batch, error: TxnError) -> LoadError {
-    LoadError::Batch { lines: batch.lines(), error }
+    LoadError::Batch {
+        lines: batch.lines(),
+        error,
+    }
 }
 
 /// Queues batches until the input ends or the workers stop.
@@ -193,7 +205,11 @@ impl Worker {
                 },
             };
             let Some(batch) = batch else { return };
-            let next = self.acknowledged.wait_for(|next| *next >= batch.after).await.map(|next| *next);
+            let next = self
+                .acknowledged
+                .wait_for(|next| *next >= batch.after)
+                .await
+                .map(|next| *next);
             if next.is_ok_and(|next| next == STOPPED) {
                 return;
             }
@@ -201,13 +217,20 @@ impl Worker {
                 TreeKind::Multi => txn.then(Op::add_value(&self.tree, key, value)),
                 TreeKind::Plain => txn.put(&self.tree, key.clone(), value.clone()),
             };
-            let txn = batch.documents.iter().fold(Txn::new().idempotent().deadline(self.give_up), write);
+            let txn = batch
+                .documents
+                .iter()
+                .fold(Txn::new().idempotent().deadline(self.give_up), write);
             let begun = Instant::now();
             let result = match &self.session {
                 Some(session) => session.txn(txn).await,
                 None => self.client.txn(txn).await,
             };
-            let sent = Sent { batch, latency: begun.elapsed(), result };
+            let sent = Sent {
+                batch,
+                latency: begun.elapsed(),
+                result,
+            };
             if to_tracker.send(sent).await.is_err() {
                 return;
             }
@@ -239,7 +262,18 @@ impl<'a> Tracker<'a> {
     fn new(sender: Sender<'a>, position: Position, to_workers: watch::Sender<u64>) -> Tracker<'a> {
         let (summary, saved) = (Summary::new(position.lines), Instant::now());
         let (beyond, own) = (BTreeMap::new(), HashSet::new());
-        Tracker { sender, summary, position, value_bytes: 0, saved, next: 0, to_workers, beyond, own, stopped: None }
+        Tracker {
+            sender,
+            summary,
+            position,
+            value_bytes: 0,
+            saved,
+            next: 0,
+            to_workers,
+            beyond,
+            own,
+            stopped: None,
+        }
     }
 
     async fn run(&mut self, mut from_workers: mpsc::Receiver<Sent>) {
@@ -260,9 +294,17 @@ impl<'a> Tracker<'a> {
         let batch = &sent.batch;
         // Record the keys before the position moves past them.
         if let Some(file) = &mut self.sender.acknowledged {
-            let keys: String = batch.documents.iter().flat_map(|one| [escape(&one.key), "\n".to_owned()]).collect();
+            let keys: String = batch
+                .documents
+                .iter()
+                .flat_map(|one| [escape(&one.key), "\n".to_owned()])
+                .collect();
             let doing = || "append to the file of acknowledged keys".to_owned();
-            file.write_all(keys.as_bytes()).map_err(|error| LoadError::Io { doing: doing(), error })?;
+            file.write_all(keys.as_bytes())
+                .map_err(|error| LoadError::Io {
+                    doing: doing(),
+                    error,
+                })?;
         }
         self.count_same_keys(batch, done);
         let summary = &mut self.summary;
@@ -271,10 +313,18 @@ impl<'a> Tracker<'a> {
         summary.bytes += batch.bytes;
         summary.retries += u64::from(done.attempts - 1);
         summary.unknown_resolved += u64::from(done.unknown_attempts);
-        let micros = u64::try_from(sent.latency.as_micros()).expect("a batch takes less than half a million years");
-        summary.latency.record(micros).expect("the histogram grows as needed");
+        let micros = u64::try_from(sent.latency.as_micros())
+            .expect("a batch takes less than half a million years");
+        summary
+            .latency
+            .record(micros)
+            .expect("the histogram grows as needed");
         self.advance(batch);
-        if self.saved.elapsed() >= SAVE_EVERY { self.save() } else { Ok(()) }
+        if self.saved.elapsed() >= SAVE_EVERY {
+            self.save()
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts a document as a duplicate if the reader saw its key before, or if it replaced a version that this load
@@ -284,8 +334,13 @@ impl<'a> Tracker<'a> {
         for (at, document) in batch.documents.iter().enumerate() {
             let replaced_own = matches!(done.result(at), Some(OpResult::Put { previous_version: Some(old) }) if self.own.contains(&old));
             if document.earlier_line.is_some() || replaced_own {
-                let (key, line, earlier_line) = (document.key.clone(), document.line, document.earlier_line);
-                self.summary.note_same_key(SameKey { key, line, earlier_line });
+                let (key, line, earlier_line) =
+                    (document.key.clone(), document.line, document.earlier_line);
+                self.summary.note_same_key(SameKey {
+                    key,
+                    line,
+                    earlier_line,
+                });
             }
         }
     }
@@ -293,9 +348,16 @@ impl<'a> Tracker<'a> {
     /// Moves the position over all batches that are acknowledged without a gap.
     fn advance(&mut self, batch: &Batch) {
         let before = self.beyond.insert(batch.number, batch.end);
-        assert!(before.is_none() && batch.number >= self.next, "batch {} was acknowledged twice", batch.number);
+        assert!(
+            before.is_none() && batch.number >= self.next,
+            "batch {} was acknowledged twice",
+            batch.number
+        );
         while let Some(place) = self.beyond.remove(&self.next) {
-            assert!(place.offset >= self.position.offset, "the position never moves back");
+            assert!(
+                place.offset >= self.position.offset,
+                "the position never moves back"
+            );
             self.position.move_to(place);
             self.next += 1;
         }
@@ -303,23 +365,39 @@ impl<'a> Tracker<'a> {
             self.to_workers.send_replace(self.next);
         }
         // The position stands still during a sorted window.
-        self.value_bytes += batch.documents.iter().map(|one| one.value.len() as u64).sum::<u64>();
-        self.sender.bar.set_position(self.position.offset.max(self.value_bytes));
-        self.sender.bar.set_message(format!("{} documents", self.summary.documents));
+        self.value_bytes += batch
+            .documents
+            .iter()
+            .map(|one| one.value.len() as u64)
+            .sum::<u64>();
+        self.sender
+            .bar
+            .set_position(self.position.offset.max(self.value_bytes));
+        self.sender
+            .bar
+            .set_message(format!("{} documents", self.summary.documents));
     }
 
     fn save(&mut self) -> Result<(), LoadError> {
         self.saved = Instant::now();
-        let Some(path) = &self.sender.args.position else { return Ok(()) };
+        let Some(path) = &self.sender.args.position else {
+            return Ok(());
+        };
         let doing = || format!("write position file {}", path.display());
         let saved = self.position.save(path, self.sender.plain.as_mut());
-        saved.map_err(|error| LoadError::Io { doing: doing(), error })
+        saved.map_err(|error| LoadError::Io {
+            doing: doing(),
+            error,
+        })
     }
 
     fn finish(mut self, begun: Instant) -> (Summary, Option<LoadError>) {
         self.summary.seconds = begun.elapsed().as_secs_f64();
         let unsaved = self.save().err();
-        assert!(self.stopped.is_some() || self.beyond.is_empty(), "batches between acknowledged ones are missing");
+        assert!(
+            self.stopped.is_some() || self.beyond.is_empty(),
+            "batches between acknowledged ones are missing"
+        );
         (self.summary, self.stopped.or(unsaved))
     }
 }

@@ -54,11 +54,30 @@ impl Runs {
     /// Adds a window. With `more`, tries to move it to a file, and returns whether there is room for another window.
     /// Without temporary space the window stays in memory, which only makes the merge smaller.
     pub fn add(&mut self, window: Window, more: bool) -> bool {
-        let placed = |(Document { key, value, line, .. }, place)| Placed { key, place, line, value };
-        let mut sorted: Vec<Placed> = window.documents.into_iter().zip(self.documents..).map(placed).collect();
+        let placed = |(
+            Document {
+                key, value, line, ..
+            },
+            place,
+        )| Placed {
+            key,
+            place,
+            line,
+            value,
+        };
+        let mut sorted: Vec<Placed> = window
+            .documents
+            .into_iter()
+            .zip(self.documents..)
+            .map(placed)
+            .collect();
         sorted.sort_unstable();
         self.documents += sorted.len() as u64;
-        let file = if more && self.runs.len() + 1 < MAX_RUNS { write(&sorted).ok() } else { None };
+        let file = if more && self.runs.len() + 1 < MAX_RUNS {
+            write(&sorted).ok()
+        } else {
+            None
+        };
         let spilled = file.is_some();
         self.runs.push(match file {
             Some(mut file) => Box::new((0..sorted.len()).map(move |_| read(&mut file))),
@@ -69,7 +88,12 @@ impl Runs {
 
     /// Merges the runs, which hold the input from `start` to `end`.
     pub fn merge(self, start: TextOffset, end: TextOffset) -> io::Result<Merge> {
-        let mut merge = Merge { runs: self.runs, heads: BinaryHeap::new(), start, end };
+        let mut merge = Merge {
+            runs: self.runs,
+            heads: BinaryHeap::new(),
+            start,
+            end,
+        };
         (0..merge.runs.len()).try_for_each(|run| merge.advance(run))?;
         Ok(merge)
     }
@@ -77,8 +101,18 @@ impl Runs {
 
 fn write(documents: &[Placed]) -> io::Result<BufReader<File>> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile()?);
-    for Placed { key, place, line, value } in documents {
-        out.write_all([*place, *line, key.len() as u64, value.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+    for Placed {
+        key,
+        place,
+        line,
+        value,
+    } in documents
+    {
+        out.write_all(
+            [*place, *line, key.len() as u64, value.len() as u64]
+                .map(u64::to_le_bytes)
+                .as_flattened(),
+        )?;
         out.write_all(key)?;
         out.write_all(value)?;
     }
@@ -94,7 +128,12 @@ fn read(file: &mut impl Read) -> io::Result<Placed> {
     let mut both = vec![0; (key_bytes + value_bytes) as usize];
     file.read_exact(&mut both)?;
     let mut value = Bytes::from(both);
-    Ok(Placed { key: value.split_to(key_bytes as usize), place, line, value })
+    Ok(Placed {
+        key: value.split_to(key_bytes as usize),
+        place,
+        line,
+        value,
+    })
 }
 
 /// The documents of all runs, in key order.
@@ -108,7 +147,12 @@ pub(super) struct Merge {
 
 impl Merge {
     fn advance(&mut self, run: usize) -> io::Result<()> {
-        self.heads.extend(self.runs[run].next().transpose()?.map(|head| Reverse((head, run))));
+        self.heads.extend(
+            self.runs[run]
+                .next()
+                .transpose()?
+                .map(|head| Reverse((head, run))),
+        );
         Ok(())
     }
 
@@ -127,8 +171,16 @@ impl Merge {
         if self.heads.is_empty() {
             piece.end = self.end;
         }
-        for Placed { key, line, value, .. } in taken {
-            piece.push(Document { key, value, line, earlier_line: None });
+        for Placed {
+            key, line, value, ..
+        } in taken
+        {
+            piece.push(Document {
+                key,
+                value,
+                line,
+                earlier_line: None,
+            });
         }
         Ok((!piece.documents.is_empty()).then_some(piece))
     }

@@ -49,7 +49,8 @@ impl Summary {
             bytes: 0,
             // Up to an hour. The bounds are explicit, because an auto-resizing histogram does not grow on a saturating
             // record.
-            latency: Histogram::new_with_bounds(1, 3_600_000_000, 3).expect("the bounds are allowed"),
+            latency: Histogram::new_with_bounds(1, 3_600_000_000, 3)
+                .expect("the bounds are allowed"),
             retries: 0,
             unknown_resolved: 0,
             seconds: 0.0,
@@ -74,7 +75,12 @@ impl Summary {
 
     pub fn json(&self) -> Value {
         let named = self.same_key_named.iter().map(|same| {
-            with_bytes(json!({ "line": same.line, "earlier_line": same.earlier_line }), "key", &same.key, false)
+            with_bytes(
+                json!({ "line": same.line, "earlier_line": same.earlier_line }),
+                "key",
+                &same.key,
+                false,
+            )
         });
         json!({
             "documents": self.documents, "transactions": self.transactions, "bytes": self.bytes,
@@ -92,27 +98,53 @@ impl Summary {
         }
         let name = |same: &SameKey| {
             if same.earlier_line == Some(same.line) {
-                return format!("{} (twice in line {})", shorten(&escape(&same.key)), same.line);
+                return format!(
+                    "{} (twice in line {})",
+                    shorten(&escape(&same.key)),
+                    same.line
+                );
             }
-            let earlier = same.earlier_line.map_or("an earlier line".to_owned(), |line| format!("line {line}"));
-            format!("{} (line {} after {earlier})", shorten(&escape(&same.key)), same.line)
+            let earlier = same
+                .earlier_line
+                .map_or("an earlier line".to_owned(), |line| format!("line {line}"));
+            format!(
+                "{} (line {} after {earlier})",
+                shorten(&escape(&same.key)),
+                same.line
+            )
         };
-        let named: Vec<String> = self.same_key_named.iter().take(NAMED_IN_TEXT).map(name).collect();
-        let more = if self.same_key > named.len() as u64 { ", ... (--json names more)" } else { "" };
-        format!("same key           {} replaced an earlier one: {}{more}\n", self.same_key, named.join(", "))
+        let named: Vec<String> = self
+            .same_key_named
+            .iter()
+            .take(NAMED_IN_TEXT)
+            .map(name)
+            .collect();
+        let more = if self.same_key > named.len() as u64 {
+            ", ... (--json names more)"
+        } else {
+            ""
+        };
+        format!(
+            "same key           {} replaced an earlier one: {}{more}\n",
+            self.same_key,
+            named.join(", ")
+        )
     }
 
     pub fn text(&self, file: &str) -> String {
         let rate = self.documents as f64 / self.seconds.max(1e-6);
         let first = match (self.is_empty, self.resumed_after_line) {
             (true, _) => format!("{file} is empty: nothing was loaded\n"),
-            (false, 0) if self.documents == 0 => format!("{file} holds no documents: nothing was loaded\n"),
+            (false, 0) if self.documents == 0 => {
+                format!("{file} holds no documents: nothing was loaded\n")
+            }
             (false, 0) => String::new(),
             (false, line) => format!("resumed after line {line}\n"),
         };
         let header = self.header_line.filter(|line| *line > 1);
-        let header =
-            header.map_or(String::new(), |line| format!("header             line {line}; all above it is skipped\n"));
+        let header = header.map_or(String::new(), |line| {
+            format!("header             line {line}; all above it is skipped\n")
+        });
         format!(
             "{first}{header}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n{}transactions       {}\n\
              latency            p50 {:.1} ms, p99 {:.1} ms\nretries            {}\nunknown outcomes   {} resolved\n",

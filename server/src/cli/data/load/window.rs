@@ -26,7 +26,12 @@ pub(super) struct Window {
 
 impl Window {
     pub fn after(start: TextOffset) -> Window {
-        Window { start, end: start, documents: Vec::new(), bytes: 0 }
+        Window {
+            start,
+            end: start,
+            documents: Vec::new(),
+            bytes: 0,
+        }
     }
 
     pub fn add(&mut self, batch: Batch) {
@@ -49,14 +54,22 @@ impl Window {
     /// The first occurrences of all keys form one round, the second ones the next. Otherwise adjacent batches would
     /// share keys, and wait for each other.
     fn order(&self) -> Vec<usize> {
-        let mut by_key: Vec<(&[u8], usize)> = self.documents.iter().map(|one| &one.key[..]).zip(0..).collect();
+        let mut by_key: Vec<(&[u8], usize)> = self
+            .documents
+            .iter()
+            .map(|one| &one.key[..])
+            .zip(0..)
+            .collect();
         by_key.sort_unstable();
         let same_keys = by_key.chunk_by(|(key, _), (next, _)| key == next);
-        let mut by_round: Vec<_> =
-            same_keys.flat_map(|same| same.iter().map(|(_, place)| *place).enumerate()).collect();
+        let mut by_round: Vec<_> = same_keys
+            .flat_map(|same| same.iter().map(|(_, place)| *place).enumerate())
+            .collect();
         by_round.sort_by_key(|(round, _)| *round);
         let mut places: Vec<usize> = by_round.into_iter().map(|(_, place)| place).collect();
-        places.chunks_mut(NEIGHBOURS).for_each(<[usize]>::sort_unstable);
+        places
+            .chunks_mut(NEIGHBOURS)
+            .for_each(<[usize]>::sort_unstable);
         places
     }
 
@@ -68,7 +81,8 @@ impl Window {
             let bytes = document.bytes();
             match batches.last_mut() {
                 Some(batch)
-                    if batch.documents.len() < limits.documents && batch.bytes + bytes <= limits.bytes as u64 =>
+                    if batch.documents.len() < limits.documents
+                        && batch.bytes + bytes <= limits.bytes as u64 =>
                 {
                     batch.bytes += bytes;
                     batch.documents.push(document);

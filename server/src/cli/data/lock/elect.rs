@@ -38,14 +38,20 @@ pub(crate) async fn run(args: ElectArgs) -> Result<Exit, Failure> {
 async fn show_leader(args: &LockArgs) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
     let election = client.tree(&args.tree).election(&args.name);
-    let leader = election.leader().await.map_err(|error| args.data.read_failed("elect", &error))?;
+    let leader = election
+        .leader()
+        .await
+        .map_err(|error| args.data.read_failed("elect", &error))?;
     let mut document = json!({ "tree": args.tree, "name": args.name, "found": leader.is_some() });
 
     let Some(leader) = leader else {
         if args.data.json() {
             return print(format!("{document}\n"), Exit::No);
         }
-        output::complain(&format!("calamus: the election {:?} has no leader", args.name));
+        output::complain(&format!(
+            "calamus: the election {:?} has no leader",
+            args.name
+        ));
         return Ok(Exit::No);
     };
     if args.data.json() {

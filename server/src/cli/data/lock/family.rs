@@ -37,11 +37,22 @@ pub(super) fn descendants(except: &[Pid]) -> Option<Vec<Descendant>> {
     }
     let mut children: HashMap<i32, Vec<Descendant>> = HashMap::new();
     for entry in std::fs::read_dir("/proc").ok()?.flatten() {
-        let id = entry.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw);
-        let Some(id) = id.filter(|id| !except.contains(id)) else { continue };
-        let Ok(stat) = std::fs::read(entry.path().join("stat")) else { continue };
+        let id = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.parse().ok())
+            .and_then(Pid::from_raw);
+        let Some(id) = id.filter(|id| !except.contains(id)) else {
+            continue;
+        };
+        let Ok(stat) = std::fs::read(entry.path().join("stat")) else {
+            continue;
+        };
         if let Some((parent, group)) = parent_and_group(&stat) {
-            children.entry(parent).or_default().push(Descendant { id, group });
+            children
+                .entry(parent)
+                .or_default()
+                .push(Descendant { id, group });
         }
     }
     let mut found = children.remove(&own).unwrap_or_default();
@@ -54,13 +65,19 @@ pub(super) fn descendants(except: &[Pid]) -> Option<Vec<Descendant>> {
 }
 
 pub(super) fn ids(processes: &[Descendant]) -> Vec<i32> {
-    processes.iter().map(|process| process.id.as_raw_pid()).collect()
+    processes
+        .iter()
+        .map(|process| process.id.as_raw_pid())
+        .collect()
 }
 
 /// Reads `ID (NAME) STATE PARENT GROUP ...`. The name may hold any bytes.
 fn parent_and_group(stat: &[u8]) -> Option<(i32, i32)> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
-    let mut fields = str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
+    let mut fields = str::from_utf8(&stat[name_end + 1..])
+        .ok()?
+        .split_whitespace()
+        .skip(1);
     let parent = fields.next()?.parse().ok()?;
     let group = fields.next()?.parse().ok()?;
     Some((parent, group))
@@ -68,5 +85,8 @@ fn parent_and_group(stat: &[u8]) -> Option<(i32, i32)> {
 
 #[test]
 fn no_name_hides_a_process() {
-    assert_eq!(parent_and_group(b"7 (a) S 1 2 (\xff) R 41 42 43 0"), Some((41, 42)));
+    assert_eq!(
+        parent_and_group(b"7 (a) S 1 2 (\xff) R 41 42 43 0"),
+        Some((41, 42))
+    );
 }

@@ -32,9 +32,17 @@ pub(super) enum Ending {
 }
 
 /// Runs the command to its end, or ends it.
-pub(super) async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Forwarded) -> Result<Ending, Failure> {
+pub(super) async fn supervise(
+    args: &LockArgs,
+    lock: &Lock,
+    signals: &mut Forwarded,
+) -> Result<Ending, Failure> {
     // A shell that has become this process may have left children, which are not the command's.
-    let strangers: Vec<Pid> = family::descendants(&[]).unwrap_or_default().iter().map(|process| process.id).collect();
+    let strangers: Vec<Pid> = family::descendants(&[])
+        .unwrap_or_default()
+        .iter()
+        .map(|process| process.id)
+        .collect();
     family::adopt_orphans();
     let link_id = rand::random();
     let listener = Listener::bind(link_id).map_err(cannot_run)?;
@@ -52,7 +60,11 @@ pub(super) async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Forwar
         Err(why) => why,
     };
     let ids = kill_all(&mut keeper, &strangers).await;
-    Ok(if ids.is_empty() { Ending::Lost { why } } else { Ending::Survivors { why, ids } })
+    Ok(if ids.is_empty() {
+        Ending::Lost { why }
+    } else {
+        Ending::Survivors { why, ids }
+    })
 }
 
 fn start_keeper(args: &LockArgs, lock: &Lock, link_id: u64) -> std::io::Result<Child> {
@@ -72,7 +84,12 @@ fn start_keeper(args: &LockArgs, lock: &Lock, link_id: u64) -> std::io::Result<C
 }
 
 /// Returns the command's exit code once all its processes are gone, or else why they must be killed.
-async fn serve(args: &LockArgs, lock: &Lock, mut link: Link, signals: &mut Forwarded) -> Result<i32, String> {
+async fn serve(
+    args: &LockArgs,
+    lock: &Lock,
+    mut link: Link,
+    signals: &mut Forwarded,
+) -> Result<i32, String> {
     let lease = lock.lease();
     let mut lost = pin!(lock.lost());
     loop {
@@ -114,7 +131,11 @@ async fn kill_all(keeper: &mut Child, strangers: &[Pid]) -> Vec<i32> {
             return Vec::new();
         }
         if began.elapsed() > KILL_PATIENCE {
-            return if left.is_empty() { keeper_id.into_iter().collect() } else { family::ids(&left) };
+            return if left.is_empty() {
+                keeper_id.into_iter().collect()
+            } else {
+                family::ids(&left)
+            };
         }
         for process in left {
             process.signal(Signal::KILL);

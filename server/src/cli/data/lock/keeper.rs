@@ -78,7 +78,8 @@ impl Holder {
                 Some(Order::TimeLeft(left)) => {
                     if let Some(asked) = self.asked.take() {
                         self.lease_end = self.lease_end.max(asked + left);
-                        self.next_question = asked + LONGEST_PAUSE.min(self.ttl / QUESTIONS_PER_TTL);
+                        self.next_question =
+                            asked + LONGEST_PAUSE.min(self.ttl / QUESTIONS_PER_TTL);
                         return News::LeaseEnd;
                     }
                 }
@@ -108,13 +109,22 @@ impl Job {
     fn start(arguments: &[OsString]) -> std::io::Result<Job> {
         let has_own_group = has_own_group();
         let mut command = lock_child("calamus")?;
-        command.arg("--").args(arguments).env(parent::VARIABLE, std::process::id().to_string());
+        command
+            .arg("--")
+            .args(arguments)
+            .env(parent::VARIABLE, std::process::id().to_string());
         if has_own_group {
             command.process_group(0);
         }
         // The tie is to the thread that starts the child. This is the main thread.
         let command = Pid::from_child(&command.spawn()?);
-        Ok(Job { command, has_own_group, code: None, group_had_term: false, all_had_term: false })
+        Ok(Job {
+            command,
+            has_own_group,
+            code: None,
+            group_had_term: false,
+            all_had_term: false,
+        })
     }
 
     /// Collects the children that have ended. Returns whether any descendant is left.
@@ -122,7 +132,9 @@ impl Job {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((child, status))) if child == self.command && self.code.is_none() => {
-                    self.code = status.exit_status().or(status.terminating_signal().map(code_of_signal));
+                    self.code = status
+                        .exit_status()
+                        .or(status.terminating_signal().map(code_of_signal));
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return true,
@@ -161,7 +173,9 @@ impl Job {
         if std::mem::replace(&mut self.all_had_term, true) {
             return;
         }
-        let Some(all) = family::descendants(&[]) else { return self.signal_command(Signal::TERM) };
+        let Some(all) = family::descendants(&[]) else {
+            return self.signal_command(Signal::TERM);
+        };
         for process in all {
             if !(self.group_had_term && process.group == self.command.as_raw_pid()) {
                 process.signal(Signal::TERM);
@@ -194,12 +208,20 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
     let link = Link::connect(args.link).await.map_err(cannot_run)?;
     let now = Instant::now();
     let ttl = Duration::from_millis(args.ttl_ms);
-    let mut holder = Holder { link, ttl, lease_end: now, asked: None, next_question: now };
+    let mut holder = Holder {
+        link,
+        ttl,
+        lease_end: now,
+        asked: None,
+        next_question: now,
+    };
     while holder.time_until(TERM_SHARE).is_zero() {
         match holder.news().await {
             News::LeaseEnd => {}
             News::Signal(signal) => {
-                holder.link.send(&Report::Exited(code_of_signal(signal.as_raw())));
+                holder
+                    .link
+                    .send(&Report::Exited(code_of_signal(signal.as_raw())));
                 return Ok(());
             }
             News::HolderIsGone => return Ok(()),
@@ -209,7 +231,13 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
     let mut job = Job::start(command).map_err(cannot_run)?;
     // The command has inherited the holder's group if it needs that. What stops or kills that group must spare the keeper.
     let _ = setpgid(None, None);
-    let is_late = watch(&mut job, &mut holder, &mut child_ended, Duration::from_millis(args.kill_after_ms)).await;
+    let is_late = watch(
+        &mut job,
+        &mut holder,
+        &mut child_ended,
+        Duration::from_millis(args.kill_after_ms),
+    )
+    .await;
     job.kill().await;
     match job.code {
         Some(code) if !is_late => holder.link.send(&Report::Exited(code)),
@@ -219,7 +247,12 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
 }
 
 /// Waits until all processes have ended, or must be killed. Returns whether the lease was running out.
-async fn watch(job: &mut Job, holder: &mut Holder, child_ended: &mut unix::Signal, kill_after: Duration) -> bool {
+async fn watch(
+    job: &mut Job,
+    holder: &mut Holder,
+    child_ended: &mut unix::Signal,
+    kill_after: Duration,
+) -> bool {
     let mut is_late = false;
     let mut command_ended: Option<Instant> = None;
     let mut is_left_behind = false;
@@ -245,7 +278,11 @@ async fn watch(job: &mut Job, holder: &mut Holder, child_ended: &mut unix::Signa
             break;
         }
         if let Some(ended) = command_ended {
-            let next_step = if is_left_behind { linger + kill_after } else { linger };
+            let next_step = if is_left_behind {
+                linger + kill_after
+            } else {
+                linger
+            };
             let until_next_step = next_step.saturating_sub(ended.elapsed());
             if is_left_behind && until_next_step.is_zero() {
                 break;

@@ -51,13 +51,20 @@ const HAS_FILE: bool = !cfg!(target_os = "linux");
 
 fn address(id: u64) -> PathBuf {
     let name = format!("calamus-lock-{id:x}");
-    if HAS_FILE { std::env::temp_dir().join(name) } else { format!("\0{name}").into() }
+    if HAS_FILE {
+        std::env::temp_dir().join(name)
+    } else {
+        format!("\0{name}").into()
+    }
 }
 
 impl Listener {
     pub fn bind(id: u64) -> io::Result<Listener> {
         let address = address(id);
-        Ok(Listener { socket: UnixListener::bind(&address)?, address })
+        Ok(Listener {
+            socket: UnixListener::bind(&address)?,
+            address,
+        })
     }
 
     /// Waits for the process `keeper`, and turns all others away.
@@ -88,7 +95,10 @@ impl Link {
     async fn new(stream: UnixStream) -> io::Result<Link> {
         stream.writable().await?;
         let (reader, writer) = stream.into_split();
-        Ok(Link { lines: BufReader::new(reader).lines(), writer })
+        Ok(Link {
+            lines: BufReader::new(reader).lines(),
+            writer,
+        })
     }
 
     /// Never waits, because the other process may be stopped. If it is gone, [`Self::receive`] says so.

@@ -56,9 +56,11 @@ use crate::process::{output, parent, signals};
 
 /// Options of `lock`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "The command gets CALAMUS_FENCE (the fencing number), CALAMUS_LOCK_TREE, CALAMUS_LOCK_KEY and \
+#[command(
+    after_help = "The command gets CALAMUS_FENCE (the fencing number), CALAMUS_LOCK_TREE, CALAMUS_LOCK_KEY and \
                         CALAMUS_LEASE. The exit code is the command's; 4 if --wait ran out; 3 if the lock was lost and \
-                        the command was ended. No process that the command starts outlives the lock.")]
+                        the command was ended. No process that the command starts outlives the lock."
+)]
 pub struct LockArgs {
     /// The name of the lock.
     name: String,
@@ -92,7 +94,11 @@ pub struct LockChildArgs {
 }
 
 fn seconds_or_zero(text: &str) -> Result<f64, String> {
-    if text.parse() == Ok(0.0) { Ok(0.0) } else { seconds(text).map_err(|what| format!("0, or {what}")) }
+    if text.parse() == Ok(0.0) {
+        Ok(0.0)
+    } else {
+        seconds(text).map_err(|what| format!("0, or {what}"))
+    }
 }
 
 /// The signals that are passed on to the command.
@@ -100,15 +106,30 @@ struct Forwarded(Vec<(Signal, unix::Signal)>);
 
 impl Forwarded {
     fn new() -> Result<Forwarded, Failure> {
-        let take = |number: Signal| signals::take(SignalKind::from_raw(number.as_raw())).map(|taken| (number, taken));
-        let numbers = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP, Signal::USR1, Signal::USR2];
-        numbers.into_iter().map(take).collect::<Result<_, _>>().map(Forwarded)
+        let take = |number: Signal| {
+            signals::take(SignalKind::from_raw(number.as_raw())).map(|taken| (number, taken))
+        };
+        let numbers = [
+            Signal::TERM,
+            Signal::INT,
+            Signal::QUIT,
+            Signal::HUP,
+            Signal::USR1,
+            Signal::USR2,
+        ];
+        numbers
+            .into_iter()
+            .map(take)
+            .collect::<Result<_, _>>()
+            .map(Forwarded)
     }
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
-            let arrived =
-                self.0.iter_mut().find_map(|(number, taken)| taken.poll_recv(cx).is_ready().then_some(*number));
+            let arrived = self
+                .0
+                .iter_mut()
+                .find_map(|(number, taken)| taken.poll_recv(cx).is_ready().then_some(*number));
             arrived.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
         })
         .await
@@ -140,14 +161,18 @@ async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
     match ending? {
         Ending::Exited(code) => {
             if !is_released {
-                output::complain("calamus: the lock could not be released; it ends after its time to live");
+                output::complain(
+                    "calamus: the lock could not be released; it ends after its time to live",
+                );
             }
             exit_with(code)
         }
         Ending::Lost { why } | Ending::Survivors { why, .. } => {
-            let next =
-                "check what the command has done, and `calamus cluster status`; a longer --ttl outlasts longer outages";
-            Err(Failure::new(format!("{lost}, and the command was ended"), why, next).with_exit(Exit::Unknown))
+            let next = "check what the command has done, and `calamus cluster status`; a longer --ttl outlasts longer outages";
+            Err(
+                Failure::new(format!("{lost}, and the command was ended"), why, next)
+                    .with_exit(Exit::Unknown),
+            )
         }
     }
 }
@@ -173,7 +198,11 @@ fn has_own_group() -> bool {
 fn lock_child(name: &str) -> io::Result<Command> {
     // This path still works if an upgrade has replaced the program during the wait for the lock.
     let running = PathBuf::from("/proc/self/exe");
-    let program = if running.exists() { running } else { std::env::current_exe()? };
+    let program = if running.exists() {
+        running
+    } else {
+        std::env::current_exe()?
+    };
     let mut command = Command::new(program);
     command.arg0(name).arg("lock-child");
     Ok(command)
@@ -194,8 +223,19 @@ pub(crate) fn run_child(args: &LockChildArgs) -> ! {
     }
     parent::tie();
     let (program, arguments) = args.command.split_first().expect("required by clap");
-    let error = Command::new(program).args(arguments).env_remove(parent::VARIABLE).exec();
-    let failure = Failure::new(format!("cannot run {}", program.display()), &error, "check its path and permissions");
+    let error = Command::new(program)
+        .args(arguments)
+        .env_remove(parent::VARIABLE)
+        .exec();
+    let failure = Failure::new(
+        format!("cannot run {}", program.display()),
+        &error,
+        "check its path and permissions",
+    );
     output::complain(&failure.to_string());
-    exit_with(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
+    exit_with(if error.kind() == ErrorKind::NotFound {
+        127
+    } else {
+        126
+    })
 }

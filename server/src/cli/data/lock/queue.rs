@@ -36,7 +36,10 @@ pub(super) async fn take(
     signals: &mut Forwarded,
 ) -> Result<Lock, Failure> {
     let tree = client.tree(&args.tree);
-    let not_run = format!("the lock {:?} was not taken, and the command did not run", args.name);
+    let not_run = format!(
+        "the lock {:?} was not taken, and the command did not run",
+        args.name
+    );
     let mut give_up = pin!(give_up(args, signals));
     let mut interrupted = None;
 
@@ -47,9 +50,14 @@ pub(super) async fn take(
     let patience = async { interrupted = give_up.as_mut().await };
     let acquire = async {
         let Some(value) = value else {
-            return tree.lock_as(&args.name, ttl, &description, on_wait, patience).await;
+            return tree
+                .lock_as(&args.name, ttl, &description, on_wait, patience)
+                .await;
         };
-        let leadership = tree.election(&args.name).campaign_as(value, ttl, &description, on_wait, patience).await?;
+        let leadership = tree
+            .election(&args.name)
+            .campaign_as(value, ttl, &description, on_wait, patience)
+            .await?;
         Ok(leadership.map(Leadership::into_lock))
     };
     let taken = tokio::select! {
@@ -57,7 +65,13 @@ pub(super) async fn take(
         never = report_holders(&tree, &args.name, &ahead) => match never {},
     };
     let mut ahead = ahead.into_inner();
-    let taken = taken.map_err(|error| Failure::new(&not_run, error.failure(), next_step(&error.failure().reason)))?;
+    let taken = taken.map_err(|error| {
+        Failure::new(
+            &not_run,
+            error.failure(),
+            next_step(&error.failure().reason),
+        )
+    })?;
 
     if let Some(lock) = taken {
         tokio::select! {
@@ -86,17 +100,28 @@ pub(super) async fn take(
 
 /// Names each holder that keeps this contender waiting. `ahead` is the queue before it, as last seen.
 async fn report_holders(tree: &Tree, name: &str, ahead: &RefCell<Vec<Contender>>) -> Infallible {
-    let pause = if std::io::stderr().is_terminal() { QUIET_IN_TERMINAL } else { QUIET_IN_LOG };
+    let pause = if std::io::stderr().is_terminal() {
+        QUIET_IN_TERMINAL
+    } else {
+        QUIET_IN_LOG
+    };
     let mut reported = None;
     loop {
         sleep(pause).await;
-        let Some(last_fence) = ahead.borrow().last().map(|previous| previous.fence) else { continue };
+        let Some(last_fence) = ahead.borrow().last().map(|previous| previous.fence) else {
+            continue;
+        };
         // The contender itself wakes only when the one before it leaves.
-        let Ok(mut queue) = tree.contenders(name).await else { continue };
+        let Ok(mut queue) = tree.contenders(name).await else {
+            continue;
+        };
         queue.retain(|contender| contender.fence <= last_fence);
         let holder = queue.first().map(|holder| holder.fence);
         if holder.is_some() && holder != reported {
-            output::complain(&format!("calamus: waiting for the lock {name:?}: {}", who_holds(&queue)));
+            output::complain(&format!(
+                "calamus: waiting for the lock {name:?}: {}",
+                who_holds(&queue)
+            ));
             reported = holder;
         }
     }
@@ -116,7 +141,10 @@ async fn give_up(args: &LockArgs, signals: &mut Forwarded) -> Option<Signal> {
 /// If its key was deleted, it may not know that yet. It revokes its lease when all its processes are gone, and ends them
 /// before the lease can expire. Other programs may keep their leases, so only a `calamus lock` is waited for.
 async fn outwait(client: &Client, previous: Option<&Contender>, own_ttl: Duration) {
-    let Some(previous) = previous.filter(|previous| previous.description.starts_with(SIGNATURE)) else { return };
+    let Some(previous) = previous.filter(|previous| previous.description.starts_with(SIGNATURE))
+    else {
+        return;
+    };
     let began = Instant::now();
     let mut limit = own_ttl;
     while began.elapsed() < limit {
@@ -132,11 +160,17 @@ async fn outwait(client: &Client, previous: Option<&Contender>, own_ttl: Duratio
 
 /// What other contenders are told. It omits the command's arguments, which may hold secrets.
 fn describe_self(args: &LockArgs) -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
+    let host =
+        std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
     let host = host.unwrap_or_else(|_| "an unknown host".to_owned());
     let program = Path::new(&args.command[0]).file_name().unwrap_or_default();
     let started = humantime::format_rfc3339_seconds(SystemTime::now().max(SystemTime::UNIX_EPOCH));
-    format!("{SIGNATURE}{} on {}, for {}, started {started}", std::process::id(), host.trim(), program.display())
+    format!(
+        "{SIGNATURE}{} on {}, for {}, started {started}",
+        std::process::id(),
+        host.trim(),
+        program.display()
+    )
 }
 
 /// `contenders` begins with the holder.
@@ -144,9 +178,21 @@ fn who_holds(contenders: &[Contender]) -> String {
     let Some((holder, waiting)) = contenders.split_first() else {
         return "its queue could not be read".to_owned();
     };
-    let description: String = holder.description.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect();
-    let who = if description.is_empty() { "a client" } else { &description };
-    let mut text = format!("it is held by {who} (lease {}, fence {})", holder.lease_id, holder.fence);
+    let description: String = holder
+        .description
+        .chars()
+        .filter(|char| !char.is_control())
+        .take(SHOWN_CHARS)
+        .collect();
+    let who = if description.is_empty() {
+        "a client"
+    } else {
+        &description
+    };
+    let mut text = format!(
+        "it is held by {who} (lease {}, fence {})",
+        holder.lease_id, holder.fence
+    );
     if !waiting.is_empty() {
         text += &format!(", with {} more in its queue", waiting.len());
     }

@@ -21,19 +21,33 @@ pub fn write_header(out: &mut impl Write) -> io::Result<()> {
 }
 
 /// Writes one line for a frame, followed by its operations if `args` asks for them.
-pub fn write(out: &mut impl Write, args: &JournalArgs, frame: &Frame, position: JournalPosition) -> io::Result<()> {
-    let record = (frame.kind() == FrameKind::Record).then(|| Record::decode(frame.payload().bytes()));
+pub fn write(
+    out: &mut impl Write,
+    args: &JournalArgs,
+    frame: &Frame,
+    position: JournalPosition,
+) -> io::Result<()> {
+    let record =
+        (frame.kind() == FrameKind::Record).then(|| Record::decode(frame.payload().bytes()));
     if args.json {
         if let Some(Err(error)) = &record {
             eprintln!("calamus: frame {}: {error}", frame.log_id());
         }
-        return writeln!(out, "{}", to_json(args, frame, position, record.and_then(Result::ok)));
+        return writeln!(
+            out,
+            "{}",
+            to_json(args, frame, position, record.and_then(Result::ok))
+        );
     }
     let committed = table::or_dash(frame.commit());
     let (txns, pages) = match &record {
         Some(Ok(record)) => {
             let (first, last) = (record.header.first_txn, record.header.last_txn);
-            let txns = if first == last { first.to_string() } else { format!("{first}-{last}") };
+            let txns = if first == last {
+                first.to_string()
+            } else {
+                format!("{first}-{last}")
+            };
             (txns, (record.full.len() + record.diffs.len()).to_string())
         }
         _ => ("-".to_owned(), "-".to_owned()),
@@ -49,15 +63,21 @@ pub fn write(out: &mut impl Write, args: &JournalArgs, frame: &Frame, position: 
         frame_hash(frame)
     )?;
     match &record {
-        Some(Ok(record)) if args.operations => {
-            record.operations.iter().try_for_each(|operation| writeln!(out, "{}", describe(record, operation)))
-        }
+        Some(Ok(record)) if args.operations => record
+            .operations
+            .iter()
+            .try_for_each(|operation| writeln!(out, "{}", describe(record, operation))),
         Some(Err(error)) => writeln!(out, "    {error}"),
         _ => Ok(()),
     }
 }
 
-fn to_json(args: &JournalArgs, frame: &Frame, position: JournalPosition, record: Option<Record>) -> Value {
+fn to_json(
+    args: &JournalArgs,
+    frame: &Frame,
+    position: JournalPosition,
+    record: Option<Record>,
+) -> Value {
     let mut line = json!({
         "term": frame.log_id().term.0, "index": frame.log_id().index.0, "kind": kind_word(frame.kind()),
         "position": position.0, "bytes": frame.frame_bytes(), "committed": frame.commit().map(|index| index.0),
@@ -119,7 +139,9 @@ fn describe(record: &Record, operation: &OperationView) -> String {
         line += &format!(" \"{}\"", operation.key.escape_ascii());
     }
     match (operation.kind, &operation.value) {
-        (OperationKind::RenameTree, ValueAt::Inline(name)) => line += &format!(" to \"{}\"", name.escape_ascii()),
+        (OperationKind::RenameTree, ValueAt::Inline(name)) => {
+            line += &format!(" to \"{}\"", name.escape_ascii())
+        }
         _ => line.extend(value_bytes(operation).map(|bytes| format!(" {}", table::bytes(bytes)))),
     }
     line

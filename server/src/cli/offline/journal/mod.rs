@@ -43,7 +43,9 @@ pub struct JournalArgs {
 pub fn run(args: &JournalArgs) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let what = format!("cannot list the journal of {}", args.dir.display());
-    let cannot = |why: &dyn std::fmt::Display| Failure::new(&what, why, "pass the directory that contains node.meta");
+    let cannot = |why: &dyn std::fmt::Display| {
+        Failure::new(&what, why, "pass the directory that contains node.meta")
+    };
     let journals = find(&*disk, &args.dir).map_err(|error| cannot(&error))?;
     if journals.is_empty() {
         return Err(cannot(&"it holds no journal"));
@@ -52,7 +54,11 @@ pub fn run(args: &JournalArgs) -> Result<Exit, Failure> {
     let mut exit = Exit::Done;
     for journal in journals {
         let mut out = BufWriter::new(io::stdout().lock());
-        let mut written = if args.json { Ok(()) } else { writeln!(out, "{}", journal.display()) };
+        let mut written = if args.json {
+            Ok(())
+        } else {
+            writeln!(out, "{}", journal.display())
+        };
         if list_frames && !args.json {
             written = written.and_then(|()| frames::write_header(&mut out));
         }

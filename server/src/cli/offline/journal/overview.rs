@@ -9,28 +9,62 @@ use serde_json::{Value, json};
 use crate::cli::table::{self, log_id_json, or_dash};
 
 /// Writes the overview as a table or as one JSON document.
-pub fn write(out: &mut impl Write, journal: &Path, found: &Survey, as_json: bool) -> io::Result<()> {
+pub fn write(
+    out: &mut impl Write,
+    journal: &Path,
+    found: &Survey,
+    as_json: bool,
+) -> io::Result<()> {
     if as_json {
         return writeln!(out, "{:#}", document(journal, found));
     }
-    let mut segments = table::new(&["segment", "first", "last", "frames", "bytes", "epoch", "header"]);
+    let mut segments = table::new(&[
+        "segment", "first", "last", "frames", "bytes", "epoch", "header",
+    ]);
     for segment in &found.segments {
-        let (first, last) = segment.range.map_or(("-".into(), "-".into()), |(a, b)| (a.to_string(), b.to_string()));
+        let (first, last) = segment.range.map_or(("-".into(), "-".into()), |(a, b)| {
+            (a.to_string(), b.to_string())
+        });
         let epoch = or_dash(segment.header.as_ref().ok().map(|header| header.epoch));
-        let header = segment.header.as_ref().map_or_else(|what| what.as_str(), |_| "good");
+        let header = segment
+            .header
+            .as_ref()
+            .map_or_else(|what| what.as_str(), |_| "good");
         let (frames, bytes) = (segment.frames.to_string(), table::bytes(segment.bytes));
-        segments.add_row([&segment.number.to_string(), &first, &last, &frames, &bytes, &epoch, header]);
+        segments.add_row([
+            &segment.number.to_string(),
+            &first,
+            &last,
+            &frames,
+            &bytes,
+            &epoch,
+            header,
+        ]);
     }
     writeln!(out, "{segments}")?;
     let bytes: u64 = found.spares.iter().map(|spare| spare.bytes).sum();
-    writeln!(out, "spares: {}, {}", found.spares.len(), table::bytes(bytes))?;
-    writeln!(out, "frames: {}, the last is {}", found.frames, or_dash(found.last))?;
+    writeln!(
+        out,
+        "spares: {}, {}",
+        found.spares.len(),
+        table::bytes(bytes)
+    )?;
+    writeln!(
+        out,
+        "frames: {}, the last is {}",
+        found.frames,
+        or_dash(found.last)
+    )?;
     writeln!(out, "end: {}", end(found))?;
     for damage in &found.damage {
         writeln!(out, "DAMAGE {}", damage.error())?;
     }
     if found.frames_behind_damage > 0 {
-        writeln!(out, "after the damage {} frames can be read", found.frames_behind_damage)?;
+        writeln!(
+            out,
+            "after the damage {} frames can be read",
+            found.frames_behind_damage
+        )?;
     }
     Ok(())
 }
@@ -44,10 +78,15 @@ fn end(found: &Survey) -> String {
     } else if attested >= end {
         text += "attested to the end: all of it was durable";
     } else {
-        text += &format!("attested to {attested}: the rest belongs to one sync that may not have finished");
+        text += &format!(
+            "attested to {attested}: the rest belongs to one sync that may not have finished"
+        );
     }
     if found.unfinished_bytes > 0 {
-        text += &format!("; followed by {} bytes of a group that a crash left unfinished", found.unfinished_bytes);
+        text += &format!(
+            "; followed by {} bytes of a group that a crash left unfinished",
+            found.unfinished_bytes
+        );
     }
     text
 }
@@ -65,7 +104,10 @@ fn segment(segment: &SegmentInfo) -> Value {
 }
 
 fn document(journal: &Path, found: &Survey) -> Value {
-    let spares = found.spares.iter().map(|it| json!({ "file": it.file.display().to_string(), "bytes": it.bytes }));
+    let spares = found
+        .spares
+        .iter()
+        .map(|it| json!({ "file": it.file.display().to_string(), "bytes": it.bytes }));
     let damage = found.damage.iter().map(|it| {
 json!({ "file": it.file.display().to_string(), "offset": it.offset, "index": it.index.0, "what": it.what })
 });

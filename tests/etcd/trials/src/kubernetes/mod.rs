@@ -99,7 +99,10 @@ pub async fn run(binary: Option<&Path>, seed: u64, size: Size) -> anyhow::Result
     });
     let result = trial(&mut servers, &world, seed, size).await;
     let (objects, revision) = servers.explain(result)?;
-    println!("{name}: {} caches equal the list of {objects} objects at revision {revision}", size.watchers);
+    println!(
+        "{name}: {} caches equal the list of {objects} objects at revision {revision}",
+        size.watchers
+    );
     print!("{}", world.counts.lock());
     Ok(())
 }
@@ -113,16 +116,30 @@ async fn all<T: 'static>(mut tasks: JoinSet<anyhow::Result<T>>) -> anyhow::Resul
 }
 
 /// Returns the number of objects at the end, and the revision.
-async fn trial(servers: &mut Servers, world: &Arc<World>, seed: u64, size: Size) -> anyhow::Result<(usize, i64)> {
-    let watchers = all((0..size.watchers).map(|number| readers::watch(world.clone(), number)).collect());
+async fn trial(
+    servers: &mut Servers,
+    world: &Arc<World>,
+    seed: u64,
+    size: Size,
+) -> anyhow::Result<(usize, i64)> {
+    let watchers = all((0..size.watchers)
+        .map(|number| readers::watch(world.clone(), number))
+        .collect());
     let work = async {
         let writing = async {
-            let writers = (0..WRITERS).map(|number| writers::write(world.clone(), number, seed, size));
-            let mut objects: BTreeMap<_, _> = all(writers.collect()).await?.into_iter().flatten().collect();
+            let writers =
+                (0..WRITERS).map(|number| writers::write(world.clone(), number, seed, size));
+            let mut objects: BTreeMap<_, _> = all(writers.collect())
+                .await?
+                .into_iter()
+                .flatten()
+                .collect();
             // The last change is a creation, so that the last list shows its revision.
             let key = Bytes::from(format!("{PREFIX}last"));
             objects.extend(
-                writers::change(world, 0, &key, None, Some(put(key.clone(), "last"))).await?.map(|last| (key, last)),
+                writers::change(world, 0, &key, None, Some(put(key.clone(), "last")))
+                    .await?
+                    .map(|last| (key, last)),
             );
             world.written.send_replace(true);
             Ok(objects)
@@ -134,24 +151,34 @@ async fn trial(servers: &mut Servers, world: &Arc<World>, seed: u64, size: Size)
             kill(servers, world, size)
         )?;
         // Only progress can bring a watcher to a revision that changes no object.
-        let answer = world.ask(0, &Request::Put(put("/registry/health", ""))).await?;
-        let Answer::Put(last) = answer else { bail!("a put gave {answer:?}") };
+        let answer = world
+            .ask(0, &Request::Put(put("/registry/health", "")))
+            .await?;
+        let Answer::Put(last) = answer else {
+            bail!("a put gave {answer:?}")
+        };
         let list = readers::list(world, 0).await?;
-        list.check_holds(&objects).context("the last list differs from what the writers were told")?;
+        list.check_holds(&objects)
+            .context("the last list differs from what the writers were told")?;
         world.last.send_replace(Some(revision_of(last.header)));
         anyhow::Ok(list)
     };
     let late = async {
         world.last.subscribe().wait_for(Option::is_some).await?;
         tokio::time::sleep(2 * LIMIT).await;
-        bail!("the watchers have not reached revision {:?}", *world.last.borrow())
+        bail!(
+            "the watchers have not reached revision {:?}",
+            *world.last.borrow()
+        )
     };
     let (list, caches) = tokio::select! {
         done = async { tokio::try_join!(work, watchers) } => done?,
         late = late => return late,
     };
     for cache in caches {
-        cache.check_holds(&list.objects).context("a watcher's cache differs from the last list")?;
+        cache
+            .check_holds(&list.objects)
+            .context("a watcher's cache differs from the last list")?;
     }
     servers.compare_replicas(list.revision).await?;
     Ok((list.objects.len(), list.revision))

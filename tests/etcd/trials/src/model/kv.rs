@@ -18,7 +18,14 @@ pub struct Sorted {
 impl Sorted {
     /// A match as the answer shows it.
     pub fn shown(&self, pair: &KeyValue) -> KeyValue {
-        KeyValue { value: if self.request.keys_only { Bytes::new() } else { pair.value.clone() }, ..pair.clone() }
+        KeyValue {
+            value: if self.request.keys_only {
+                Bytes::new()
+            } else {
+                pair.value.clone()
+            },
+            ..pair.clone()
+        }
     }
 }
 
@@ -31,7 +38,11 @@ pub fn order(request: &RangeRequest, one: &KeyValue, other: &KeyValue) -> Orderi
         SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
         SortTarget::Value => one.value.cmp(&other.value),
     };
-    if request.sort_order() == SortOrder::Descend { rising.reverse() } else { rising }
+    if request.sort_order() == SortOrder::Descend {
+        rising.reverse()
+    } else {
+        rising
+    }
 }
 
 /// One request while it runs.
@@ -46,8 +57,14 @@ struct Run<'a> {
 
 impl Store {
     pub(super) fn execute(&mut self, head: i64, op: &Op) -> Expected {
-        let mut run = Run { store: self, head, now: head, ranges: Vec::new() };
-        let faults = validate::request(op).map_or_else(|refusal| vec![refusal], |()| run.faults(op, false));
+        let mut run = Run {
+            store: self,
+            head,
+            now: head,
+            ranges: Vec::new(),
+        };
+        let faults =
+            validate::request(op).map_or_else(|refusal| vec![refusal], |()| run.faults(op, false));
         if let Some(expected) = refused(faults) {
             return expected;
         }
@@ -55,9 +72,16 @@ impl Store {
             OpAnswer::ResponseRange(range) => Answer::Range(range),
             OpAnswer::ResponsePut(put) => Answer::Put(put),
             OpAnswer::ResponseDeleteRange(delete) => Answer::Delete(delete),
-            OpAnswer::ResponseTxn(txn) => Answer::Txn(TxnResponse { header: header(run.now), ..txn }),
+            OpAnswer::ResponseTxn(txn) => Answer::Txn(TxnResponse {
+                header: header(run.now),
+                ..txn
+            }),
         };
-        Expected { answer, refusals: Vec::new(), ranges: run.ranges }
+        Expected {
+            answer,
+            refusals: Vec::new(),
+            ranges: run.ranges,
+        }
     }
 }
 
@@ -67,29 +91,54 @@ impl Run<'_> {
         match op {
             Op::RequestRange(range) if range.revision > self.head => vec![Refusal::future()],
             // A negative revision means the newest only outside a transaction.
-            Op::RequestRange(range) if range.revision == 0 || (range.revision < 0 && !in_txn) => Vec::new(),
-            Op::RequestRange(range) if range.revision < self.store.compacted() => vec![Refusal::compacted()],
+            Op::RequestRange(range) if range.revision == 0 || (range.revision < 0 && !in_txn) => {
+                Vec::new()
+            }
+            Op::RequestRange(range) if range.revision < self.store.compacted() => {
+                vec![Refusal::compacted()]
+            }
             Op::RequestRange(_) | Op::RequestDeleteRange(_) => Vec::new(),
             Op::RequestPut(put) => {
                 let no_lease = put.lease != 0 && !self.store.leases.contains_key(&put.lease);
-                let no_key = (put.ignore_value || put.ignore_lease) && self.store.pair(&put.key).is_none();
+                let no_key =
+                    (put.ignore_value || put.ignore_lease) && self.store.pair(&put.key).is_none();
                 let no_key = no_key.then(|| Refusal::invalid("key not found"));
-                no_lease.then(Refusal::no_lease).into_iter().chain(no_key).collect()
+                no_lease
+                    .then(Refusal::no_lease)
+                    .into_iter()
+                    .chain(no_key)
+                    .collect()
             }
-            Op::RequestTxn(txn) => self.branch(txn).1.into_iter().flat_map(|op| self.faults(op, true)).collect(),
+            Op::RequestTxn(txn) => self
+                .branch(txn)
+                .1
+                .into_iter()
+                .flat_map(|op| self.faults(op, true))
+                .collect(),
         }
     }
 
     fn branch<'t>(&self, txn: &'t TxnRequest) -> (bool, Vec<&'t Op>) {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
-        (succeeded, if succeeded { &txn.success } else { &txn.failure }.iter().flat_map(|op| &op.request).collect())
+        (
+            succeeded,
+            if succeeded {
+                &txn.success
+            } else {
+                &txn.failure
+            }
+            .iter()
+            .flat_map(|op| &op.request)
+            .collect(),
+        )
     }
 
     fn holds(&self, compare: &Compare) -> bool {
         let span = Span::new(&compare.key, &compare.range_end);
         let pairs: Vec<_> = self.store.pairs(&span, self.head).collect();
         if pairs.is_empty() {
-            return compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default());
+            return compare.target() != CompareTarget::Value
+                && holds_for(compare, &KeyValue::default());
         }
         pairs.into_iter().all(|pair| holds_for(compare, pair))
     }
@@ -101,19 +150,35 @@ impl Run<'_> {
             Op::RequestDeleteRange(delete) => OpAnswer::ResponseDeleteRange(self.delete(delete)),
             Op::RequestTxn(txn) => {
                 let (succeeded, branch) = self.branch(txn);
-                let responses = branch.into_iter().map(|op| ResponseOp { response: Some(self.op(op)) }).collect();
+                let responses = branch
+                    .into_iter()
+                    .map(|op| ResponseOp {
+                        response: Some(self.op(op)),
+                    })
+                    .collect();
                 // A nested transaction has an empty header.
-                OpAnswer::ResponseTxn(TxnResponse { header: header(0), succeeded, responses })
+                OpAnswer::ResponseTxn(TxnResponse {
+                    header: header(0),
+                    succeeded,
+                    responses,
+                })
             }
         }
     }
 
     fn range(&mut self, request: &RangeRequest) -> RangeResponse {
         let span = Span::new(&request.key, &request.range_end);
-        let revision = if request.revision > 0 { request.revision } else { self.now };
+        let revision = if request.revision > 0 {
+            request.revision
+        } else {
+            self.now
+        };
         let mut matches: Vec<_> = self.store.pairs(&span, revision).cloned().collect();
         let count = matches.len() as i64;
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .unwrap_or(usize::MAX);
         let mods = [request.min_mod_revision, request.max_mod_revision];
         let creates = [request.min_create_revision, request.max_create_revision];
         if request.count_only {
@@ -123,32 +188,64 @@ impl Run<'_> {
             matches.truncate(limit.saturating_add(1));
         }
         let within = |found: i64, [min, max]: [i64; 2]| found >= min && (max == 0 || found <= max);
-        matches.retain(|pair| within(pair.mod_revision, mods) && within(pair.create_revision, creates));
+        matches.retain(|pair| {
+            within(pair.mod_revision, mods) && within(pair.create_revision, creates)
+        });
         matches.sort_by(|one, other| order(request, one, other));
         let more = matches.len() > limit;
-        let sorted = Sorted { request: request.clone(), matches };
-        let kvs = sorted.matches.iter().take(limit).map(|pair| sorted.shown(pair)).collect();
+        let sorted = Sorted {
+            request: request.clone(),
+            matches,
+        };
+        let kvs = sorted
+            .matches
+            .iter()
+            .take(limit)
+            .map(|pair| sorted.shown(pair))
+            .collect();
         self.ranges.push(sorted);
-        RangeResponse { header: header(self.now), kvs, more, count }
+        RangeResponse {
+            header: header(self.now),
+            kvs,
+            more,
+            count,
+        }
     }
 
     fn put(&mut self, request: &PutRequest) -> PutResponse {
         self.now = self.head + 1;
-        let old =
-            self.store.pair(&request.key).unwrap_or(KeyValue { create_revision: self.now, ..KeyValue::default() });
+        let old = self.store.pair(&request.key).unwrap_or(KeyValue {
+            create_revision: self.now,
+            ..KeyValue::default()
+        });
         let previous = self.store.record(KeyValue {
             key: request.key.clone(),
             create_revision: old.create_revision,
             mod_revision: self.now,
             version: old.version + 1,
-            value: if request.ignore_value { old.value } else { request.value.clone() },
-            lease: if request.ignore_lease { old.lease } else { request.lease },
+            value: if request.ignore_value {
+                old.value
+            } else {
+                request.value.clone()
+            },
+            lease: if request.ignore_lease {
+                old.lease
+            } else {
+                request.lease
+            },
         });
-        PutResponse { header: header(self.now), prev_kv: previous.filter(|_| request.prev_kv) }
+        PutResponse {
+            header: header(self.now),
+            prev_kv: previous.filter(|_| request.prev_kv),
+        }
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let pairs: Vec<_> = self.store.pairs(&Span::new(&request.key, &request.range_end), self.now).cloned().collect();
+        let pairs: Vec<_> = self
+            .store
+            .pairs(&Span::new(&request.key, &request.range_end), self.now)
+            .cloned()
+            .collect();
         for pair in &pairs {
             self.now = self.head + 1;
             self.store.remove(pair.key.clone(), self.now);
@@ -167,9 +264,13 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
     let found = match (compare.target(), &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(operand))) => pair.version.cmp(operand),
         (CompareTarget::Version, _) => pair.version.cmp(&0),
-        (CompareTarget::Create, Some(TargetUnion::CreateRevision(operand))) => pair.create_revision.cmp(operand),
+        (CompareTarget::Create, Some(TargetUnion::CreateRevision(operand))) => {
+            pair.create_revision.cmp(operand)
+        }
         (CompareTarget::Create, _) => pair.create_revision.cmp(&0),
-        (CompareTarget::Mod, Some(TargetUnion::ModRevision(operand))) => pair.mod_revision.cmp(operand),
+        (CompareTarget::Mod, Some(TargetUnion::ModRevision(operand))) => {
+            pair.mod_revision.cmp(operand)
+        }
         (CompareTarget::Mod, _) => pair.mod_revision.cmp(&0),
         (CompareTarget::Lease, Some(TargetUnion::Lease(operand))) => pair.lease.cmp(operand),
         (CompareTarget::Lease, _) => pair.lease.cmp(&0),

@@ -44,7 +44,11 @@ pub struct Expected {
 
 impl From<Answer> for Expected {
     fn from(answer: Answer) -> Expected {
-        Expected { answer, refusals: Vec::new(), ranges: Vec::new() }
+        Expected {
+            answer,
+            refusals: Vec::new(),
+            ranges: Vec::new(),
+        }
     }
 }
 
@@ -68,12 +72,16 @@ impl Store {
 
     /// The events of the revisions from `first` to `last`.
     pub fn events(&self, first: i64, last: i64) -> impl Iterator<Item = &Event> {
-        (first.max(2)..=last.min(self.revision())).flat_map(|revision| &self.log[revision as usize - 2])
+        (first.max(2)..=last.min(self.revision()))
+            .flat_map(|revision| &self.log[revision as usize - 2])
     }
 
     /// The pairs of a span as of a revision, in key order.
     pub fn pairs(&self, span: &Span, revision: i64) -> impl Iterator<Item = &KeyValue> {
-        let keys = self.versions.range(span.key.clone()..).take_while(|(key, _)| span.contains(key));
+        let keys = self
+            .versions
+            .range(span.key.clone()..)
+            .take_while(|(key, _)| span.contains(key));
         keys.filter_map(move |(_, versions)| {
             let known = versions.partition_point(|version| version.mod_revision <= revision);
             versions[..known].last().filter(|pair| pair.version > 0)
@@ -81,12 +89,20 @@ impl Store {
     }
 
     pub fn pair(&self, key: &Bytes) -> Option<KeyValue> {
-        self.pairs(&Span::new(key, &Bytes::new()), i64::MAX).next().cloned()
+        self.pairs(&Span::new(key, &Bytes::new()), i64::MAX)
+            .next()
+            .cloned()
     }
 
     fn leased(&self, lease: i64) -> Vec<Bytes> {
-        let newest = self.versions.values().filter_map(|versions| versions.last());
-        newest.filter(|pair| pair.lease == lease).map(|pair| pair.key.clone()).collect()
+        let newest = self
+            .versions
+            .values()
+            .filter_map(|versions| versions.last());
+        newest
+            .filter(|pair| pair.lease == lease)
+            .map(|pair| pair.key.clone())
+            .collect()
     }
 
     /// Records a put, or a delete if the version is 0. Returns the previous pair.
@@ -95,15 +111,30 @@ impl Store {
             self.log.push(Vec::new());
         }
         let prev_kv = self.pair(&pair.key);
-        let kind = if pair.version == 0 { EventType::Delete } else { EventType::Put };
-        let event = Event { r#type: kind.into(), kv: Some(pair.clone()), prev_kv: prev_kv.clone() };
+        let kind = if pair.version == 0 {
+            EventType::Delete
+        } else {
+            EventType::Put
+        };
+        let event = Event {
+            r#type: kind.into(),
+            kv: Some(pair.clone()),
+            prev_kv: prev_kv.clone(),
+        };
         self.log[pair.mod_revision as usize - 2].push(event);
-        self.versions.entry(pair.key.clone()).or_default().push(pair);
+        self.versions
+            .entry(pair.key.clone())
+            .or_default()
+            .push(pair);
         prev_kv
     }
 
     fn remove(&mut self, key: Bytes, mod_revision: i64) {
-        self.record(KeyValue { key, mod_revision, ..KeyValue::default() });
+        self.record(KeyValue {
+            key,
+            mod_revision,
+            ..KeyValue::default()
+        });
     }
 
     pub fn apply(&mut self, request: &Request) -> Expected {
@@ -116,32 +147,61 @@ impl Store {
         let answer = match request {
             Request::Range(range) => return self.execute(head, &Op::RequestRange(range.clone())),
             Request::Put(put) => return self.execute(head, &Op::RequestPut(put.clone())),
-            Request::Delete(delete) => return self.execute(head, &Op::RequestDeleteRange(delete.clone())),
+            Request::Delete(delete) => {
+                return self.execute(head, &Op::RequestDeleteRange(delete.clone()));
+            }
             Request::Txn(txn) => return self.execute(head, &Op::RequestTxn(txn.clone())),
-            Request::Compact(compact) if compact.revision <= self.compacted() => Answer::Refused(Refusal::compacted()),
-            Request::Compact(compact) if compact.revision > head => Answer::Refused(Refusal::future()),
+            Request::Compact(compact) if compact.revision <= self.compacted() => {
+                Answer::Refused(Refusal::compacted())
+            }
+            Request::Compact(compact) if compact.revision > head => {
+                Answer::Refused(Refusal::future())
+            }
             Request::Compact(compact) => {
                 self.compactions.push(compact.revision);
                 Answer::Compact(CompactionResponse { header: now })
             }
             Request::Grant(grant) => return self.grant(grant),
-            Request::Revoke(id) if self.leases.remove(id).is_none() => Answer::Refused(Refusal::no_lease()),
+            Request::Revoke(id) if self.leases.remove(id).is_none() => {
+                Answer::Refused(Refusal::no_lease())
+            }
             Request::Revoke(id) => {
-                self.leased(*id).into_iter().for_each(|key| self.remove(key, head + 1));
-                Answer::Revoke(LeaseRevokeResponse { header: header(self.revision()) })
+                self.leased(*id)
+                    .into_iter()
+                    .for_each(|key| self.remove(key, head + 1));
+                Answer::Revoke(LeaseRevokeResponse {
+                    header: header(self.revision()),
+                })
             }
             &Request::KeepAlive(id) => {
                 let ttl = self.leases.get(&id).copied().unwrap_or(0);
-                Answer::KeepAlive(LeaseKeepAliveResponse { header: now, id, ttl })
+                Answer::KeepAlive(LeaseKeepAliveResponse {
+                    header: now,
+                    id,
+                    ttl,
+                })
             }
             &Request::TimeToLive(LeaseTimeToLiveRequest { id, keys }) => {
                 let (ttl, granted_ttl) = self.leases.get(&id).map_or((-1, 0), |ttl| (*ttl, *ttl));
-                let keys = if keys && ttl > 0 { self.leased(id) } else { Vec::new() };
-                Answer::TimeToLive(LeaseTimeToLiveResponse { header: now, id, ttl, granted_ttl, keys })
+                let keys = if keys && ttl > 0 {
+                    self.leased(id)
+                } else {
+                    Vec::new()
+                };
+                Answer::TimeToLive(LeaseTimeToLiveResponse {
+                    header: now,
+                    id,
+                    ttl,
+                    granted_ttl,
+                    keys,
+                })
             }
             Request::Leases => {
                 let leases = self.leases.keys().map(|&id| LeaseStatus { id }).collect();
-                Answer::Leases(LeaseLeasesResponse { header: now, leases })
+                Answer::Leases(LeaseLeasesResponse {
+                    header: now,
+                    leases,
+                })
             }
         };
         answer.into()
@@ -149,18 +209,31 @@ impl Store {
 
     /// The request must name an id: the model cannot know which one a server picks.
     fn grant(&mut self, &LeaseGrantRequest { id, ttl }: &LeaseGrantRequest) -> Expected {
-        let too_long = (ttl > MAX_TTL).then(|| Refusal::new(Code::OutOfRange, "too large lease TTL"));
-        let exists =
-            self.leases.contains_key(&id).then(|| Refusal::new(Code::FailedPrecondition, "lease already exists"));
+        let too_long =
+            (ttl > MAX_TTL).then(|| Refusal::new(Code::OutOfRange, "too large lease TTL"));
+        let exists = self
+            .leases
+            .contains_key(&id)
+            .then(|| Refusal::new(Code::FailedPrecondition, "lease already exists"));
         refused(too_long.into_iter().chain(exists).collect()).unwrap_or_else(|| {
             let ttl = ttl.max(MIN_TTL);
             self.leases.insert(id, ttl);
-            Answer::Grant(LeaseGrantResponse { header: header(self.revision()), id, ttl, error: String::new() }).into()
+            Answer::Grant(LeaseGrantResponse {
+                header: header(self.revision()),
+                id,
+                ttl,
+                error: String::new(),
+            })
+            .into()
         })
     }
 }
 
 /// The answer to a request with these faults, if it has any.
 fn refused(refusals: Vec<Refusal>) -> Option<Expected> {
-    Some(Expected { answer: Answer::Refused(refusals.first()?.clone()), refusals, ranges: Vec::new() })
+    Some(Expected {
+        answer: Answer::Refused(refusals.first()?.clone()),
+        refusals,
+        ranges: Vec::new(),
+    })
 }

@@ -9,7 +9,11 @@ const MAX_OPERATIONS: usize = 128;
 const MAX_REQUEST_BYTES: usize = 3 << 19;
 
 fn refuse_if(wrong: bool, text: &str) -> Result<(), Refusal> {
-    if wrong { Err(Refusal::invalid(text)) } else { Ok(()) }
+    if wrong {
+        Err(Refusal::invalid(text))
+    } else {
+        Ok(())
+    }
 }
 
 pub fn request(op: &Op) -> Result<(), Refusal> {
@@ -23,24 +27,36 @@ fn fields(op: &Op, room: usize) -> Result<(), Refusal> {
     match op {
         Op::RequestRange(range) => {
             named(&range.key)?;
-            let known =
-                SortOrder::try_from(range.sort_order).is_ok() && SortTarget::try_from(range.sort_target).is_ok();
+            let known = SortOrder::try_from(range.sort_order).is_ok()
+                && SortTarget::try_from(range.sort_target).is_ok();
             refuse_if(!known, "invalid sort option")
         }
         Op::RequestPut(put) => {
             named(&put.key)?;
-            refuse_if(put.ignore_value && !put.value.is_empty(), "value is provided")?;
+            refuse_if(
+                put.ignore_value && !put.value.is_empty(),
+                "value is provided",
+            )?;
             refuse_if(put.ignore_lease && put.lease != 0, "lease is provided")
         }
         Op::RequestDeleteRange(delete) => named(&delete.key),
         Op::RequestTxn(txn) => {
-            let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+            let longest = txn
+                .compare
+                .len()
+                .max(txn.success.len())
+                .max(txn.failure.len());
             refuse_if(longest > room, "too many operations in txn request")?;
-            txn.compare.iter().try_for_each(|compare| named(&compare.key))?;
-            txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
-                Some(op) => fields(op, room - longest),
-                None => refuse_if(true, "key not found"),
-            })
+            txn.compare
+                .iter()
+                .try_for_each(|compare| named(&compare.key))?;
+            txn.success
+                .iter()
+                .chain(&txn.failure)
+                .try_for_each(|op| match &op.request {
+                    Some(op) => fields(op, room - longest),
+                    None => refuse_if(true, "key not found"),
+                })
         }
     }
 }
@@ -72,7 +88,9 @@ fn writes(op: &Op) -> Result<Writes, Refusal> {
     match op {
         Op::RequestRange(_) => {}
         Op::RequestPut(put) => all.puts.push(put.key.clone()),
-        Op::RequestDeleteRange(delete) => all.deletes.push(Span::new(&delete.key, &delete.range_end)),
+        Op::RequestDeleteRange(delete) => {
+            all.deletes.push(Span::new(&delete.key, &delete.range_end))
+        }
         Op::RequestTxn(txn) => {
             // The branches exclude each other, so they cannot collide.
             all.add(branch_writes(&txn.success)?);
@@ -86,8 +104,8 @@ fn branch_writes(branch: &[RequestOp]) -> Result<Writes, Refusal> {
     let mut all = Writes::default();
     for op in branch.iter().flat_map(|op| &op.request) {
         let new = writes(op)?;
-        let apart =
-            new.puts.iter().all(|key| all.allows_put(key)) && new.deletes.iter().all(|span| all.allows_delete(span));
+        let apart = new.puts.iter().all(|key| all.allows_put(key))
+            && new.deletes.iter().all(|span| all.allows_delete(span));
         refuse_if(!apart, "duplicate key given in txn request")?;
         all.add(new);
     }

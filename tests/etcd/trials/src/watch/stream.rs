@@ -11,7 +11,9 @@ use tonic::transport::Channel;
 
 use crate::api::watch_client::WatchClient;
 use crate::api::watch_request::RequestUnion;
-use crate::api::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use crate::api::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 
 /// Dropping it closes the stream.
 pub struct Stream {
@@ -23,10 +25,13 @@ pub struct Stream {
 impl Stream {
     /// With `needs_leader`, a node without a leader ends the stream.
     pub fn open(channel: Channel, needs_leader: bool) -> Stream {
-        let ((requests, outgoing), (incoming, responses)) = (unbounded_channel(), unbounded_channel());
+        let ((requests, outgoing), (incoming, responses)) =
+            (unbounded_channel(), unbounded_channel());
         let mut request = tonic::Request::new(UnboundedReceiverStream::new(outgoing));
         if needs_leader {
-            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            request
+                .metadata_mut()
+                .insert("hasleader", MetadataValue::from_static("true"));
         }
         let mut reader = JoinSet::new();
         reader.spawn(async move {
@@ -40,12 +45,18 @@ impl Stream {
             };
             let _ = incoming.send(read.await);
         });
-        Stream { requests, responses, _reader: reader }
+        Stream {
+            requests,
+            responses,
+            _reader: reader,
+        }
     }
 
     /// A broken stream shows in [`Stream::next`].
     fn send(&self, request: RequestUnion) {
-        let _ = self.requests.send(WatchRequest { request_union: Some(request) });
+        let _ = self.requests.send(WatchRequest {
+            request_union: Some(request),
+        });
     }
 
     pub fn create(&self, request: WatchCreateRequest) {
@@ -65,7 +76,9 @@ impl Stream {
         if patience.is_zero() {
             return self.responses.try_recv().ok();
         }
-        let received = tokio::time::timeout(patience, self.responses.recv()).await.ok()?;
+        let received = tokio::time::timeout(patience, self.responses.recv())
+            .await
+            .ok()?;
         Some(received.unwrap_or_else(|| Err(Status::unavailable("the watch stream has ended"))))
     }
 }

@@ -26,9 +26,21 @@ pub(super) struct Header {
 impl Header {
     fn new(text: &[u8], start: usize, end: usize, separator: u8, cells: &[Cell]) -> Header {
         let row = &text[start..end];
-        let name = |cell: &Cell| String::from_utf8_lossy(&cell.content(row)).trim().to_owned();
+        let name = |cell: &Cell| {
+            String::from_utf8_lossy(&cell.content(row))
+                .trim()
+                .to_owned()
+        };
         let is_spaced = cells.len() > 1 && cells[1..].iter().all(|cell| cell.follows_space(row));
-        Header { dialect: Dialect { separator, is_spaced }, start, end, names: cells.iter().map(name).collect() }
+        Header {
+            dialect: Dialect {
+                separator,
+                is_spaced,
+            },
+            start,
+            end,
+            names: cells.iter().map(name).collect(),
+        }
     }
 
     /// The names that are not empty.
@@ -43,8 +55,15 @@ impl Header {
 
     /// The column with this name; failing that, one whose name differs only in case.
     pub fn column(&self, wanted: &str) -> Option<usize> {
-        let similar = || self.names.iter().position(|name| name.to_lowercase() == wanted.trim().to_lowercase());
-        self.names.iter().position(|name| name == wanted).or_else(similar)
+        let similar = || {
+            self.names
+                .iter()
+                .position(|name| name.to_lowercase() == wanted.trim().to_lowercase())
+        };
+        self.names
+            .iter()
+            .position(|name| name == wanted)
+            .or_else(similar)
     }
 
     /// A name that two columns have.
@@ -55,7 +74,11 @@ impl Header {
 
     /// The first names, for a message.
     pub fn list(&self) -> String {
-        let names: Vec<String> = self.named().take(8).map(|name| shorten(&escape(name.as_bytes()))).collect();
+        let names: Vec<String> = self
+            .named()
+            .take(8)
+            .map(|name| shorten(&escape(name.as_bytes())))
+            .collect();
         names.join(", ")
     }
 }
@@ -74,22 +97,35 @@ impl Search<'_> {
     pub fn find(&self, wanted: &[&str]) -> Result<Option<Header>, (usize, Diagnosis)> {
         let has_all = |row: &Header| wanted.iter().all(|name| row.column(name).is_some());
         let mut found: Vec<Header> = self.readings().flatten().filter(has_all).collect();
-        found.sort_by_key(|row| (row.is_single(), row.start, std::cmp::Reverse(row.names.len())));
+        found.sort_by_key(|row| {
+            (
+                row.is_single(),
+                row.start,
+                std::cmp::Reverse(row.names.len()),
+            )
+        });
         if let [first, second, ..] = &found[..]
             && first.start == second.start
             && !second.is_single()
         {
             let [one, other] = [first, second].map(|row| escape(&[row.dialect.separator]));
             let what = format!("the header fits two separators, `{one}` and `{other}`");
-            return Err((first.start, Diagnosis::new(what, "name the right one with --separator")));
+            return Err((
+                first.start,
+                Diagnosis::new(what, "name the right one with --separator"),
+            ));
         }
-        let Some(header) = found.into_iter().next() else { return Ok(None) };
+        let Some(header) = found.into_iter().next() else {
+            return Ok(None);
+        };
         self.doubt(&header, wanted).map_or(Ok(Some(header)), Err)
     }
 
     /// Whether the text reaches past the row below `header`, which may yet cast doubt on it.
     pub fn has_row_below(&self, header: &Header) -> bool {
-        self.rows(header.dialect.separator).last().is_some_and(|row| row.start > header.start)
+        self.rows(header.dialect.separator)
+            .last()
+            .is_some_and(|row| row.start > header.start)
     }
 
     /// Why this row may be data or a title that only mentions the column.
@@ -98,44 +134,77 @@ impl Search<'_> {
         let (above, below) = rows.split_at(rows.partition_point(|row| row.start < header.start));
         // An empty line sets a title apart.
         let mut start = header.start;
-        let adjacent = above.iter().rev().take_while(|row| std::mem::replace(&mut start, row.start) == row.end);
-        if let Some(rival) =
-            adjacent.filter(|row| !row.is_single() && row.named().count() >= header.named().count()).last()
+        let adjacent = above
+            .iter()
+            .rev()
+            .take_while(|row| std::mem::replace(&mut start, row.start) == row.end);
+        if let Some(rival) = adjacent
+            .filter(|row| !row.is_single() && row.named().count() >= header.named().count())
+            .last()
         {
-            let what = format!("this looks like the header, but has no column `{name}`; only a later row names it");
-            let next = format!("name one of {}; or, if this line is a title, remove it", rival.list());
+            let what = format!(
+                "this looks like the header, but has no column `{name}`; only a later row names it"
+            );
+            let next = format!(
+                "name one of {}; or, if this line is a title, remove it",
+                rival.list()
+            );
             return Some((rival.start, Diagnosis::new(what, next)));
         }
-        let elsewhere =
-            below.get(1)?.names.iter().position(|cell| cell == name).filter(|at| Some(*at) != header.column(name));
-        let what = format!("this line and the next both name `{name}`, so either may be the header");
+        let elsewhere = below
+            .get(1)?
+            .names
+            .iter()
+            .position(|cell| cell == name)
+            .filter(|at| Some(*at) != header.column(name));
+        let what =
+            format!("this line and the next both name `{name}`, so either may be the header");
         let next = "if this line is a title, remove it; if it is the header, put another row first";
-        elsewhere.filter(|_| wanted.len() == 1).map(|_| (header.start, Diagnosis::new(what, next)))
+        elsewhere
+            .filter(|_| wanted.len() == 1)
+            .map(|_| (header.start, Diagnosis::new(what, next)))
     }
 
     /// The row that looks most like a header, for a message: the first with several names, and as many cells as the next.
     pub fn likeliest(&self) -> Option<Header> {
         let ranked = self.readings().flat_map(|rows| {
-            let next_widths: Vec<_> = rows.iter().skip(1).map(|row| Some(row.names.len())).chain([None]).collect();
+            let next_widths: Vec<_> = rows
+                .iter()
+                .skip(1)
+                .map(|row| Some(row.names.len()))
+                .chain([None])
+                .collect();
             rows.into_iter().zip(next_widths).map(|(row, next)| {
                 let is_odd = row.is_single() || next.is_some_and(|width| width != row.names.len());
                 (is_odd, row)
             })
         });
-        ranked.min_by_key(|(is_odd, row)| (*is_odd, row.start, std::cmp::Reverse(row.names.len()))).map(|(_, row)| row)
+        ranked
+            .min_by_key(|(is_odd, row)| (*is_odd, row.start, std::cmp::Reverse(row.names.len())))
+            .map(|(_, row)| row)
     }
 
     /// The first rows, once for each separator that the text may have.
     fn readings(&self) -> impl Iterator<Item = Vec<Header>> {
-        let separators = self.separator.or_else(|| self.declared()).map_or(SEPARATORS.to_vec(), |one| vec![one]);
+        let separators = self
+            .separator
+            .or_else(|| self.declared())
+            .map_or(SEPARATORS.to_vec(), |one| vec![one]);
         separators.into_iter().map(|separator| self.rows(separator))
     }
 
     /// The separator in a first line such as `sep=;`, which Excel understands.
     fn declared(&self) -> Option<u8> {
-        let (word, rest) = self.text.strip_prefix(b"\"").unwrap_or(self.text).split_at_checked(4)?;
-        let is_separator = |byte: &u8| *byte == b'\t' || (byte.is_ascii_punctuation() && *byte != b'"');
-        rest.first().copied().filter(|byte| word.eq_ignore_ascii_case(b"sep=") && is_separator(byte))
+        let (word, rest) = self
+            .text
+            .strip_prefix(b"\"")
+            .unwrap_or(self.text)
+            .split_at_checked(4)?;
+        let is_separator =
+            |byte: &u8| *byte == b'\t' || (byte.is_ascii_punctuation() && *byte != b'"');
+        rest.first()
+            .copied()
+            .filter(|byte| word.eq_ignore_ascii_case(b"sep=") && is_separator(byte))
     }
 
     /// The first rows with content.
@@ -147,14 +216,24 @@ impl Search<'_> {
                 // This is JSON below some other text.
                 break;
             }
-            match row::split(rest, Dialect { separator, is_spaced: true }, self.whole, &mut cells) {
+            match row::split(
+                rest,
+                Dialect {
+                    separator,
+                    is_spaced: true,
+                },
+                self.whole,
+                &mut cells,
+            ) {
                 Ok(length) => {
                     let row = Header::new(self.text, start, start + length, separator, &cells);
                     rows.extend(Some(row).filter(|row| row.named().next().is_some()));
                     start += length;
                 }
                 // A title need not be valid CSV.
-                Err(ScanError::Bad { .. }) => start += memchr::memchr2(b'\n', b'\r', rest).unwrap_or(rest.len()),
+                Err(ScanError::Bad { .. }) => {
+                    start += memchr::memchr2(b'\n', b'\r', rest).unwrap_or(rest.len())
+                }
                 Err(ScanError::Incomplete) => break,
             }
         }

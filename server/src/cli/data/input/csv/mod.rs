@@ -45,7 +45,10 @@ impl Columns<'_> {
     /// Explains why a header does not serve, if so.
     fn objection(self, header: &Header) -> Option<Diagnosis> {
         let list = header.list();
-        let has_all = self.names().iter().all(|name| header.column(name).is_some());
+        let has_all = self
+            .names()
+            .iter()
+            .all(|name| header.column(name).is_some());
         let has_two = header.named().count() == 2;
         let has = |name| header.column(name).is_some();
         let is_of_dump = has_two && has("key") && (has(PLAIN_COLUMN) || has(MULTI_VALUE_COLUMN));
@@ -53,7 +56,9 @@ impl Columns<'_> {
             Columns::Including(_) if has_all => return None,
             Columns::Including(key) if is_of_dump => (
                 format!("there is no column `{key}`"),
-                format!("this is a dump, with the columns {list}: load it with --entries instead of --key"),
+                format!(
+                    "this is a dump, with the columns {list}: load it with --entries instead of --key"
+                ),
             ),
             Columns::Including(key) => (
                 format!("there is no column `{key}`"),
@@ -122,13 +127,17 @@ impl Table {
         if separator.is_none() && may_be_json(&mut text)? {
             return Ok(Recognised::Other(text));
         }
-        let mark = if text.peek(BOM.len())? == BOM { BOM.len() } else { 0 };
+        let mark = if text.peek(BOM.len())? == BOM {
+            BOM.len()
+        } else {
+            0
+        };
         let found = loop {
             let found = search(&text, mark, separator).find(columns.names());
             let found = found.map_err(|(at, cause)| source.bad_line(&text, mark + at, cause))?;
-            let is_sure = found
-                .as_ref()
-                .map(|header| !header.is_single() && search(&text, mark, separator).has_row_below(header));
+            let is_sure = found.as_ref().map(|header| {
+                !header.is_single() && search(&text, mark, separator).has_row_below(header)
+            });
             let is_final = is_sure.is_some_and(|is_sure| is_sure || text.would_block());
             if is_final || text.has_ended() || text.rest().len() >= SEARCH_BYTES {
                 break found;
@@ -137,10 +146,14 @@ impl Table {
         };
         let is_declared = separator.is_some() || source.is_named_csv();
         let search = search(&text, mark, separator);
-        let beginning = &search.text[..found.as_ref().map_or(search.text.len().min(4096), |header| header.end)];
+        let beginning = &search.text[..found
+            .as_ref()
+            .map_or(search.text.len().min(4096), |header| header.end)];
         let is_table = match (formats::text(beginning), found.is_some()) {
             (Some(format), is_found) => formats::is_table(&format) || (is_found && is_declared),
-            (None, is_found) => is_found || (is_declared && formats::unknown_binary(beginning).is_none()),
+            (None, is_found) => {
+                is_found || (is_declared && formats::unknown_binary(beginning).is_none())
+            }
         };
         let Some(header) = found.or_else(|| search.likeliest()).filter(|_| is_table) else {
             return Ok(Recognised::Other(text));
@@ -150,32 +163,59 @@ impl Table {
     }
 
     /// Checks and consumes the header, with which `text` begins.
-    fn below(header: Header, mut text: Buffer, source: InputSource, columns: Columns<'_>) -> Result<Table, InputError> {
+    fn below(
+        header: Header,
+        mut text: Buffer,
+        source: InputSource,
+        columns: Columns<'_>,
+    ) -> Result<Table, InputError> {
         let row = &text.rest()[..header.end - header.start];
         if let Some(at) = invalid_utf8(row) {
             return Err(source.bad_line(&text, at, text.encoding_at(at)));
         }
         let duplicate = header.duplicate().map(|name| {
-            let what = format!("two columns are named `{}`", shorten(&escape(name.as_bytes())));
+            let what = format!(
+                "two columns are named `{}`",
+                shorten(&escape(name.as_bytes()))
+            );
             Diagnosis::new(what, "rename or remove one of them")
         });
         if let Some(cause) = columns.objection(&header).or(duplicate) {
             return Err(source.bad_line(&text, 0, cause));
         }
         let (header_text, header_line) = (row.trim_ascii_end().to_vec(), text.line_at(0));
-        let width = header.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        let width = header
+            .names
+            .iter()
+            .rposition(|name| !name.is_empty())
+            .map_or(0, |last| last + 1);
         text.consume(row.len());
-        Ok(Table { text, source, header, header_text, header_line, width, cells: Vec::new() })
+        Ok(Table {
+            text,
+            source,
+            header,
+            header_text,
+            header_line,
+            width,
+            cells: Vec::new(),
+        })
     }
 
     /// The columns that have a name, each with its number.
     pub fn columns(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.header.names.iter().map(String::as_str).enumerate().filter(|(_, name)| !name.is_empty())
+        self.header
+            .names
+            .iter()
+            .map(String::as_str)
+            .enumerate()
+            .filter(|(_, name)| !name.is_empty())
     }
 
     /// The number of a column that [`Table::recognise`] has required.
     pub fn column(&self, name: &str) -> usize {
-        self.header.column(name).expect("the header has the required columns")
+        self.header
+            .column(name)
+            .expect("the header has the required columns")
     }
 
     /// Converts the next row with content, and returns it with the point after it; `None` at the end.
@@ -194,10 +234,20 @@ impl Table {
             }
             let bad = |at, cause| self.source.bad_line(&self.text, at, cause);
             if let Err(error) = std::str::from_utf8(text) {
-                return Err(bad(error.valid_up_to(), self.text.encoding_at(error.valid_up_to())));
+                return Err(bad(
+                    error.valid_up_to(),
+                    self.text.encoding_at(error.valid_up_to()),
+                ));
             }
-            let row = Row { line: self.text.line_at(0), text, cells: &self.cells };
-            let converted = self.check(text).and_then(|()| convert(row)).map_err(|cause| bad(0, cause))?;
+            let row = Row {
+                line: self.text.line_at(0),
+                text,
+                cells: &self.cells,
+            };
+            let converted = self
+                .check(text)
+                .and_then(|()| convert(row))
+                .map_err(|cause| bad(0, cause))?;
             self.text.consume(length);
             return Ok(Some((converted, self.text.place())));
         }
@@ -212,8 +262,17 @@ impl Table {
                 Ok(length) => return Ok((length > 0).then_some(length)),
                 Err(ScanError::Bad { at, cause }) => (at, cause),
                 Err(ScanError::Incomplete) if rest.len() > MAX_ROW_BYTES => {
-                    let what = format!("the row that begins here has more than {} MiB", MAX_ROW_BYTES >> 20);
-                    (0, Diagnosis::new(what, "add the closing quote if one is missing, or shorten the row"))
+                    let what = format!(
+                        "the row that begins here has more than {} MiB",
+                        MAX_ROW_BYTES >> 20
+                    );
+                    (
+                        0,
+                        Diagnosis::new(
+                            what,
+                            "add the closing quote if one is missing, or shorten the row",
+                        ),
+                    )
                 }
                 Err(ScanError::Incomplete) => {
                     self.text.read_more()?;
@@ -228,8 +287,9 @@ impl Table {
     fn check(&self, row: &[u8]) -> Result<(), Diagnosis> {
         let names = &self.header.names;
         let separator = || escape(&[self.header.dialect.separator]);
-        let is_stray =
-            |(column, cell): (usize, &Cell)| names.get(column).is_none_or(String::is_empty) && !cell.is_blank(row);
+        let is_stray = |(column, cell): (usize, &Cell)| {
+            names.get(column).is_none_or(String::is_empty) && !cell.is_blank(row)
+        };
         let (what, next) = match self.cells.iter().enumerate().position(is_stray) {
             Some(column) if column < names.len() => (
                 format!("column {} has text, but no name in the header", column + 1),
@@ -260,7 +320,12 @@ impl Table {
 fn may_be_json(text: &mut Buffer) -> Result<bool, InputError> {
     loop {
         let is_last = text.has_ended() || text.rest().len() >= SEARCH_BYTES;
-        match text.rest().strip_prefix(BOM).unwrap_or(text.rest()).trim_ascii_start() {
+        match text
+            .rest()
+            .strip_prefix(BOM)
+            .unwrap_or(text.rest())
+            .trim_ascii_start()
+        {
             [] | [b'['] | [0xef] | [0xef, 0xbb] if !is_last => text.read_more()?,
             [b'[', second, ..] => return Ok(!second.is_ascii_alphabetic()),
             rest => return Ok(matches!(rest, [] | [b'{' | b'[' | 0x1e, ..])),
@@ -270,12 +335,20 @@ fn may_be_json(text: &mut Buffer) -> Result<bool, InputError> {
 
 /// A search in what the buffer holds after its byte-order mark of `mark` bytes.
 fn search(text: &Buffer, mark: usize, separator: Option<u8>) -> Search<'_> {
-    Search { text: &unpadded(text)[mark..], whole: text.has_ended(), separator }
+    Search {
+        text: &unpadded(text)[mark..],
+        whole: text.has_ended(),
+        separator,
+    }
 }
 
 /// The rest of the buffer, without the Ctrl+Z or NUL bytes with which some programs end a file.
 fn unpadded(text: &Buffer) -> &[u8] {
     let rest = text.rest();
-    let padding = rest.iter().rev().take_while(|byte| text.has_ended() && matches!(**byte, 0 | END_OF_FILE)).count();
+    let padding = rest
+        .iter()
+        .rev()
+        .take_while(|byte| text.has_ended() && matches!(**byte, 0 | END_OF_FILE))
+        .count();
     &rest[..rest.len() - padding]
 }

@@ -45,7 +45,8 @@ impl Cell {
 
     /// Whether the cell is empty, or has only whitespace without quotes.
     pub fn is_blank(&self, row: &[u8]) -> bool {
-        self.range.is_empty() || (!self.is_quoted && row[self.range.clone()].trim_ascii_start().is_empty())
+        self.range.is_empty()
+            || (!self.is_quoted && row[self.range.clone()].trim_ascii_start().is_empty())
     }
 
     /// Whether a space was skipped before the cell.
@@ -56,7 +57,12 @@ impl Cell {
 
 /// Splits the row at the start of `text` into `cells`, and returns its length with the line break. `whole` means that no
 /// more input follows.
-pub(super) fn split(text: &[u8], dialect: Dialect, whole: bool, cells: &mut Vec<Cell>) -> Result<usize, ScanError> {
+pub(super) fn split(
+    text: &[u8],
+    dialect: Dialect,
+    whole: bool,
+    cells: &mut Vec<Cell>,
+) -> Result<usize, ScanError> {
     let after_spaces = |at: usize| at + text[at..].iter().take_while(|byte| **byte == b' ').count();
     cells.clear();
     let mut at = 0;
@@ -67,8 +73,13 @@ pub(super) fn split(text: &[u8], dialect: Dialect, whole: bool, cells: &mut Vec<
             at = after_spaces(cell.range.end + 1);
             cells.push(cell);
         } else {
-            at = memchr3(dialect.separator, b'\n', b'\r', &text[at..]).map_or(text.len(), |length| at + length);
-            cells.push(Cell { range: begin..at, is_quoted: false, has_doubled_quotes: false });
+            at = memchr3(dialect.separator, b'\n', b'\r', &text[at..])
+                .map_or(text.len(), |length| at + length);
+            cells.push(Cell {
+                range: begin..at,
+                is_quoted: false,
+                has_doubled_quotes: false,
+            });
         }
         match text[at..] {
             [] | [b'\r'] if !whole => return Err(ScanError::Incomplete),
@@ -76,12 +87,19 @@ pub(super) fn split(text: &[u8], dialect: Dialect, whole: bool, cells: &mut Vec<
             [b'\r', b'\n', ..] => return Ok(at + 2),
             [b'\r' | b'\n', ..] => return Ok(at + 1),
             [byte, ..] if byte == dialect.separator => {
-                at = if dialect.is_spaced { after_spaces(at + 1) } else { at + 1 };
+                at = if dialect.is_spaced {
+                    after_spaces(at + 1)
+                } else {
+                    at + 1
+                };
             }
             _ => {
                 let what = "the quoted cell that begins here is not closed, or has text after its closing quote";
                 let next = "end the cell with a quote, and write each quote within it twice: \"say \"\"hi\"\"\"";
-                return Err(ScanError::Bad { at: begin, cause: Diagnosis::new(what, next) });
+                return Err(ScanError::Bad {
+                    at: begin,
+                    cause: Diagnosis::new(what, next),
+                });
             }
         }
     }
@@ -93,7 +111,11 @@ fn quoted(text: &[u8], begin: usize, whole: bool) -> Result<Cell, ScanError> {
     while let Some(length) = memchr(b'"', &text[at..]) {
         at += length;
         if text.get(at + 1) != Some(&b'"') {
-            return Ok(Cell { range: begin + 1..at, is_quoted: true, has_doubled_quotes });
+            return Ok(Cell {
+                range: begin + 1..at,
+                is_quoted: true,
+                has_doubled_quotes,
+            });
         }
         (at, has_doubled_quotes) = (at + 2, true);
     }
@@ -101,5 +123,8 @@ fn quoted(text: &[u8], begin: usize, whole: bool) -> Result<Cell, ScanError> {
         return Err(ScanError::Incomplete);
     }
     let what = "the quoted cell that begins here is not closed: the file was cut off, or a quote is missing";
-    Err(ScanError::Bad { at: begin, cause: Diagnosis::new(what, "write or copy the file again, or add the quote") })
+    Err(ScanError::Bad {
+        at: begin,
+        cause: Diagnosis::new(what, "write or copy the file again, or add the quote"),
+    })
 }
