@@ -175,7 +175,8 @@ impl Calamus {
 }
 
 async fn add_user(cluster: &Cluster, admin: &Client) -> anyhow::Result<(Credentials, Client)> {
-    let (name, text) = (TREE.to_owned(), format!("{:032x}", rand::random::<u128>()));
+    let name = TREE.to_owned();
+    let text = format!("{:032x}", rand::random::<u128>());
     let credentials = Credentials::from_dir(cluster.certs())?.with_password(&name, &text);
     let grants = vec![Grant {
         read: true,
@@ -300,7 +301,8 @@ impl Watchable for Calamus {
         let mut watchers = JoinSet::new();
         let mut from = WatchFrom::Now;
         for _ in 0..count {
-            let (mut watch, mut inbox) = (client.watch_all(from), inbox.clone());
+            let mut watch = client.watch_all(from);
+            let mut inbox = inbox.clone();
             // The first event confirms that the watch is established.
             watch.next_event().await?;
             from = WatchFrom::After(
@@ -357,7 +359,8 @@ impl Target for SharedClient {
 /// Writes all keys of a workload, in order and in large transactions.
 pub async fn fill(client: &Client, workload: &Workload) -> anyhow::Result<()> {
     const BATCH: u64 = 1000;
-    let (prefix, values) = (workload.prefix(), values(workload.value_bytes));
+    let prefix = workload.prefix();
+    let values = values(workload.value_bytes);
     let put = |txn: Txn, number| {
         txn.put(
             TREE,

@@ -118,7 +118,8 @@ impl Watchers {
             let mut watch = client.watch(TREE, WatchOptions::default());
             // The first event confirms that the watch is established.
             watch.next_event().await?;
-            let (positions, events) = (positions.clone(), events.clone());
+            let positions = positions.clone();
+            let events = events.clone();
             running.spawn(async move {
                 loop {
                     if let WatchEvent::Txn(_) = watch.next_event().await? {
@@ -218,7 +219,8 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         workload.name, args.rounds, args.seconds
     );
     for line in &lines {
-        let (rate, measured) = (line.median_rate(), &line.measured);
+        let rate = line.median_rate();
+        let measured = &line.measured;
         println!(
             "{:<14} {rate:>8.0} op/s   x {:.2}   p50 {:>6.2} ms   p99 {:>6.2} ms   {:>9.0} transactions a second to watchers",
             line.mode.name(),

@@ -132,10 +132,8 @@ async fn fill(client: &Client, entries: u64, make: Make) -> Result<()> {
 
 /// Fails unless both trees have the same `entries` keys and values.
 async fn compare(client: &Client, entries: u64) -> Result<()> {
-    let (mut original, mut copy) = (
-        client.tree("original").scan(..).await?,
-        client.tree("copy").scan(..).await?,
-    );
+    let mut original = client.tree("original").scan(..).await?;
+    let mut copy = client.tree("copy").scan(..).await?;
     for number in 0..=entries {
         let both = [original.next_entry().await?, copy.next_entry().await?];
         let [one, other] = both.map(|entry| entry.map(|entry| (entry.key, entry.value)));
@@ -151,7 +149,8 @@ async fn compare(client: &Client, entries: u64) -> Result<()> {
 fn write_and_sync(path: &Path, bytes: u64) -> Result<f64> {
     let mut block = vec![0_u8; 1 << 20];
     SmallRng::seed_from_u64(1).fill(&mut block[..]);
-    let (mut file, began) = (File::create(path)?, Instant::now());
+    let mut file = File::create(path)?;
+    let began = Instant::now();
     for (number, start) in (1..).zip((0..bytes).step_by(block.len())) {
         file.write_all(&block[..block.len().min((bytes - start) as usize)])?;
         if number % 64 == 0 {

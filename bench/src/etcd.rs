@@ -169,7 +169,8 @@ impl Added {
 
 /// Finds the leader among members that speak etcd's API, and connects.
 pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
-    let (mut all, mut leader) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut leader = None;
     for member in members {
         let channels = connect(member.address(), NODE_CONNECTIONS).await?;
         let status = status(&channels[0]).await?;
@@ -293,8 +294,8 @@ pub async fn watch_all(
             .await?;
         let requests = ReceiverStream::new(requests);
         let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let (mut responses, mut inbox) =
-            (client.watch(requests).await?.into_inner(), inbox.clone());
+        let mut responses = client.watch(requests).await?.into_inner();
+        let mut inbox = inbox.clone();
         ensure!(
             responses
                 .message()

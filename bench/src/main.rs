@@ -160,10 +160,8 @@ fn until_ended(run: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<
         .build()?;
     runtime.block_on(async {
         use tokio::signal::unix::{SignalKind, signal};
-        let (mut terminate, mut hang_up) = (
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::hangup())?,
-        );
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut hang_up = signal(SignalKind::hangup())?;
         tokio::select! {
             done = run => done,
             _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),

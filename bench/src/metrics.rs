@@ -33,10 +33,8 @@ pub struct MetricsArgs {
 
 pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
-    let (config, mut plan) = (
-        dir.path().join("node.toml"),
-        calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path()),
-    );
+    let config = dir.path().join("node.toml");
+    let mut plan = calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path());
     std::fs::write(&config, "")?;
     plan.flags.push(format!("--config={}", config.display()));
     let calamus = Arc::new(Calamus::form(plan).await?);
@@ -129,10 +127,8 @@ async fn scrape_in_round(calamus: &Calamus, is_due: bool) -> anyhow::Result<()> 
 
 /// Reads `/metrics`, and returns whether the node has served them.
 async fn scrape(address: &str) -> anyhow::Result<bool> {
-    let (mut socket, mut answer) = (
-        TcpStream::connect(address).await.context("cannot scrape")?,
-        Vec::new(),
-    );
+    let mut socket = TcpStream::connect(address).await.context("cannot scrape")?;
+    let mut answer = Vec::new();
     socket
         .write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
         .await?;

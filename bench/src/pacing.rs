@@ -88,7 +88,8 @@ fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
     let before = database.engine().status().checkpoints;
 
     let stop = AtomicBool::new(false);
-    let (mut during, mut between) = (Histogram::<u64>::new(3)?, Histogram::<u64>::new(3)?);
+    let mut during = Histogram::<u64>::new(3)?;
+    let mut between = Histogram::<u64>::new(3)?;
     std::thread::scope(|scope| -> Result<()> {
         let checkpointer = scope.spawn(|| -> Result<()> {
             let written = || database.engine().status().journal_bytes_written;

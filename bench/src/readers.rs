@@ -57,7 +57,8 @@ fn measure(database: &Database, rounds: usize, batch: usize) -> Nanos {
     }
     let both = nanos_each(started, rounds);
     let mut readers = Vec::with_capacity(batch);
-    let (mut open, mut drop) = (0.0, 0.0);
+    let mut open = 0.0;
+    let mut drop = 0.0;
     let batches = (rounds / batch).max(1);
     // The first batch allocates the slots and is not counted.
     for number in 0..=batches {

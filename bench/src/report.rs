@@ -40,10 +40,8 @@ impl Mark {
     }
 
     pub fn text(&self) -> String {
-        let (word, sense) = (
-            if self.reached() { "reached" } else { "MISSED " },
-            if self.at_least { "least" } else { "most" },
-        );
+        let word = if self.reached() { "reached" } else { "MISSED " };
+        let sense = if self.at_least { "least" } else { "most" };
         format!(
             "{word}  {}: {:.2}, to be at {sense} {}",
             self.what, self.found, self.bound

@@ -161,7 +161,9 @@ fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<String> {
         change(0, 100, &mut entries, &mut live)?;
     }
     let loaded = file_bytes(&database, dir.path())?.0 as f64 / live as f64;
-    let (began, mut written, mut operations) = (Instant::now(), 0, 0);
+    let began = Instant::now();
+    let mut written = 0;
+    let mut operations = 0;
     while written < args.times * live && entries.len() > args.batch {
         written += change(mix.delete, mix.put, &mut entries, &mut live)?;
         operations += args.batch;

@@ -53,12 +53,14 @@ impl Load {
         let (stop, _) = watch::channel(false);
         let mut running = JoinSet::new();
         for number in 0..CLIENTS {
-            let (client, stopped) = (clients[number % clients.len()].clone(), stop.subscribe());
+            let client = clients[number % clients.len()].clone();
+            let stopped = stop.subscribe();
             // Stagger the clients over one interval.
             let first = Instant::now() + pace.mul_f64(number as f64 / CLIENTS as f64);
             running.spawn(async move {
                 let mut acknowledged = Vec::new();
-                let (mut next, mut key) = (first, number);
+                let mut next = first;
+                let mut key = number;
                 while !*stopped.borrow() {
                     sleep_until(next.into()).await;
                     let began = Instant::now();
@@ -136,7 +138,8 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
 
     let load = Load::begin(&clients, pace);
     tokio::time::sleep(AFTER).await;
-    let (begun, mut windows) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut windows = Vec::new();
     for _ in 0..args.count {
         let next = Instant::now() + EVERY;
         let statuses = calamus.statuses().await?;

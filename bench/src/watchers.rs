@@ -206,7 +206,8 @@ mod tests {
             inbox: &Inbox,
         ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
             let watcher = |mut times: usize| {
-                let (mut inbox, mut values) = (inbox.clone(), self.1.subscribe());
+                let mut inbox = inbox.clone();
+                let mut values = self.1.subscribe();
                 async move {
                     while !inbox.complete {
                         let value = values.recv().await?;

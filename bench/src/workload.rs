@@ -150,7 +150,9 @@ impl Workload {
         let values = values(self.value_bytes);
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..self.clients {
-            let (target, workload, values) = (target.clone(), *self, values.clone());
+            let target = target.clone();
+            let workload = *self;
+            let values = values.clone();
             tasks.spawn(async move {
                 for number in (client as u64..workload.keys).step_by(workload.clients) {
                     let value = values[number as usize % values.len()].clone();

@@ -85,7 +85,8 @@ impl Client {
         &self,
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, ReadError> {
-        let (begun, asked) = (Instant::now(), Mutex::default());
+        let begun = Instant::now();
+        let asked = Mutex::default();
         let plan = Plan {
             asked: Some(&asked),
             ..self.read_plan(begun)
@@ -230,7 +231,9 @@ impl Client {
         let discovery = &self.discovery;
         // A last attempt with no time for a response would turn a known outcome into an unknown one.
         let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
-        let (mut tries, mut redirects, mut failures) = (Tries::default(), 0, 0);
+        let mut tries = Tries::default();
+        let mut redirects = 0;
+        let mut failures = 0;
         let mut attempt_timeout = self.options.attempt_timeout;
         discovery.keep_fresh();
         loop {
@@ -327,7 +330,8 @@ impl Client {
         if_unknown: IfUnknown,
         call: &impl Fn(Connection, Duration) -> F,
     ) -> Result<T, AttemptError> {
-        let (begun, pool) = (Instant::now(), &self.discovery.pool);
+        let begun = Instant::now();
+        let pool = &self.discovery.pool;
         let term = self.discovery.elections.term();
         let mut first = true;
         loop {

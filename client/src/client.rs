@@ -120,7 +120,8 @@ pub(crate) fn committed(response: TxnResponse, tries: Tries) -> Result<Committed
             tries,
         ));
     }
-    let (attempts, unknown_attempts) = (tries.attempts, tries.unknown);
+    let attempts = tries.attempts;
+    let unknown_attempts = tries.unknown;
     Ok(Committed {
         txn_id,
         timeline,

@@ -449,7 +449,8 @@ async fn a_node_of_another_cluster_is_ignored() {
     for _ in 0..5 {
         client.txn(put()).await.unwrap();
     }
-    let (own, other) = (fakes[0].txns(), foreign.txns());
+    let own = fakes[0].txns();
+    let other = foreign.txns();
     assert_eq!(
         (own, other),
         if ours == "cluster-1" { (5, 0) } else { (0, 5) }

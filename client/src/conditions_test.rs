@@ -209,7 +209,8 @@ async fn one_string_may_list_several_addresses() {
 type Reports = Arc<Mutex<Vec<(Duration, Waiting)>>>;
 
 fn recorder() -> (Reports, impl Fn(&Waiting) + Send + Sync + 'static) {
-    let (reports, begun) = (Reports::default(), Instant::now());
+    let reports = Reports::default();
+    let begun = Instant::now();
     let to = reports.clone();
     (reports, move |waiting: &Waiting| {
         to.lock().unwrap().push((begun.elapsed(), waiting.clone()))
@@ -313,8 +314,9 @@ fn a_client_outlives_the_runtime_that_created_it() {
 #[tokio::test]
 async fn the_maximum_duration_is_a_valid_timeout() {
     let fakes = cluster(2);
-    let (deadline, attempt_timeout, connect_timeout) =
-        (Duration::MAX, Duration::MAX, Duration::MAX);
+    let deadline = Duration::MAX;
+    let attempt_timeout = Duration::MAX;
+    let connect_timeout = Duration::MAX;
     let client = connect(
         &fakes,
         Options {
@@ -387,7 +389,8 @@ async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
 async fn the_topology_file_has_the_new_addresses_once_the_client_is_connected() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("topology");
-    let (mut old, new) = (cluster(1), cluster(1));
+    let mut old = cluster(1);
+    let new = cluster(1);
     drop(
         connect(
             &old,

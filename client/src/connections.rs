@@ -163,7 +163,8 @@ impl Pool {
     /// If `per_node` is 0.
     pub fn new(connect_timeout: Duration, per_node: usize, credentials: Credentials) -> Pool {
         assert!(per_node > 0, "a node needs at least one connection");
-        let (next, open) = (AtomicUsize::new(0), Mutex::default());
+        let next = AtomicUsize::new(0);
+        let open = Mutex::default();
         let caller = Arc::new(Caller {
             cluster: OnceLock::new(),
             credentials,
@@ -234,11 +235,10 @@ impl Pool {
             slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].clone()
         };
         let connect = || async {
-            let (channel, caller) = (self.dial(address).await?, self.caller.clone());
-            let (scans, multiplexer) = (
-                Arc::default(),
-                Multiplexer::new(self.stream_failures.clone()),
-            );
+            let channel = self.dial(address).await?;
+            let caller = self.caller.clone();
+            let scans = Arc::default();
+            let multiplexer = Multiplexer::new(self.stream_failures.clone());
             let pulse = Pulse::default();
             Ok(Connection(Arc::new(Link {
                 address: address.to_owned(),

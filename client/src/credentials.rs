@@ -132,10 +132,8 @@ impl Credentials {
             return Ok(());
         };
         if !self.dialer.is_secure() {
-            let (reason, message) = (
-                "tls_required".to_owned(),
-                "a password needs TLS; add the cluster's ca.crt".into(),
-            );
+            let reason = "tls_required".to_owned();
+            let message = "a password needs TLS; add the cluster's ca.crt".into();
             let detail = Some(ErrorDetail {
                 reason,
                 message,
@@ -225,7 +223,8 @@ impl Account {
         if let Some((status, _)) = refusal.as_ref().filter(|(_, at)| at.elapsed() < PAUSE) {
             return Err(status.clone());
         }
-        let (began, mut client) = (Instant::now(), AuthClient::new(channel));
+        let began = Instant::now();
+        let mut client = AuthClient::new(channel);
         let answer = timeout(SIGN_IN_TIMEOUT, client.sign_in(self.request.clone())).await;
         let answer =
             answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the sign-in got no answer")));

@@ -31,8 +31,13 @@ pub struct RangeDelete {
 impl Client {
     #[doc(hidden)]
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
-        let (client, tree, rest) = (self.clone(), tree.into(), Some(range));
-        let (deleted, parts, attempts, unknown_attempts) = (0, 0, 0, 0);
+        let client = self.clone();
+        let tree = tree.into();
+        let rest = Some(range);
+        let deleted = 0;
+        let parts = 0;
+        let attempts = 0;
+        let unknown_attempts = 0;
         RangeDelete {
             client,
             tree,

@@ -202,8 +202,9 @@ impl Discovery {
             .iter()
             .map(|address| self.probe(address.clone()))
             .collect();
-        let (mut answers, mut silent, mut end) =
-            (Vec::new(), Vec::new(), Instant::now() + 2 * PROBE_TIMEOUT);
+        let mut answers = Vec::new();
+        let mut silent = Vec::new();
+        let mut end = Instant::now() + 2 * PROBE_TIMEOUT;
         while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
             match answer {
                 Ok(status) => {
@@ -333,7 +334,8 @@ impl Discovery {
             .map(|address| self.probe(address))
             .collect();
         let mut tried = Vec::new();
-        let (mut answered, mut leader_found) = (None, false);
+        let mut answered = None;
+        let mut leader_found = false;
         while let Some((address, result)) = probes.next().await {
             match result.and_then(|status| self.learn(&address, status)) {
                 Ok(names_leader) => {

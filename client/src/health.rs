@@ -71,7 +71,8 @@ impl Discovery {
             return;
         }
         tracing::debug!(address, ?scope, "avoiding a node");
-        let (discovery, address) = (Arc::downgrade(self), address.to_owned());
+        let discovery = Arc::downgrade(self);
+        let address = address.to_owned();
         tokio::spawn(async move {
             let (mut wait, most) = PROBE_DELAYS;
             loop {

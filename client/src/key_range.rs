@@ -44,7 +44,8 @@ impl KeyRange {
 
     /// Whether the range includes `key`.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
-        let (Range { start, end, prefix }, key) = (&self.0, key.as_ref());
+        let Range { start, end, prefix } = &self.0;
+        let key = key.as_ref();
         key.starts_with(prefix) && key >= &start[..] && (end.is_empty() || key < &end[..])
     }
 }

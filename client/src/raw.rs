@@ -121,7 +121,9 @@ impl Client {
             consistency,
             at_least,
         } = read.into();
-        let (tree, key, consistency) = (tree.into(), key.into(), consistency.into());
+        let tree = tree.into();
+        let key = key.into();
+        let consistency = consistency.into();
         let request = GetRequest {
             tree,
             key,
@@ -229,7 +231,9 @@ impl Txn {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Txn {
-        let (tree, key, value) = (tree.into(), key.into(), value.into());
+        let tree = tree.into();
+        let key = key.into();
+        let value = value.into();
         self.operation(Kind::Put(v1::Put {
             tree,
             key,
@@ -245,7 +249,9 @@ impl Txn {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Txn {
-        let (tree, key, value) = (tree.into(), key.into(), value.into());
+        let tree = tree.into();
+        let key = key.into();
+        let value = value.into();
         self.operation(Kind::Put(v1::Put {
             tree,
             key,
@@ -304,7 +310,9 @@ impl Txn {
         prefix: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Txn {
-        let (tree, prefix, value) = (tree.into(), prefix.into(), value.into());
+        let tree = tree.into();
+        let prefix = prefix.into();
+        let value = value.into();
         self.operation(Kind::PutNext(v1::PutNext {
             tree,
             prefix,

@@ -349,7 +349,8 @@ mod tests {
     }
 
     fn detail(outcome: i32) -> ErrorDetail {
-        let (message, reason) = ("there is no leader".to_owned(), "no_leader".to_owned());
+        let message = "there is no leader".to_owned();
+        let reason = "no_leader".to_owned();
         ErrorDetail {
             outcome,
             message,

@@ -260,7 +260,8 @@ impl Routing {
     /// # Errors
     /// If the node belongs to another cluster.
     pub fn learn(&mut self, address: &str, status: NodeStatus) -> Result<bool, String> {
-        let (ours, its) = (&self.topology.cluster_id, &status.cluster_id);
+        let ours = &self.topology.cluster_id;
+        let its = &status.cluster_id;
         if !its.is_empty() && !ours.is_empty() && ours != its {
             let why = format!("it belongs to cluster {its}, not to {ours}");
             self.mark_foreign(address, &status.cluster_id);

@@ -177,7 +177,8 @@ impl Client {
             keys_only,
             read,
         } = options;
-        let (consistency, at_least) = (read.consistency.into(), Some(read.at_least));
+        let consistency = read.consistency.into();
+        let at_least = Some(read.at_least);
         let request = ScanRequest {
             tree,
             range: Some(range),
@@ -188,7 +189,8 @@ impl Client {
             at_least,
         };
         let begin = |node: Connection, _| {
-            let (request, discovery) = (request.clone(), self.discovery.clone());
+            let request = request.clone();
+            let discovery = self.discovery.clone();
             async move {
                 let connected = discovery.pool.for_scan(&node).await;
                 let (mut kv, running) =

@@ -450,7 +450,8 @@ impl Cluster for Service {
         } else {
             Vec::new()
         };
-        let (node, quorum) = (Some(script.status.clone()), script.quorum);
+        let node = Some(script.status.clone());
+        let quorum = script.quorum;
         Ok(Response::new(StatusResponse {
             node,
             members,

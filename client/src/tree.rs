@@ -153,7 +153,8 @@ impl Tree {
     /// # Errors
     /// As [`Tree::get`].
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64, ReadError> {
-        let (consistency, at_least) = (self.read.consistency.into(), Some(self.read.at_least));
+        let consistency = self.read.consistency.into();
+        let at_least = Some(self.read.at_least);
         let request = CountRequest {
             tree: self.name.clone(),
             range: Some(range.into().0),

@@ -243,8 +243,10 @@ impl StreamHandle {
         };
         let (messages, body) = futures::channel::mpsc::unbounded();
         let (body, sending) = futures::stream::abortable(body);
-        let (mut kv, request) = (node.kv(), node.request(body));
-        let (address, accepted) = (node.address().to_owned(), handle.accepted.clone());
+        let mut kv = node.kv();
+        let request = node.request(body);
+        let address = node.address().to_owned();
+        let accepted = handle.accepted.clone();
         let mut task = StreamTask {
             calls,
             messages,
@@ -287,7 +289,8 @@ struct StreamTask {
 impl StreamTask {
     /// Runs until the queue is closed and no caller waits. Returns the cause if the stream ends earlier.
     async fn run(&mut self, mut answers: Streaming<TxnStreamResponse>) -> Result<(), String> {
-        let (mut accepting, mut ticks) = (true, interval_at(Instant::now() + LIFETIME, LIFETIME));
+        let mut accepting = true;
+        let mut ticks = interval_at(Instant::now() + LIFETIME, LIFETIME);
         while accepting
             || self
                 .unanswered
@@ -332,10 +335,8 @@ impl StreamTask {
     }
 
     fn send_message(&mut self, first: QueuedCall) {
-        let (mut calls, full) = (
-            Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len())),
-            self.taken_slots + MESSAGE_SLOTS,
-        );
+        let mut calls = Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len()));
+        let full = self.taken_slots + MESSAGE_SLOTS;
         for call in std::iter::once(first).chain(std::iter::from_fn(|| self.calls.try_recv().ok()))
         {
             // A call never waits for a slot on the node, where its timeout would not run.

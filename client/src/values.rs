@@ -112,7 +112,8 @@ impl Op {
         limit: Option<NonZeroU32>,
         reverse: bool,
     ) -> Op {
-        let (range, limit) = (Some(values.into().0), limit.map_or(0, NonZeroU32::get));
+        let range = Some(values.into().0);
+        let limit = limit.map_or(0, NonZeroU32::get);
         Op(Kind::GetValues(v1::GetValues {
             tree: tree.into(),
             key: copy(key),
@@ -137,8 +138,10 @@ pub struct ValuePages {
 impl Tree {
     /// Lists a range of keys of a multi-value tree, with their values. For one key, pass `key..=key`.
     pub fn list_values(&self, keys: impl Into<KeyRange>) -> ValuePages {
-        let (consistency, at_least) = (self.read.consistency.into(), Some(self.read.at_least));
-        let (tree, keys) = (self.name.clone(), Some(keys.into().0));
+        let consistency = self.read.consistency.into();
+        let at_least = Some(self.read.at_least);
+        let tree = self.name.clone();
+        let keys = Some(keys.into().0);
         let request = ListValuesRequest {
             tree,
             keys,

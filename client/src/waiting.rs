@@ -84,11 +84,9 @@ impl fmt::Debug for Diagnostics {
 
 impl Diagnostics {
     pub fn new(report: impl Fn(&Waiting) + Send + Sync + 'static) -> Diagnostics {
-        let (diagnosed_at, found, refused) = (
-            tokio::sync::Mutex::default(),
-            Mutex::default(),
-            Mutex::default(),
-        );
+        let diagnosed_at = tokio::sync::Mutex::default();
+        let found = Mutex::default();
+        let refused = Mutex::default();
         Diagnostics {
             report: Box::new(report),
             diagnosed_at,
@@ -217,7 +215,9 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
             .filter(|voter| voter.unreachable)
             .map(missing)
             .collect();
-        let (count, least, names) = (missing.len(), tolerates.unsigned_abs(), missing.join("; "));
+        let count = missing.len();
+        let least = tolerates.unsigned_abs();
+        let names = missing.join("; ");
         let message = format!(
             "there is no quorum: {count} of {all} voters do not answer {asked}, and {least} must come back: {names}"
         );
@@ -299,10 +299,8 @@ mod tests {
             }),
             ..StatusResponse::default()
         };
-        let (leader, follower) = (
-            node("a", Role::Leader, false),
-            node("b", Role::Follower, false),
-        );
+        let leader = node("a", Role::Leader, false);
+        let follower = node("b", Role::Follower, false);
         let gone = node("c", Role::Unspecified, true);
 
         let found = reason_from(

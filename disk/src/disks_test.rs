@@ -67,7 +67,8 @@ fn run(disk: &dyn Disk, path: &Path, steps: &[Step]) -> (Vec<u8>, Vec<u8>) {
     let mut file: Arc<dyn DiskFile> = disk.open(path, OpenMode::CreateNew).expect("create");
     disk.sync_dir(path.parent().expect("a parent"))
         .expect("sync");
-    let (mut synced, mut model) = (Vec::new(), Vec::new());
+    let mut synced = Vec::new();
+    let mut model = Vec::new();
     for step in steps {
         match step {
             Step::Write {
@@ -415,7 +416,8 @@ fn a_losing_disk_injects_faults() {
 fn a_losing_disk_keeps_changes_with_the_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = LosingDisk::new();
-    let (one, two) = (folder.path().join("one"), folder.path().join("two"));
+    let one = folder.path().join("one");
+    let two = folder.path().join("two");
     let file = disk.open(&one, OpenMode::CreateNew).expect("create");
     file.write_at(&[IoSlice::new(b"changed")], 3)
         .expect("write");

@@ -247,7 +247,8 @@ pub fn join(directory: &Path, parts: &[&str]) -> PathBuf {
 /// Durably creates a directory and its missing parents. Also makes the deepest existing directory durable, because a
 /// killed process may have just created it.
 pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
-    let (mut unsynced, mut existing) = (Vec::new(), None);
+    let mut unsynced = Vec::new();
+    let mut existing = None;
     for ancestor in path
         .ancestors()
         .filter(|ancestor| !ancestor.as_os_str().is_empty())

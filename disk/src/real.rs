@@ -51,7 +51,8 @@ impl RealDisk {
 
     /// Like [`Disk::open`], but returns the concrete type.
     pub(super) fn open_file(path: &Path, mode: OpenMode) -> Result<RealFile, StorageError> {
-        let (may_write, create) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
+        let may_write = mode != OpenMode::Read;
+        let create = mode == OpenMode::CreateNew;
         let file = private::options()
             .read(true)
             .write(may_write)
@@ -410,10 +411,8 @@ impl DiskFile for RealFile {
         let mut done = 0;
         if let (Some(direct), Some(aligned)) = (self.reopen_direct(), aligned_zeros()) {
             while done < length {
-                let (piece, at) = (
-                    &aligned[..(length - done).min(CALL_BYTES as u64) as usize],
-                    offset + done,
-                );
+                let piece = &aligned[..(length - done).min(CALL_BYTES as u64) as usize];
+                let at = offset + done;
                 let write = || {
                     direct
                         .write(piece, at)
@@ -579,7 +578,8 @@ impl DirectFile {
         parts: &[IoSlice<'_>],
         mut offset: u64,
     ) -> io::Result<bool> {
-        let (mut filled, capacity) = (0, bytes.len());
+        let mut filled = 0;
+        let capacity = bytes.len();
         for part in parts {
             let mut rest = &part[..];
             while !rest.is_empty() {

@@ -109,7 +109,8 @@ fn short_and_interrupted_calls_are_continued() {
     });
     assert_eq!((got.expect("no error"), &buffer[..]), (60, &file[10..70]));
 
-    let (mut piece, mut written) = (pieces(), Vec::new());
+    let mut piece = pieces();
+    let mut written = Vec::new();
     let parts = [
         IoSlice::new(&[]),
         IoSlice::new(&file[..33]),
@@ -149,7 +150,8 @@ fn an_error_has_its_offset_and_is_not_retried() {
 #[test]
 fn zeros_reach_neither_a_read_only_file_nor_a_file_that_took_over_the_name() {
     let temp = tempfile::tempdir().unwrap();
-    let (path, ones) = (temp.path().join("file"), vec![1; BLOCK]);
+    let path = temp.path().join("file");
+    let ones = vec![1; BLOCK];
     std::fs::write(&path, &ones).unwrap();
     assert!(
         RealDisk

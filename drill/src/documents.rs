@@ -72,7 +72,8 @@ pub fn document(seed: u64, number: u64) -> Document {
     let size = draw_size(&mut random);
     let id = id(number);
     let mut text = String::with_capacity(size);
-    let (kind, priority) = (KINDS[random.below(KINDS.len())], random.below(5));
+    let kind = KINDS[random.below(KINDS.len())];
+    let priority = random.below(5);
     text.push_str(&format!(
         r#"{{"id":"{id}","kind":"{kind}","priority":{priority},"seed":{seed},"#
     ));

@@ -36,10 +36,8 @@ pub async fn kill_leaders(
 ) -> Result<Gap> {
     let mut etcd = Etcd::start(within, 3, Vec::new()).await?;
     let timeline = Arc::new(Timeline::default());
-    let (stop, next) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let next = Arc::new(AtomicU64::new(0));
     let pace = Duration::from_secs(1) * u32::try_from(writers).expect("there are few writers")
         / rate.max(1);
     let mut running = JoinSet::new();

@@ -191,7 +191,8 @@ impl Index {
                     count,
                     length,
                 } = Posting::decode(postings.value());
-                let (count, length) = (count as f64, length as f64);
+                let count = count as f64;
+                let length = length as f64;
                 // The BM25 parameters k1 and b.
                 const SATURATION: f64 = 1.2;
                 const LENGTH: f64 = 0.75;

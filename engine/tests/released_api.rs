@@ -185,7 +185,8 @@ impl Series {
     /// Deletes the measurements of a sensor before `time`. The rollups stay.
     fn forget_before(&self, sensor: &str, time: u64) -> Result<(), WriteError> {
         use std::ops::Bound::{Excluded, Included};
-        let (start, end) = (key(sensor, 0), key(sensor, time));
+        let start = key(sensor, 0);
+        let end = key(sensor, time);
         let written = self.database.write(|txn| {
             txn.delete_range(RAW, Included(&start), Excluded(&end))
                 .map(drop)

@@ -168,7 +168,8 @@ fn refused(
 fn the_released_names_drive_a_database() -> Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let home = tempfile::tempdir()?;
-    let (directory, copy) = (home.path().join("birds"), home.path().join("copy"));
+    let directory = home.path().join("birds");
+    let copy = home.path().join("copy");
     let database = open(&disk, &directory)?;
     let pin: Pin = database.engine().pin("surface", LogIndex(0), 1 << 20)?;
     let Committed { txn_id, .. } = database.with_durability(Durability::Deferred).write(fill)?;

@@ -115,12 +115,10 @@ impl<'a> Writes<'a> {
 
 /// Fails if a key is put twice, or put and deleted. The two branches of a nested transaction exclude each other.
 fn writes_of(branch: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
-    let (mut writes, requests) = (
-        Writes::default(),
-        branch
-            .iter()
-            .filter_map(|operation| operation.request.as_ref()),
-    );
+    let mut writes = Writes::default();
+    let requests = branch
+        .iter()
+        .filter_map(|operation| operation.request.as_ref());
     for request in requests.clone() {
         // etcd overlooks a range without an end here, and so its clients may rely on that.
         if let Request::RequestDeleteRange(delete) = request {
@@ -131,7 +129,8 @@ fn writes_of(branch: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
     }
     for request in requests.clone() {
         if let Request::RequestTxn(txn) = request {
-            let (then, otherwise) = (writes_of(&txn.success)?, writes_of(&txn.failure)?);
+            let then = writes_of(&txn.success)?;
+            let otherwise = writes_of(&txn.failure)?;
             then.puts
                 .union(&otherwise.puts)
                 .try_for_each(|key| writes.put(key))?;

@@ -322,7 +322,8 @@ impl Etcd {
 
     /// Sends a request to the layer, again while that is safe.
     pub(crate) async fn send(&self, request: &Request) -> Result<Reply, Status> {
-        let (mut deadline, mut progress) = (None, None);
+        let mut deadline = None;
+        let mut progress = None;
         loop {
             let error = match self.node().call::<EtcdLayer>(request).await {
                 Ok(called) => {
@@ -454,7 +455,8 @@ impl Etcd {
     }
 
     async fn publish_url(&self) {
-        let (id, url) = (self.0.ids.member_id, &self.options().url);
+        let id = self.0.ids.member_id;
+        let url = &self.options().url;
         let publish = async || {
             if self.snapshot(false).await?.state.urls.get(&id) != url.as_ref() {
                 let member = Member {

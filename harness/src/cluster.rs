@@ -522,7 +522,8 @@ impl Cluster {
     /// The first failed step or difference.
     pub async fn end(&mut self) -> Result<usize> {
         self.shut_down().await?;
-        let (program, directories) = (self.plan.program.clone(), self.directories());
+        let program = self.plan.program.clone();
+        let directories = self.directories();
         let compare =
             move || compare::clean_and_equal(&program, &directories).map(|()| directories.len());
         tokio::task::spawn_blocking(compare)

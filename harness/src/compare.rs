@@ -41,14 +41,17 @@ pub fn clean_and_equal(program: &Path, directories: &[PathBuf]) -> Result<()> {
 /// # Errors
 /// If a file cannot be read.
 pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
-    let (first, second) = (File::open(one)?, File::open(other)?);
-    let (length, other_length) = (first.metadata()?.len(), second.metadata()?.len());
-    let (mut left, mut right) = (
-        BufReader::with_capacity(1 << 20, first),
-        BufReader::with_capacity(1 << 20, second),
-    );
-    let (one, other, common) = (one.display(), other.display(), length.min(other_length));
-    let (mut a, mut b) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
+    let first = File::open(one)?;
+    let second = File::open(other)?;
+    let length = first.metadata()?.len();
+    let other_length = second.metadata()?.len();
+    let mut left = BufReader::with_capacity(1 << 20, first);
+    let mut right = BufReader::with_capacity(1 << 20, second);
+    let one = one.display();
+    let other = other.display();
+    let common = length.min(other_length);
+    let mut a = vec![0; PAGE_BYTES];
+    let mut b = vec![0; PAGE_BYTES];
     for (number, start) in (0..common).step_by(PAGE_BYTES).enumerate() {
         let bytes = (common - start).min(PAGE_BYTES as u64) as usize;
         left.read_exact(&mut a[..bytes])?;
@@ -100,7 +103,8 @@ mod tests {
             data_file(&home.path().join(name)).unwrap()
         };
         let mut bytes = vec![7; 3 * PAGE_BYTES];
-        let (one, same) = (file("one", &bytes), file("same", &bytes));
+        let one = file("one", &bytes);
+        let same = file("same", &bytes);
         assert_eq!(difference(&one, &same).unwrap(), None);
         bytes[PAGE_BYTES + 5] = 8;
         let found = difference(&one, &file("byte", &bytes)).unwrap().unwrap();

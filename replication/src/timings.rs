@@ -95,7 +95,9 @@ impl Timings {
                 recent.milestones.push_back((first, appended));
             }
             recent.frames.extend(frames.iter().map(|frame| {
-                let (log_id, kind, bytes) = (frame.log_id(), frame.kind(), frame.frame_bytes());
+                let log_id = frame.log_id();
+                let kind = frame.kind();
+                let bytes = frame.frame_bytes();
                 FrameTrace {
                     log_id,
                     kind,

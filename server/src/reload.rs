@@ -96,14 +96,12 @@ fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
     config.file.iter().try_for_each(ConfigFile::check_keys)?;
     // The directory of a running node does not change.
     config.node.dir = dir;
-    let (disk, targets) = (
-        RealDisk::new(),
-        config
-            .file
-            .as_ref()
-            .map(ConfigFile::targets)
-            .unwrap_or_default(),
-    );
+    let disk = RealDisk::new();
+    let targets = config
+        .file
+        .as_ref()
+        .map(ConfigFile::targets)
+        .unwrap_or_default();
     Protections::check_reload(&disk, &config, &targets)?.remember(&disk, &config)?;
     Ok(config)
 }

@@ -183,7 +183,8 @@ async fn run_node(
             "check the disk of --dir",
         )
     })?;
-    let ((set_targets, targets), runs) = (watch::channel(file.targets()), Runs::default());
+    let (set_targets, targets) = watch::channel(file.targets());
+    let runs = Runs::default();
     let hold_bytes = u64::from(config.seed_hold_mib) << 20;
     let holds = hold::begin(&engine, &targets.borrow(), hold_bytes);
     let node = start_node(engine, config, dialer).await?;
@@ -197,7 +198,8 @@ async fn run_node(
     }
     let wishes = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
-    let (connections, reloads) = (Connections::new(files), signals.reload.clone());
+    let connections = Connections::new(files);
+    let reloads = signals.reload.clone();
     let counted = connections.clone();
     let monitor = Monitor::new(&node, &access, targets.clone(), runs.clone(), move || {
         counted.count()

@@ -58,7 +58,8 @@ mod program {
         } = Flags::parse_from(
             "program --dir d --join a:1 --reach n2=b:2 --endpoints a:1,b:2".split(' '),
         );
-        let (a, b) = (endpoint("a:1").unwrap(), endpoint("b:2").unwrap());
+        let a = endpoint("a:1").unwrap();
+        let b = endpoint("b:2").unwrap();
         assert_eq!((a.as_str(), a.host(), a.port()), ("a:1", "a", 1));
         assert_eq!(
             (node.join, node.reach),
@@ -241,7 +242,8 @@ fn every_released_command_flag_and_variable_exists() {
 #[test]
 fn a_released_directory_session_file_and_topology_file_work() {
     let temp = unpack();
-    let (dir, address) = (temp.path(), ports::free_address().unwrap());
+    let dir = temp.path();
+    let address = ports::free_address().unwrap();
     run(dir, "check node");
     // A start contacts the stored address, and another process may own that port now. Replace it first.
     let (engine, _) = Engine::open(
@@ -292,7 +294,8 @@ fn a_released_directory_session_file_and_topology_file_work() {
 #[test]
 fn a_released_full_and_incremental_backup_restore() {
     let temp = unpack();
-    let (dir, address) = (temp.path(), ports::free_address().unwrap());
+    let dir = temp.path();
+    let address = ports::free_address().unwrap();
     run(dir, "backup verify --at backups");
     run(
         dir,
@@ -343,20 +346,16 @@ fn run(dir: &Path, arguments: &str) -> String {
 
 /// Starts a node and waits until its output contains `awaited`.
 fn serve(dir: &Path, arguments: &str, awaited: &str) -> Process {
-    let (mut command, log) = (
-        calamus(dir, &format!("serve --dir {arguments}")),
-        dir.join("serve.log"),
-    );
+    let mut command = calamus(dir, &format!("serve --dir {arguments}"));
+    let log = dir.join("serve.log");
     let file = File::options()
         .create(true)
         .append(true)
         .open(&log)
         .unwrap();
     command.stdout(file.try_clone().unwrap()).stderr(file);
-    let (node, began) = (
-        Process::spawn_redirected(command, &log).unwrap(),
-        std::time::Instant::now(),
-    );
+    let node = Process::spawn_redirected(command, &log).unwrap();
+    let began = std::time::Instant::now();
     loop {
         let output = fs::read_to_string(&log).unwrap();
         if output.contains(awaited) {

@@ -67,7 +67,8 @@ pub fn assert_equal_after_stop(directories: &[PathBuf]) -> usize {
             directory.display()
         );
         let meta = report.meta.as_ref().expect("it is clean");
-        let (checkpoint, target) = (&meta.checkpoint, &meta.target);
+        let checkpoint = &meta.checkpoint;
+        let target = &meta.target;
         assert_eq!(
             checkpoint.log_id,
             target.log_id,
@@ -175,7 +176,8 @@ pub fn assert_equal_as_left(directories: &[PathBuf]) -> usize {
             let pair = [directories[first].clone(), directories[second].clone()];
             let journals = [left[first].frames.clone(), left[second].frames.clone()];
             assert_same_frames(&pair, &journals, Some(common));
-            let (one, other) = (digest_at(&pair[0], common), digest_at(&pair[1], common));
+            let one = digest_at(&pair[0], common);
+            let other = digest_at(&pair[1], common);
             assert_eq!(
                 one,
                 other,
@@ -283,7 +285,8 @@ pub fn damage_a_frame(directory: &Path) -> LogId {
         .write(true)
         .open(&path)
         .expect("the segment is there");
-    let (offset, mut byte) = (frame.position.0 % length + 100, [0]);
+    let offset = frame.position.0 % length + 100;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, offset)
         .expect("the offset is within the file");
     file.write_all_at(&[byte[0] ^ 1], offset).expect("writable");

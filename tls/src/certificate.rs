@@ -108,10 +108,8 @@ impl Certificate {
             .flat_map(|names| &names.value.general_names)
             .filter_map(host)
             .collect();
-        let (begins, expires) = (
-            time(parsed.validity().not_before),
-            time(parsed.validity().not_after),
-        );
+        let begins = time(parsed.validity().not_before);
+        let expires = time(parsed.validity().not_after);
         Some(Certificate {
             holder,
             hosts,

@@ -142,7 +142,8 @@ impl Dialer {
         Error = BoxError,
         Future = BoxFuture<Connected, BoxError>,
     > + use<> {
-        let (source, falls_back) = (source.clone(), self.falls_back);
+        let source = source.clone();
+        let falls_back = self.falls_back;
         tower::service_fn(move |uri| {
             Box::pin(dial(uri, source.clone(), falls_back)) as BoxFuture<_, _>
         })

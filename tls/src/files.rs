@@ -182,10 +182,8 @@ pub fn exposure(path: &Path) -> Option<String> {
         let metadata = std::fs::metadata(path)
             .ok()
             .filter(std::fs::Metadata::is_file)?;
-        let (forbidden, path) = (
-            if metadata.uid() == 0 { 0o004 } else { 0o044 },
-            path.display(),
-        );
+        let forbidden = if metadata.uid() == 0 { 0o004 } else { 0o044 };
+        let path = path.display();
         (metadata.mode() & forbidden != 0)
             .then(|| format!("other users may read {path}; run `chmod 600 {path}`"))
     }
@@ -209,7 +207,8 @@ fn pem_text(bytes: &[u8]) -> String {
 
 /// The error for a file without a `wanted` section. `tool` is the OpenSSL command that converts one.
 fn not_found(path: &Path, bytes: &[u8], wanted: &str, tool: &str) -> FileError {
-    let (text, shown) = (pem_text(bytes), path.display());
+    let text = pem_text(bytes);
+    let shown = path.display();
     let (why, next) = match bytes {
         _ if text.contains("-----BEGIN CERTIFICATE REQUEST") => (
             "it holds a signing request".to_owned(),

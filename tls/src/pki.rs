@@ -107,7 +107,8 @@ impl Authority {
     /// # Errors
     /// If its files are unreadable, or do not belong together.
     pub fn open(dir: &Path) -> Result<Authority, FileError> {
-        let (trusted_path, key_path) = (dir.join(AUTHORITIES), dir.join(AUTHORITY_KEY));
+        let trusted_path = dir.join(AUTHORITIES);
+        let key_path = dir.join(AUTHORITY_KEY);
         if !key_path.exists() {
             let next = "name the directory that `calamus pki init` has made";
             return Err(FileError::new(&key_path, "it does not exist", next));

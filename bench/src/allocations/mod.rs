@@ -99,7 +99,8 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
     let calamus = Arc::new(Calamus::start(&link(library, dir.path()).await?, dir.path(), 3).await?);
     // With all keys present, a faster node does not work on a larger tree.
     calamus::fill(&calamus.client, &WORKLOAD).await?;
-    let (length, mut efforts) = (Duration::from_secs(args.seconds), Vec::new());
+    let length = Duration::from_secs(args.seconds);
+    let mut efforts = Vec::new();
     for (way, streamed) in [("one call each", false), ("by stream", true)] {
         calamus.refresh().await?;
         let leader = calamus.leader().await?;
@@ -140,7 +141,8 @@ async fn link(library: &Path, dir: &Path) -> Result<PathBuf> {
     let library = library
         .canonicalize()
         .with_context(|| format!("cannot find {}", library.display()))?;
-    let (source, binary) = (dir.join("node.rs"), dir.join("calamus"));
+    let source = dir.join("node.rs");
+    let binary = dir.join("calamus");
     std::fs::write(&source, include_str!("node.rs"))?;
     let mut rustc = Command::new("rustc");
     rustc

@@ -55,7 +55,8 @@ pub async fn run(
     if let Some(rival) = &rival {
         entries.put_into(rival).await?;
     }
-    let (mut our_seconds, mut rivals) = (Vec::new(), Vec::new());
+    let mut our_seconds = Vec::new();
+    let mut rivals = Vec::new();
     for round in 0..args.rounds {
         // Alternate which system runs first.
         for turn in 0..2 {

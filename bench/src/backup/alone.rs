@@ -29,7 +29,9 @@ pub fn run(args: &BackupArgs, home: &Path, marks: &mut Vec<Mark>) -> Result<()> 
         args.value_bytes
     );
 
-    let (mut copies, mut fulls, mut restores) = (Vec::new(), Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut fulls = Vec::new();
+    let mut restores = Vec::new();
     for round in 0..args.rounds {
         copies.push(measured(|| data.copy(&home.join("copy")))?);
         let place = home.join(format!("backups-{round}"));

@@ -46,11 +46,9 @@ impl Clients {
         let began = Instant::now();
         let mut putting = JoinSet::new();
         for client in 0..self.count {
-            let (channel, pool, ended) = (
-                channels[client % channels.len()].clone(),
-                pool.clone(),
-                ended.clone(),
-            );
+            let channel = channels[client % channels.len()].clone();
+            let pool = pool.clone();
+            let ended = ended.clone();
             putting.spawn(async move {
                 let mut random = SmallRng::seed_from_u64(client as u64);
                 let mut latency = Histogram::<u64>::new(3)?;

@@ -95,7 +95,8 @@ impl Data {
 
     /// Copies the data file, as `cp` and `sync` do, and removes the copy. Returns its length, in bytes.
     pub fn copy(&self, to: &Path) -> Result<u64> {
-        let (mut from, mut copy) = (File::open(data_file(&self.dir)?)?, File::create(to)?);
+        let mut from = File::open(data_file(&self.dir)?)?;
+        let mut copy = File::create(to)?;
         let mut buffer = vec![0; COPY_BYTES];
         let mut bytes = 0;
         loop {

@@ -23,11 +23,10 @@ impl Peak {
     /// Starts sampling the process `pid`.
     pub fn of(pid: u32) -> Result<Peak> {
         let before = rss_anon(pid)?;
-        let (most, ended) = (
-            Arc::new(AtomicU64::new(before)),
-            Arc::new(AtomicBool::new(false)),
-        );
-        let (noted, end) = (most.clone(), ended.clone());
+        let most = Arc::new(AtomicU64::new(before));
+        let ended = Arc::new(AtomicBool::new(false));
+        let noted = most.clone();
+        let end = ended.clone();
         let sampler = std::thread::spawn(move || {
             while !end.load(Ordering::Acquire) {
                 // The caller detects and reports a process exit.

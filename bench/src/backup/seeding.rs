@@ -55,7 +55,9 @@ pub async fn run(
         source,
     };
 
-    let (mut copies, mut seedings, mut source_growths) = (Vec::new(), Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut seedings = Vec::new();
+    let mut source_growths = Vec::new();
     for _ in 0..args.rounds {
         copies.push(bed.copy().await?);
         let seeded = bed.seed().await?;
@@ -102,7 +104,8 @@ fn fill(
     directory: &Path,
     address: &str,
 ) -> Result<u64> {
-    let (database, place) = (home.join("filled"), home.join("place"));
+    let database = home.join("filled");
+    let place = home.join("place");
     fill_in_child(args, &database)?;
     let filled = data::Data::open(&database, args.data_mib << 20, args.value_bytes)?;
     let mut options = BackupOptions::default();
@@ -135,10 +138,8 @@ fn fill(
 impl Testbed<'_> {
     /// Copies the data file over TCP to the same disk.
     async fn copy(&self) -> Result<CopyStats> {
-        let (from, to) = (
-            data::data_file(self.source.directory())?,
-            self.home.join("copy"),
-        );
+        let from = data::data_file(self.source.directory())?;
+        let to = self.home.join("copy");
         tokio::task::spawn_blocking(move || {
             let peak = Peak::of(std::process::id())?;
             let began = Instant::now();

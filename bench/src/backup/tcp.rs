@@ -15,7 +15,8 @@ pub fn copy(from: &Path, to: &Path) -> Result<u64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let mut sender = TcpStream::connect(listener.local_addr()?)?;
     let (mut receiver, _) = listener.accept()?;
-    let (mut source, mut target) = (File::open(from)?, File::create(to)?);
+    let mut source = File::open(from)?;
+    let mut target = File::create(to)?;
     std::thread::scope(|scope| {
         let sending = scope.spawn(move || -> Result<u64> {
             let sent = pass(&mut source, &mut sender)?;

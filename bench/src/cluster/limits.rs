@@ -58,7 +58,8 @@ pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
 
 /// Health checks a second. They take the same connections and gRPC server as puts, but do not touch the database.
 async fn empty_calls(calamus: &Calamus, clients: usize) -> Result<f64> {
-    let (began, mut tasks) = (Instant::now(), JoinSet::new());
+    let began = Instant::now();
+    let mut tasks = JoinSet::new();
     for client in 0..clients {
         let mut health = HealthClient::new(calamus.leader_channel(client));
         tasks.spawn(async move {
@@ -75,7 +76,8 @@ async fn empty_calls(calamus: &Calamus, clients: usize) -> Result<f64> {
 
 /// Repeats a numbered step, and returns the steps a second.
 fn repeat(mut step: impl FnMut(usize) -> io::Result<()>) -> Result<f64> {
-    let (began, mut steps) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut steps = 0;
     while began.elapsed() < LENGTH {
         step(steps)?;
         steps += 1;

@@ -123,7 +123,9 @@ impl Line {
         );
         text += &self.cpu_text();
         if let Some(Delivery { lag, catch_up }) = &self.delivery {
-            let (p50, p99, last) = (lag.quantile(0.5), lag.quantile(0.99), catch_up.as_millis());
+            let p50 = lag.quantile(0.5);
+            let p99 = lag.quantile(0.99);
+            let last = catch_up.as_millis();
             text += &format!(
                 "\n         watchers' lag p50 {p50:.1} ms, p99 {p99:.1} ms, at the end {last} ms"
             );
@@ -138,7 +140,8 @@ impl Line {
     }
 
     pub fn json(&self) -> serde_json::Value {
-        let (m, workload) = (&self.measured, self.row.workload);
+        let m = &self.measured;
+        let workload = self.row.workload;
         let lag = |Delivery { lag, catch_up }: &Delivery| json!({ "p50_ms": lag.quantile(0.5), "p99_ms": lag.quantile(0.99), "end_ms": catch_up.as_millis() });
         json!({
             "system": self.system, "workload": workload.name, "clients": workload.clients,

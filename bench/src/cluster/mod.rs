@@ -168,11 +168,10 @@ async fn measure(
             ));
         }
     }
-    let (count, length) = (
-        turns.len(),
-        args.millis
-            .map_or(Duration::from_secs(args.seconds), Duration::from_millis),
-    );
+    let count = turns.len();
+    let length = args
+        .millis
+        .map_or(Duration::from_secs(args.seconds), Duration::from_millis);
     for round in 0..args.rounds as usize {
         // Rotate which system runs first, so that leftover background work affects all equally.
         for turn in 0..count {

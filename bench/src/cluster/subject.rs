@@ -77,7 +77,8 @@ impl Memory {
             .filter_map(Node::process)
             .map(Process::id)
             .collect();
-        let (shared, stopped) = (most.clone(), stop.clone());
+        let shared = most.clone();
+        let stopped = stop.clone();
         let sampler = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 // The workload reports a process exit.
@@ -264,7 +265,8 @@ impl Subject {
         self.system.prepare(&line.row.workload).await?;
         self.memory.take_recent_peak();
         let (term, checkpoints) = self.system.term_and_checkpoints().await?;
-        let (before, load_before) = (self.readings()?, usage(std::process::id())?);
+        let before = self.readings()?;
+        let load_before = usage(std::process::id())?;
         let (measured, delivery) = self.system.run(line.row, length, seed).await?;
         if measured.errors > 0 {
             self.print_errors(&measured);

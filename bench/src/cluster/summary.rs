@@ -43,7 +43,8 @@ impl Summary {
     }
 
     fn compare(&mut self, ours: &Line, theirs: &Line) {
-        let (name, against) = (ours.row.workload.name, theirs.system);
+        let name = ours.row.workload.name;
+        let against = theirs.system;
         let rate = ours.measured.operations_a_second() / theirs.measured.operations_a_second();
         let [p50, p99] = [0.5, 0.99]
             .map(|share| ours.measured.quantile(share) / theirs.measured.quantile(share));

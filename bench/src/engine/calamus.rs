@@ -72,7 +72,8 @@ impl Snapshot for CalamusSnapshot<'_> {
 
     fn scan(&mut self) -> Result<(u64, u64)> {
         let mut cursor = self.tree.cursor();
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         let mut on_entry = cursor.first()?;
         while on_entry {
             count += 1;

@@ -60,7 +60,8 @@ impl Snapshot for FjallSnapshot<'_> {
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         for guard in self.view.iter(self.tree) {
             count += 1;
             sum += touch(&guard.into_inner()?.1);

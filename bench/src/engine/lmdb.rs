@@ -89,7 +89,8 @@ impl Snapshot for LmdbSnapshot<'_> {
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         for entry in self.tree.iter(self.txn)? {
             count += 1;
             sum += touch(entry?.1);

@@ -231,7 +231,8 @@ impl Bench {
             {
                 let measured = self.window(row, *rival, round)?;
                 if self.args.json {
-                    let (row, rival) = (row.name, rival.name());
+                    let row = row.name;
+                    let rival = rival.name();
                     println!(
                         "{}",
                         serde_json::json!({ "row": row, "engine": rival, "measured": format!("{measured:?}") })

@@ -56,7 +56,8 @@ impl Snapshot for RedbSnapshot {
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         for entry in self.table.iter()? {
             count += 1;
             sum += touch(entry?.1.value());

@@ -62,7 +62,8 @@ impl Snapshot for RocksSnapshot<'_> {
     }
 
     fn scan(&mut self) -> Result<(u64, u64)> {
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         for entry in self.snapshot.iterator(IteratorMode::Start) {
             count += 1;
             sum += touch(&entry?.1);

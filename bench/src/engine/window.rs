@@ -135,10 +135,8 @@ fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
             little_memory: false,
         },
     )?;
-    let (entries, values) = (
-        (args.entries / dataset.share).max(1),
-        Values::new(dataset.value_bytes),
-    );
+    let entries = (args.entries / dataset.share).max(1);
+    let values = Values::new(dataset.value_bytes);
     let mut rng = SmallRng::seed_from_u64(args.seed);
     let batch = LOAD_BATCH.min(LOAD_BATCH_BYTES / dataset.value_bytes) as u64;
     for first in (0..entries).step_by(batch as usize) {
@@ -227,7 +225,8 @@ impl Window<'_> {
         std::thread::scope(|scope| -> Result<()> {
             let writers: Vec<_> = (0..threads as u64)
                 .map(|thread| {
-                    let (values, ended) = (&values, &ended);
+                    let values = &values;
+                    let ended = &ended;
                     scope.spawn(move || {
                         self.put_until(ended, begin, batch, values, self.rng(thread))
                     })
@@ -322,7 +321,8 @@ impl Window<'_> {
         let mut rng = self.rng(0);
         let written = DeviceCounter::for_dir(&self.args.dir)?;
         let written_before = written.bytes()?;
-        let (mut counted, begun) = (Counted::new()?, Instant::now());
+        let mut counted = Counted::new()?;
+        let begun = Instant::now();
         for first in (0..self.entries).step_by(LOAD_BATCH) {
             let numbers = first..(first + LOAD_BATCH as u64).min(self.entries);
             let some: Vec<Entry<'_>> = numbers
@@ -367,7 +367,8 @@ impl Window<'_> {
         /// Gets between two clock reads.
         const AT_ONCE: u64 = 256;
         let mut rng = self.rng(thread);
-        let (mut operations, mut sum) = (0, 0);
+        let mut operations = 0;
+        let mut sum = 0;
         self.store.read(&mut |snapshot| {
             loop {
                 for _ in 0..AT_ONCE {
@@ -408,7 +409,8 @@ impl Window<'_> {
 
     fn scan(&self) -> Result<Measured> {
         self.warm()?;
-        let (begun, mut scans) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut scans = 0;
         while begun.elapsed() < self.length() {
             self.warm()?;
             scans += 1;

@@ -92,7 +92,8 @@ pub async fn run(
     length: Duration,
     seed: u64,
 ) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
-    let (workload, connections) = (workload(row), server.connect().await?);
+    let workload = workload(row);
+    let connections = server.connect().await?;
     let mut load = Load {
         kind: row.kind,
         server: server.clone(),
@@ -259,7 +260,8 @@ impl Target for Load {
     }
 
     async fn get(&self, client: usize, first: Bytes) -> anyhow::Result<Option<usize>> {
-        let (mut request, mut expected) = (RangeRequest::default(), 1);
+        let mut request = RangeRequest::default();
+        let mut expected = 1;
         if self.kind == Kind::Page {
             // The range ends with the page. etcd would walk a longer one to count it.
             let (prefix, number) = parts(&first)?;

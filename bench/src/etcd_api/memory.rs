@@ -51,7 +51,8 @@ async fn measure(
     server
         .fill(PREFIX, keys, &values(VALUE_BYTES), LEASES)
         .await?;
-    let (seconds, node) = (began.elapsed().as_secs_f64(), &server.nodes()[0]);
+    let seconds = began.elapsed().as_secs_f64();
+    let node = &server.nodes()[0];
     let pid = node.running()?.id();
     let [anonymous, resident] = [rss_anon(pid)?, rss(pid)?].map(mib);
     let disk = mib(disk_usage(node.directory(), |_| String::new())

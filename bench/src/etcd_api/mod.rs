@@ -66,7 +66,8 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         Some(crate::calamus::binary(args.common.binary.as_deref())?)
     };
     // Calamus first, then etcd.
-    let (binaries, dir) = ([binary.as_deref(), None], args.common.temp_dir()?);
+    let binaries = [binary.as_deref(), None];
+    let dir = args.common.temp_dir()?;
     if args.memory {
         return memory::run(binaries, dir.path(), args.keys, args.json).await;
     }
@@ -77,7 +78,8 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         servers.push(server);
     }
 
-    let (mut comparisons, mut marks) = (Vec::new(), Vec::new());
+    let mut comparisons = Vec::new();
+    let mut marks = Vec::new();
     for row in rows {
         let mut lines = [0, 1].map(|system| Line::new(servers[system].name(), row));
         let length = Duration::from_millis(args.millis) * row.stretch();

@@ -126,7 +126,9 @@ impl Line {
     }
 
     pub fn text(&self) -> String {
-        let ([rate, p50, p99], system, name) = (self.medians(), self.system, self.row.name());
+        let [rate, p50, p99] = self.medians();
+        let system = self.system;
+        let name = self.row.name();
         let mut text = format!(
             "{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms"
         );

@@ -40,13 +40,12 @@ type Progress = (f64, f64);
 
 /// Loads the documents, and prints the rate by tenths, the bytes written and the other client's latency.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
-    let (binary, file) = (
-        calamus::binary(args.common.binary.as_deref())?,
-        dir.join("documents.jsonl"),
-    );
+    let binary = calamus::binary(args.common.binary.as_deref())?;
+    let file = dir.join("documents.jsonl");
     write_documents(&file, args.documents)?;
     let calamus = Calamus::start(&binary, dir, 3).await?;
-    let (client, nodes) = (&calamus.client, calamus.cluster.nodes());
+    let client = &calamus.client;
+    let nodes = calamus.cluster.nodes();
     let device = DeviceCounter::for_dir(dir)?;
     // GB so far, as the mean of the nodes: by the counters of their processes, and by that of the device.
     let written = || -> Result<[f64; 2]> {
@@ -61,8 +60,10 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         .arg(&file)
         .args(["--endpoints", &calamus.cluster.addresses().join(",")]);
 
-    let (before, began) = (written()?, Instant::now());
-    let (mut progress, mut other) = (vec![(0.0, 0.0)], WorkloadResult::new());
+    let before = written()?;
+    let began = Instant::now();
+    let mut progress = vec![(0.0, 0.0)];
+    let mut other = WorkloadResult::new();
     tokio::select! {
         loaded = output(load, &["--tree", LOADED_TREE, "--key", "id"]) => loaded.map(drop),
         failed = follow(client, began, &mut progress) => failed,
@@ -119,10 +120,8 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
 }
 
 fn write_documents(path: &Path, count: u64) -> Result<()> {
-    let (mut file, mut rng) = (
-        BufWriter::new(File::create(path)?),
-        SmallRng::seed_from_u64(1),
-    );
+    let mut file = BufWriter::new(File::create(path)?);
+    let mut rng = SmallRng::seed_from_u64(1);
     for _ in 0..count {
         let text = Alphanumeric.sample_string(
             &mut rng,
@@ -172,7 +171,8 @@ fn rates_by_tenth(progress: &[Progress], documents: f64) -> [f64; 10] {
     let time_of = |tenths: usize| {
         let loaded = documents * tenths as f64 / 10.0;
         let next = progress.partition_point(|sample| sample.1 < loaded.max(1.0));
-        let ((earlier, fewer), (later, more)) = (progress[next - 1], progress[next]);
+        let (earlier, fewer) = progress[next - 1];
+        let (later, more) = progress[next];
         earlier + (later - earlier) * (loaded - fewer) / (more - fewer)
     };
     std::array::from_fn(|tenth| documents / 10.0 / (time_of(tenth + 1) - time_of(tenth)))

@@ -32,7 +32,8 @@ struct ScanCounts {
 /// Prints a line for each row.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let calamus = Calamus::start(&calamus::binary(args.common.binary.as_deref())?, dir, 3).await?;
-    let (writers, all) = (calamus.shared(), args.entries);
+    let writers = calamus.shared();
+    let all = args.entries;
     calamus::fill(&calamus.client, &Workload { keys: all, ..PUTS }).await?;
     let mut alone = None;
     for (name, keys, readers, pause) in [
@@ -42,11 +43,9 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         ("puts beside 50 slow readers", all, 50, Some(PAUSE)),
     ] {
         let memory = Peak::of(calamus.leader().await?.process_id.try_into()?)?;
-        let (counts, mut scans, began) = (
-            Arc::new(ScanCounts::default()),
-            JoinSet::new(),
-            Instant::now(),
-        );
+        let counts = Arc::new(ScanCounts::default());
+        let mut scans = JoinSet::new();
+        let began = Instant::now();
         for _ in 0..readers {
             let tree = calamus.cluster.client(Options::default()).await?.tree(TREE);
             scans.spawn(keep_scanning(tree, all, pause, counts.clone()));
@@ -57,18 +56,15 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         if let Some(failed) = scans.try_join_next() {
             failed??;
         }
-        let (rate, errors, memory) = (
-            measured.operations_a_second(),
-            measured.errors,
-            mib(memory.most()),
-        );
-        let (share, p99, longest) = (
-            rate / *alone.get_or_insert(rate),
-            measured.quantile(0.99),
-            measured.quantile(1.0),
-        );
+        let rate = measured.operations_a_second();
+        let errors = measured.errors;
+        let memory = mib(memory.most());
+        let share = rate / *alone.get_or_insert(rate);
+        let p99 = measured.quantile(0.99);
+        let longest = measured.quantile(1.0);
         let read = counts.entries.load(Relaxed) as f64 / began.elapsed().as_secs_f64();
-        let (complete, broken) = (counts.complete.load(Relaxed), counts.broken.load(Relaxed));
+        let complete = counts.complete.load(Relaxed);
+        let broken = counts.broken.load(Relaxed);
         let mut text = format!(
             "{name:<27} {rate:>7.0} op/s   x {share:.2}   p99 {p99:>6.2} ms   max {longest:>6.1} ms   \
              leader's RssAnon {memory:.0} MiB"
@@ -100,7 +96,8 @@ async fn keep_scanning(
     counts: Arc<ScanCounts>,
 ) -> Result<()> {
     loop {
-        let (mut scan, mut found) = (tree.scan(..).await?, 0_u64);
+        let mut scan = tree.scan(..).await?;
+        let mut found = 0_u64;
         let outcome = loop {
             match scan.next_entry().await {
                 Ok(Some(_)) => found += 1,

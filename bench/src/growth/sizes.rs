@@ -50,10 +50,8 @@ pub struct StepArgs {
 
 /// Measures each size on each engine. Only one database exists at a time.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
-    let (disk, needed) = (
-        rustix::fs::statvfs(dir)?,
-        args.sizes.iter().max().unwrap_or(&0) * ENTRY_BYTES,
-    );
+    let disk = rustix::fs::statvfs(dir)?;
+    let needed = args.sizes.iter().max().unwrap_or(&0) * ENTRY_BYTES;
     ensure!(
         disk.f_bavail * disk.f_frsize > needed,
         "{} GiB of disk must be free; pass smaller --sizes",
@@ -113,7 +111,8 @@ pub fn run_step(args: &StepArgs) -> Result<()> {
 
 impl StepArgs {
     fn load_and_measure(&self) -> Result<()> {
-        let (values, mut rng) = (Values::new(VALUE_BYTES), SmallRng::seed_from_u64(1));
+        let values = Values::new(VALUE_BYTES);
+        let mut rng = SmallRng::seed_from_u64(1);
         let memory = Peak::of(std::process::id())?;
         let store = self.rival.open(&self.dir, OPTIONS)?;
         let began = Instant::now();
@@ -173,12 +172,14 @@ impl StepArgs {
         operations: u64,
         step: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        let (length, warming) = (Duration::from_secs(self.seconds), Instant::now());
+        let length = Duration::from_secs(self.seconds);
+        let warming = Instant::now();
         while warming.elapsed() < length / 5 {
             step()?;
         }
-        let (mut nanos, began, mut passed) =
-            (Histogram::<u64>::new(3)?, Instant::now(), Duration::ZERO);
+        let mut nanos = Histogram::<u64>::new(3)?;
+        let began = Instant::now();
+        let mut passed = Duration::ZERO;
         while passed < length {
             step()?;
             let before = std::mem::replace(&mut passed, began.elapsed());

@@ -74,7 +74,8 @@ impl Installation {
         } else {
             None
         };
-        let (password, (user, group)) = (format!("{:x}", rand::random::<u128>()), owner.unzip());
+        let password = format!("{:x}", rand::random::<u128>());
+        let (user, group) = owner.unzip();
         fs::create_dir(&home)?;
         fs::set_permissions(&home, Permissions::from_mode(0o700))?;
         fs::write(home.join("password"), &password)?;
@@ -166,10 +167,8 @@ impl Postgres {
             postgres.nodes.push(node);
         }
         let connect = || Backend::connect(postgres.nodes[0].address(), &installation.password);
-        let (mut admin, wait) = (
-            connect().await?,
-            Wait::until("both standbys are synchronous"),
-        );
+        let mut admin = connect().await?;
+        let wait = Wait::until("both standbys are synchronous");
         while admin.query(BOTH_STANDBYS_COUNT).await?.is_none() {
             wait.pause().await?;
         }

@@ -74,7 +74,8 @@ impl Backend {
     async fn exchange(&mut self) -> Result<Option<usize>> {
         self.socket.write_all(&self.queued).await?;
         self.queued.clear();
-        let (mut result, mut body) = (Ok(None), Vec::new());
+        let mut result = Ok(None);
+        let mut body = Vec::new();
         while let Ok(kind) = self.socket.read_u8().await {
             body.resize(self.socket.read_u32().await?.saturating_sub(4) as usize, 0);
             self.socket.read_exact(&mut body).await?;

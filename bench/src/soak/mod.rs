@@ -92,10 +92,8 @@ struct Soak {
 
 impl Soak {
     async fn start(mut plan: Plan, dir: &Path) -> Result<Soak> {
-        let (config, backups) = (
-            dir.join("config.toml"),
-            format!("file://{}/backups", dir.canonicalize()?.display()),
-        );
+        let config = dir.join("config.toml");
+        let backups = format!("file://{}/backups", dir.canonicalize()?.display());
         std::fs::write(
             &config,
             format!("[backup.targets.soak]\nurl = {backups:?}\n"),
@@ -184,7 +182,8 @@ impl Soak {
 
     /// Runs the backup and the faults of an interval, then observes the nodes until it ends.
     async fn interval(&mut self, number: u32, args: &SoakArgs) -> Result<Interval> {
-        let (began, length) = (Instant::now(), Duration::from_secs(args.seconds));
+        let began = Instant::now();
+        let length = Duration::from_secs(args.seconds);
         let mut interval = Interval::default();
         self.back_up().await?;
         let faults = args.kills + 1;
@@ -218,14 +217,12 @@ impl Soak {
     /// Extends the backups from a follower, which makes a full one when that is due, and removes old ones.
     async fn back_up(&mut self) -> Result<()> {
         let follower = self.follower().await?;
-        let (kind, node) = (
-            if self.intervals.is_empty() {
-                "full"
-            } else {
-                "incremental"
-            },
-            &self.cluster.nodes()[follower],
-        );
+        let kind = if self.intervals.is_empty() {
+            "full"
+        } else {
+            "incremental"
+        };
+        let node = &self.cluster.nodes()[follower];
         self.backup_command(&[kind, "--target", "soak", "--node", node.address()])
             .await?;
         self.backup_command(&["expire", "--keep-chains", "2", "--at", &self.backups])

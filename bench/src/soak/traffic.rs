@@ -141,12 +141,11 @@ async fn write(
     workload: Workload,
     controls: Arc<Controls>,
 ) -> Result<Ledger> {
-    let (prefix, values, writers) = (
-        workload.prefix(),
-        values(workload.value_bytes),
-        workload.clients as u64,
-    );
-    let ((mut number, mut last), mut due) = (Ledger::default(), Instant::now());
+    let prefix = workload.prefix();
+    let values = values(workload.value_bytes);
+    let writers = workload.clients as u64;
+    let (mut number, mut last) = Ledger::default();
+    let mut due = Instant::now();
     while !controls.stop.load(Relaxed) {
         due = controls
             .period
@@ -185,7 +184,8 @@ async fn follow(mut watch: Watch, writers: usize) -> Result<u64> {
             if key == LAST_KEY {
                 return Ok(next.iter().sum());
             }
-            let (writer, number) = (value.get_u64() as usize, value.get_u64());
+            let writer = value.get_u64() as usize;
+            let number = value.get_u64();
             ensure!(
                 number == next[writer],
                 "put {number} of writer {writer} came instead of put {}",

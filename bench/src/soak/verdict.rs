@@ -26,10 +26,8 @@ pub struct Interval {
 impl Interval {
     /// Takes a reading of a running node.
     pub fn observe(&mut self, node: &Node) -> Result<()> {
-        let (pid, files) = (
-            node.running()?.id(),
-            disk_usage(node.directory(), file_kind),
-        );
+        let pid = node.running()?.id();
+        let files = disk_usage(node.directory(), file_kind);
         let size = |kind| mib(files.get(kind).copied().unwrap_or(0));
         self.memory_mib = self.memory_mib.max(mib(rss_anon(pid)?));
         self.data_mib = self.data_mib.max(size("data"));

@@ -141,7 +141,8 @@ impl Leadership {
     /// # Errors
     /// With the reason `lock_lost` if this client no longer leads; otherwise as [`crate::Client::txn`].
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), TxnError> {
-        let (lock, tree) = (&self.0, &self.0.tree);
+        let lock = &self.0;
+        let tree = &self.0.tree;
         let txn = Txn::new().when(lock.guard()).put_leased(
             &tree.name,
             value_key(lock.key()),

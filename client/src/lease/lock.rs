@@ -237,7 +237,8 @@ impl Queue {
         mut on_wait: impl FnMut(&[Contender]),
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<u64>, TxnError> {
-        let (tree, key) = (&self.tree.name, &lock.key);
+        let tree = &self.tree.name;
+        let key = &lock.key;
         let mut join = Txn::new()
             .when(Guard::missing(tree, key))
             .put_leased(tree, key, description, &lock.lease)

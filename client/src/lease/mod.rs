@@ -138,7 +138,8 @@ impl Client {
         };
         // If a response is lost, the lease that it granted just expires.
         let (sent, granted) = self.write(IfUnknown::Repeat, grant).await?;
-        let (id, ttl) = (granted.lease_id, Duration::from_millis(granted.ttl_ms));
+        let id = granted.lease_id;
+        let ttl = Duration::from_millis(granted.ttl_ms);
         let state = watch::Sender::new(State {
             deadline: deadline(sent, ttl),
             failure: None,

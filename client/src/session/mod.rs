@@ -132,7 +132,8 @@ impl Client {
 
 impl Session {
     fn new(client: Client, id: u64, ttl: Duration, sequences: Sequences) -> Session {
-        let (sequences, answered) = (Mutex::new(sequences), Notify::new());
+        let sequences = Mutex::new(sequences);
+        let answered = Notify::new();
         Session {
             inner: Arc::new(Inner {
                 client,

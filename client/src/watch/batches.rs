@@ -47,10 +47,8 @@ impl Unpacker {
                 return Err(malformed());
             }
         }
-        let (txn_id, count) = (
-            self.batch.txn_ids[self.read.txns],
-            self.batch.change_counts[self.read.txns],
-        );
+        let txn_id = self.batch.txn_ids[self.read.txns];
+        let count = self.batch.change_counts[self.read.txns];
         self.read.txns += 1;
         let mut changes = Vec::with_capacity(count as usize);
         for _ in 0..count {
@@ -73,7 +71,9 @@ impl Unpacker {
     }
 
     fn next_change(&mut self) -> WatchChange {
-        let (batch, row, put) = (&mut self.batch, self.read.changes, self.read.puts);
+        let batch = &mut self.batch;
+        let row = self.read.changes;
+        let put = self.read.puts;
         self.read.changes += 1;
         let Some(tree) = batch.put_trees[row].checked_sub(1) else {
             return std::mem::take(&mut batch.other_changes[row - put]);

@@ -261,7 +261,9 @@ impl Watch {
 
     /// Receives one message, and reconnects as needed. Returns `None` for batches, and for a part of a transaction.
     async fn receive(&mut self) -> Result<Option<WatchEvent>, WatchError> {
-        let (mut failures, mut failed, mut since) = (0, None, Instant::now());
+        let mut failures = 0;
+        let mut failed = None;
+        let mut since = Instant::now();
         loop {
             let broken = match self.try_next(failed.as_deref()).await {
                 Ok(event) => return Ok(event),

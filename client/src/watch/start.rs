@@ -94,7 +94,8 @@ impl StartTask {
     /// Starts the task, or returns `None` outside a runtime.
     pub fn now(client: &Client) -> Option<StartTask> {
         let runtime = Handle::try_current().ok()?;
-        let (client, failure) = (client.clone(), Arc::new(Mutex::new(None)));
+        let client = client.clone();
+        let failure = Arc::new(Mutex::new(None));
         let mut guard = Some(client.discovery.starting_watches.begin());
         let last = failure.clone();
         let (not_running, mut found) = spawn_fallback(&client);
@@ -161,7 +162,8 @@ async fn newest(client: &Client) -> Result<Position, ReadError> {
 /// needs its own connections, because those of `client` belong to the blocked runtime. If it fails, the task fetches
 /// when it runs.
 fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) {
-    let ((not_running, runs), (sender, found)) = (mpsc::channel(), oneshot::channel());
+    let (not_running, runs) = mpsc::channel();
+    let (sender, found) = oneshot::channel();
     let (addresses, cluster) = {
         let routing = client.discovery.routing();
         (routing.addresses(true), routing.topology.cluster_id.clone())

@@ -59,7 +59,8 @@ fn errors_say_where_to_resume() {
         "{text}"
     );
     let other = |forked_at_txn| {
-        let (position, database_id) = (position.clone(), "ab".to_owned());
+        let position = position.clone();
+        let database_id = "ab".to_owned();
         WatchError::OtherTimeline {
             position,
             database_id,
@@ -120,7 +121,8 @@ fn part(follows: u64, txn_id: u64, keys: &[&'static str], more: bool) -> WatchRe
             kind: Some(Kind::Put(put)),
         }
     };
-    let (trees, changes) = (vec!["t".to_owned()], keys.iter().map(put).collect());
+    let trees = vec!["t".to_owned()];
+    let changes = keys.iter().map(put).collect();
     response(Event::Transaction(WatchTransaction {
         txn_id,
         follows,
@@ -263,7 +265,8 @@ async fn a_watch_reports_its_start_before_the_first_transaction() {
 #[tokio::test]
 async fn a_watch_from_now_sees_the_clients_next_write() {
     let fakes = cluster(1);
-    let (late, begun) = (Duration::from_millis(150), Instant::now());
+    let late = Duration::from_millis(150);
+    let begun = Instant::now();
     let client = Client::connect([fakes[0].address.clone()], Options::default())
         .await
         .unwrap();
@@ -359,11 +362,9 @@ async fn a_purged_position_is_tried_on_all_other_nodes() {
 
 /// Unpacks `batch` for a watch at txn 5, and returns the txn ids.
 fn unpacked(follows: u64, batch: &WatchBatch) -> Result<Vec<u64>, OrderViolation> {
-    let (mut unpacker, mut cursor, mut ids) = (
-        Unpacker::default(),
-        Cursor::at(Some(at(5).into())),
-        Vec::new(),
-    );
+    let mut unpacker = Unpacker::default();
+    let mut cursor = Cursor::at(Some(at(5).into()));
+    let mut ids = Vec::new();
     unpacker.load(WatchBatchList {
         follows,
         batches: vec![prost::Message::encode_to_vec(batch).into()],

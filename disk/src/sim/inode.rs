@@ -303,7 +303,8 @@ mod tests {
         fn content_matches_a_byte_vector_and_clones_are_independent(
             steps in prop::collection::vec((0..3_u8, 0..20_000_usize, 0..9_000_usize, any::<u8>()), 1..30),
         ) {
-            let (mut content, mut model) = (Content::default(), Vec::new());
+            let mut content = Content::default();
+            let mut model = Vec::new();
             let mut clones = Vec::new();
             for (kind, at, length, fill) in steps {
                 match kind {

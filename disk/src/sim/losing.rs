@@ -369,7 +369,8 @@ pub(super) struct Overlay {
 
 impl Overlay {
     pub fn new(real_length: u64) -> Self {
-        let (blocks, abandoned) = (BTreeMap::new(), BTreeMap::new());
+        let blocks = BTreeMap::new();
+        let abandoned = BTreeMap::new();
         Self {
             blocks,
             abandoned,

@@ -99,10 +99,8 @@ fn the_image_hash_depends_only_on_durable_content() {
     let before = disk.image_hash();
     file.write_at(&[IoSlice::new(&[2])], 5_000).expect("write");
     assert_eq!(disk.image_hash(), before, "nothing of it is durable");
-    let (lost, kept) = (
-        disk.crash(CrashChoice::LoseAll),
-        disk.crash(CrashChoice::KeepAll),
-    );
+    let lost = disk.crash(CrashChoice::LoseAll);
+    let kept = disk.crash(CrashChoice::KeepAll);
     assert_eq!(lost.image_hash(), before);
     assert_ne!(kept.image_hash(), before);
     let file = kept.open(Path::new(PATH), OpenMode::Write).expect("open");

@@ -60,8 +60,11 @@ pub(super) fn simulate<D: Database>(
         match in_flight[client].take() {
             None if begun < shape.operations => {
                 begun += 1;
-                let (client_id, call) = (ClientId(client as u32), database.draw(&mut random));
-                let (invoked, ended, outcome) = (Moment(moment), None, Outcome::Unknown);
+                let client_id = ClientId(client as u32);
+                let call = database.draw(&mut random);
+                let invoked = Moment(moment);
+                let ended = None;
+                let outcome = Outcome::Unknown;
                 let operation = Operation {
                     client: client_id,
                     invoked,

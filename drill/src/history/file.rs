@@ -107,7 +107,8 @@ fn operations<C: Call>(from: impl BufRead) -> Result<History<C>, ReadHistoryErro
     let mut moments = HashSet::new();
     for (number, text) in from.lines().enumerate() {
         // The header is line 1.
-        let (line, text) = (number + 2, text?);
+        let line = number + 2;
+        let text = text?;
         let operation: Operation<C> = serde_json::from_str(&text)
             .map_err(|source| ReadHistoryError::Syntax { line, source })?;
         operation

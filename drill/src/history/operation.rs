@@ -100,7 +100,8 @@ impl<C: Call> Operation<C> {
             return Err(MalformedOperation::ResultWithoutEnd);
         }
         if !self.call.fits(returned) {
-            let (call, returned) = (self.call.to_string(), format!("{returned:?}"));
+            let call = self.call.to_string();
+            let returned = format!("{returned:?}");
             return Err(MalformedOperation::ResultOfAnotherCall { call, returned });
         }
         Ok(())

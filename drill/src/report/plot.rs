@@ -78,7 +78,8 @@ impl Plot<'_> {
     }
 
     fn line(&mut self, from: (f64, f64), to: (f64, f64), class: &str) {
-        let ((x1, y1), (x2, y2)) = (from, to);
+        let (x1, y1) = from;
+        let (x2, y2) = to;
         let _ = write!(
             self.out,
             r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" class="{class}"/>"#
@@ -87,7 +88,8 @@ impl Plot<'_> {
 
     /// Draws a curve, with a gap wherever `y` returns `None`.
     fn curve(&mut self, class: &str, y: impl Fn(&Slice) -> Option<f64>) {
-        let (mut path, mut pen_down) = (String::new(), false);
+        let mut path = String::new();
+        let mut pen_down = false;
         for (place, slice) in self.series.slices.iter().enumerate() {
             let Some(y) = y(slice) else {
                 pen_down = false;
@@ -113,7 +115,8 @@ impl Plot<'_> {
             .max()
             .unwrap_or(0)
             .max(1);
-        let (bottom, scale) = (TOP + RATES, RATES / f64::from(most));
+        let bottom = TOP + RATES;
+        let scale = RATES / f64::from(most);
         self.line((LEFT, bottom), (WIDTH - RIGHT, bottom), "axis");
         self.line((LEFT, TOP), (WIDTH - RIGHT, TOP), "axis");
         let top = format!("{:.0}/s", self.series.rate(most));
@@ -182,7 +185,8 @@ impl Plot<'_> {
                 let until = changes
                     .get(place + 1)
                     .map_or(self.recorded.length_us, |next| next.at_us);
-                let (from, to) = (self.x(change.at_us), self.x(until));
+                let from = self.x(change.at_us);
+                let to = self.x(until);
                 let class = if change.seen == ReportedRole::Silent {
                     "silent"
                 } else {
@@ -205,7 +209,8 @@ impl Plot<'_> {
         let bottom = self.bottom();
         let numbered = self.recorded.marks.len() <= NUMBERED;
         for (number, mark) in self.recorded.marks.iter().enumerate() {
-            let (x, class) = (self.x(mark.at_us), kind(mark.kind));
+            let x = self.x(mark.at_us);
+            let class = kind(mark.kind);
             let _ = write!(
                 self.out,
                 r#"<g><title>{}: {}</title><line class="mark {class}" x1="{x:.1}" y1="{TOP}" x2="{x:.1}" y2="{bottom:.1}"/></g>"#,

@@ -30,7 +30,8 @@ impl Series {
     pub(super) fn of(recorded: &Recorded) -> Series {
         let slice_us = recorded.length_us.div_ceil(MAX_SLICES).max(SHORTEST_US);
         let count = usize::try_from(recorded.length_us / slice_us + 1).unwrap_or(1);
-        let (mut slices, mut times) = (vec![Slice::default(); count], vec![Vec::new(); count]);
+        let mut slices = vec![Slice::default(); count];
+        let mut times = vec![Vec::new(); count];
         for answer in &recorded.answers {
             let place = usize::try_from(answer.at_us / slice_us)
                 .unwrap_or(usize::MAX)

@@ -58,10 +58,8 @@ pub(super) async fn all(histories: Histories, lists: Option<Lists>) -> Checked {
             lists,
         }));
     }
-    let (keys, transactions) = (
-        histories.registers.history(),
-        histories.transactions.history(),
-    );
+    let keys = histories.registers.history();
+    let transactions = histories.transactions.history();
     let checked = tokio::task::spawn_blocking(move || {
         let of_keys = judgement(checker::linearizable(&keys, &Bounds::default()));
         let of_transactions = judgement(checker::transactions(&transactions));

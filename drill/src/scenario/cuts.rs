@@ -78,10 +78,8 @@ pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
 pub(super) async fn flap(stage: &mut Stage) -> Result<()> {
     let leadership = stage.leader_and_term().await?;
     let follower = stage.draw_other(leadership.0);
-    let (from, to) = (
-        stage.cluster.name(leadership.0).to_owned(),
-        stage.cluster.name(follower).to_owned(),
-    );
+    let from = stage.cluster.name(leadership.0).to_owned();
+    let to = stage.cluster.name(follower).to_owned();
     let since = stage.fault(format!(
         "connections between {from}, the leader, and {to} break every {} ms",
         FLAP.as_millis()
@@ -109,7 +107,8 @@ pub(super) async fn random(stage: &mut Stage) -> Result<()> {
         .collect();
     let leader = names[leader].clone();
     names.shuffle(&mut stage.rng);
-    let (one, other) = (names[0].clone(), names[1].clone());
+    let one = names[0].clone();
+    let other = names[1].clone();
     let cut = match stage.rng.random_range(0..6) {
         0 => Cut::Alone(leader),
         1 => Cut::Alone(one),

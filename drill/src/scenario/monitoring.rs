@@ -22,10 +22,8 @@ impl Monitoring {
             return Ok(());
         };
         let addresses: Vec<_> = nodes.iter().map(|node| node.address()).collect();
-        let (text, new) = (
-            serde_json::json!([{ "targets": addresses }]).to_string(),
-            file.with_added_extension("new"),
-        );
+        let text = serde_json::json!([{ "targets": addresses }]).to_string();
+        let new = file.with_added_extension("new");
         let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, file));
         written.context(format!("cannot write {}", file.display()))
     }

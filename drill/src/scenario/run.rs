@@ -213,10 +213,8 @@ async fn read_all(stage: &mut Stage) -> Result<Lists> {
         .enumerate()
         .filter(|(_, node)| node.belongs())
     {
-        let (name, lists) = (
-            stage.cluster.name(node).to_owned(),
-            decode_lists(&stage.cluster.scan(node, LISTS).await?)?,
-        );
+        let name = stage.cluster.name(node).to_owned();
+        let lists = decode_lists(&stage.cluster.scan(node, LISTS).await?)?;
         match &first {
             None => first = Some((name, lists)),
             Some((_, same)) if *same == lists => {}

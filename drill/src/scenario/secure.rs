@@ -54,10 +54,8 @@ async fn move_to_tls(stage: &mut Stage) -> Result<()> {
 
 async fn replace_authority(stage: &mut Stage) -> Result<()> {
     let all: Vec<usize> = (0..stage.cluster.nodes().len()).collect();
-    let (authority, admin) = (
-        stage.cluster.authority()?,
-        stage.cluster.certs().join(ADMIN),
-    );
+    let authority = stage.cluster.authority()?;
+    let admin = stage.cluster.certs().join(ADMIN);
     // These credentials keep the old certificate, and a connection that was made with it.
     let leaked = stage.cluster.home().join("leaked");
     std::fs::create_dir_all(&leaked)?;
@@ -137,10 +135,8 @@ async fn change_files<T>(
             .count()
     };
     let before: Vec<usize> = nodes.iter().map(|node| reloads(stage, node)).collect();
-    let (since, wait) = (
-        stage.fault(what),
-        Wait::until(format!("the nodes know that {what}")).every_ms(50),
-    );
+    let since = stage.fault(what);
+    let wait = Wait::until(format!("the nodes know that {what}")).every_ms(50);
     let changed = change()?;
     while nodes
         .iter()
@@ -162,7 +158,8 @@ async fn connect(stage: &Stage, credentials: Credentials) -> Result<Client> {
 
 /// The watch must end, without showing any transaction after the revocation.
 async fn revoke_during_a_watch(stage: &mut Stage) -> Result<()> {
-    let (name, admin) = ("watcher".to_owned(), stage.client.cluster());
+    let name = "watcher".to_owned();
+    let admin = stage.client.cluster();
     let change = async |change| {
         admin
             .change_access(change)

@@ -144,7 +144,8 @@ impl Segments {
                 .map(|name| journal_path().join(name))
                 .collect();
             let bytes: Vec<Vec<u8>> = names.iter().map(|name| read_file(&disk, name)).collect();
-            let (mut blocks, mut frame_places) = (Vec::new(), Vec::new());
+            let mut blocks = Vec::new();
+            let mut frame_places = Vec::new();
             for (segment, content) in bytes.iter().enumerate() {
                 for (unit, part) in content.chunks(UNIT_BYTES).enumerate() {
                     let offset = unit * UNIT_BYTES;
@@ -220,7 +221,8 @@ impl Changed {
                 }
             }
             Edit::Move { from, to, units } => {
-                let ((from, offset), to) = (self.place(*from), self.place(*to));
+                let (from, offset) = self.place(*from);
+                let to = self.place(*to);
                 let length = usize::from(*units) * UNIT_BYTES;
                 let content = self.bytes[from]
                     .as_deref()

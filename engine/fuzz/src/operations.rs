@@ -128,7 +128,8 @@ impl Life {
         let disk = empty.crash(CrashChoice::KeepAll);
         let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), engine_options())
             .expect("a sound disk");
-        let (database, choice) = (Some(database), CrashChoice::LoseAll);
+        let database = Some(database);
+        let choice = CrashChoice::LoseAll;
         Self {
             database,
             disk,

@@ -246,7 +246,8 @@ impl Forged {
             .flat_map(|diff| &diff.ranges)
             .map(|(_, place)| place.end)
             .max();
-        let (names, operations) = (record.trees.len() as u32, record.operations.len() as u32);
+        let names = record.trees.len() as u32;
+        let operations = record.operations.len() as u32;
         let tail = bytes[diffs_end.expect("page 0 changes by a diff")..].to_vec();
         Self {
             record,

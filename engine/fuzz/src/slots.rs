@@ -127,7 +127,8 @@ fn put(into: &mut [u8], edits: &[Edit]) {
 /// Runs an input.
 pub fn run(input: &Input) {
     let disk = Sound::get().disk();
-    let (file, path) = (input.file, input.file.path());
+    let file = input.file;
+    let path = input.file.path();
     match &input.change {
         Change::Bytes(edits) => {
             let mut bytes = read_file(&disk, &path);

@@ -226,7 +226,8 @@ fn many(snapshot: &ReadTxn, name: &str) -> ManyMap {
         .expect("it was listed");
     let mut entries = ManyMap::new();
     while keys.next().expect("the state is sound") {
-        let (mut values, mut set) = (keys.values().expect("the state is sound"), BTreeSet::new());
+        let mut values = keys.values().expect("the state is sound");
+        let mut set = BTreeSet::new();
         while values.next().expect("the state is sound") {
             set.insert(values.value().to_vec());
         }

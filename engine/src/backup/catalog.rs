@@ -488,7 +488,8 @@ fn link_chains(backups: Vec<Backup>, catalog: &mut Catalog) {
     for backup in backups {
         let manifest = &backup.manifest;
         if Some(origin(manifest)) != first {
-            let (database, cluster) = (manifest.database_id(), manifest.cluster_id());
+            let database = manifest.database_id();
+            let cluster = manifest.cluster_id();
             problem(
                 manifest,
                 format!(
@@ -550,7 +551,8 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
 /// plausible backup, or the current time. So a slow clock expires nothing early, and a fast clock keeps nothing too
 /// long.
 fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
-    let (mut began, mut latest) = (Vec::new(), 0);
+    let mut began = Vec::new();
+    let mut latest = 0;
     for (number, chain) in chains.iter().enumerate() {
         for as_of in chain
             .backups

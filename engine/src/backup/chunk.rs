@@ -171,7 +171,8 @@ impl ChunkHeader {
             2 => ChunkKind::Frames,
             _ => return Err("unknown chunk kind"),
         };
-        let (stored_bytes, raw_bytes) = (u32_at(bytes, 8) as usize, u32_at(bytes, 12) as usize);
+        let stored_bytes = u32_at(bytes, 8) as usize;
+        let raw_bytes = u32_at(bytes, 12) as usize;
         let lengths_fit = match bytes[5] {
             0 => stored_bytes == raw_bytes,
             1 => stored_bytes < raw_bytes,
@@ -284,12 +285,11 @@ pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
         .checked_mul(8)
         .and_then(|table| table.checked_add(8))
         .ok_or(BAD)?;
-    let (mut runs, mut free_from) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut free_from = 0;
     for run in 0..count {
-        let (first, pages) = (
-            u32_at(8 + run * 8).ok_or(BAD)?,
-            u32_at(12 + run * 8).ok_or(BAD)?,
-        );
+        let first = u32_at(8 + run * 8).ok_or(BAD)?;
+        let pages = u32_at(12 + run * 8).ok_or(BAD)?;
         let end = first
             .checked_add(pages)
             .filter(|_| pages > 0 && first >= free_from)
@@ -306,10 +306,12 @@ pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
 
 /// Decodes a chunk of frames and verifies each frame's checksums.
 pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
-    let (mut frames, mut at) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut at = 0;
     while at < raw.len() {
         let header = FrameHeader::parse(&raw[at..]).map_err(|error| error.to_string())?;
-        let (start, end) = (at + header.bytes().len(), at + header.frame_bytes());
+        let start = at + header.bytes().len();
+        let end = at + header.frame_bytes();
         let payload = start..start + header.payload_bytes();
         if end > raw.len() || raw[payload.end..end].iter().any(|byte| *byte != 0) {
             return Err(format!(

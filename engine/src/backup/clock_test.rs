@@ -99,7 +99,9 @@ fn moments_before_and_during_a_full_backup_are_restored_wherever_it_was_interrup
     for chunks in 0.. {
         let mut rig = ClockRig::new();
         let mut moments = vec![rig.write(), rig.write()];
-        let (backups, engine, mut seen) = (rig.backups.clone(), rig.workload.engine.clone(), 0);
+        let backups = rig.backups.clone();
+        let engine = rig.workload.engine.clone();
+        let mut seen = 0;
         let backup = backups.full(&engine, &mut |_| {
             if seen == 0 {
                 moments.push(rig.write());
@@ -185,7 +187,8 @@ fn a_moment_in_a_gap_is_rejected_with_the_available_ranges() {
         .unwrap_err()
         .to_string();
     for chain in rig.backups.list().unwrap().chains {
-        let (from, to) = (chain.full().end.wall_time_micros, chain.full().as_of_micros);
+        let from = chain.full().end.wall_time_micros;
+        let to = chain.full().as_of_micros;
         assert!(
             message.contains(&format!("{} to {}", rfc3339(from), rfc3339(to))),
             "{message}"

@@ -109,7 +109,8 @@ fn a_backup_is_atomic() {
     };
     for (name, back_up) in [("full", full), ("incremental", increment)] {
         let act = |disk: SimDisk| back_up(&open_backups(&as_disk(&disk), "/backups", &time));
-        let (mut before, mut after) = (0, 0);
+        let mut before = 0;
+        let mut after = 0;
         let images = at_every_moment(&backup_disk, act, |image, what| {
             let backups = open_backups(&as_disk(&image), "/backups", &time);
             let report = backups.verify(&mut ignore_progress).expect("readable");
@@ -222,7 +223,8 @@ fn a_restore_leaves_the_old_database_or_the_new_one() {
                 )
                 .is_ok()
         };
-        let (mut before, mut after) = (0, 0);
+        let mut before = 0;
+        let mut after = 0;
         let images = at_every_moment(&target, act, |image, what| {
             let disk = as_disk(&image);
             let is_new = |disk: &Arc<dyn Disk>| {

@@ -138,7 +138,8 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
         let names: Vec<String> = objects.keys().cloned().collect();
         let any = |random: &mut StdRng| names[random.random_range(0..names.len())].clone();
         let folder = |name: &str| name.split_once('/').expect("a folder").0.to_owned();
-        let (one, other) = (any(&mut random), any(&mut random));
+        let one = any(&mut random);
+        let other = any(&mut random);
         let kind = random.random_range(0..kinds.len());
         let what = match kind {
             0 => {
@@ -160,7 +161,8 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
                 format!("{one} is copied to {double}")
             }
             2 => {
-                let (a, b) = (objects[&one].clone(), objects[&other].clone());
+                let a = objects[&one].clone();
+                let b = objects[&other].clone();
                 objects.insert(one.clone(), b);
                 objects.insert(other.clone(), a);
                 format!("{one} and {other} are swapped")

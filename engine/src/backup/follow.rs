@@ -109,14 +109,16 @@ impl<'f> Follower<'f> {
             > self.full_bytes / 2
         {
             self.end()?;
-            let (increment_bytes, full_bytes) = (self.increment_bytes, self.full_bytes);
+            let increment_bytes = self.increment_bytes;
+            let full_bytes = self.full_bytes;
             return Ok(Followed::FullDue(WhyFull::ChainIsLong {
                 increment_bytes,
                 full_bytes,
             }));
         }
         let clock = &self.backups.clock;
-        let (asked_at, asked_micros) = (clock.elapsed(), clock.wall_micros());
+        let asked_at = clock.elapsed();
+        let asked_micros = clock.wall_micros();
         let timeout = self
             .due
             .map_or(timeout, |due| timeout.min(due.saturating_sub(asked_at)));

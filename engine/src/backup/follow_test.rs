@@ -150,7 +150,8 @@ fn the_next_backup_seals_a_growing_increment_and_its_follower_stops() {
     let catalog = rig.backups.list().expect("readable");
     let grows = &catalog.chains[0].newest().manifest;
     assert!(!grows.sealed);
-    let (id, next) = (grows.backup_id(), grows.parts.len() + 1);
+    let id = grows.backup_id();
+    let next = grows.parts.len() + 1;
     let name = id.part_name(next);
     rig.store
         .put(&name, &super::chunk::part_header(&id, next))

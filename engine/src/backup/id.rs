@@ -124,10 +124,14 @@ impl fmt::Display for BackupId {
 
 /// Microseconds since 1970 in the form `2026-11-26T22:22:54.123456Z`.
 pub(super) fn rfc3339(micros: u64) -> String {
-    let (seconds, micros) = (micros / 1_000_000, micros % 1_000_000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let seconds = micros / 1_000_000;
+    let micros = micros % 1_000_000;
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     let (year, month, day) = date(days);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
 }
 
@@ -138,7 +142,8 @@ const LAST_MICROS: u64 = 253_402_300_799_999_999;
 /// Algorithms".
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day = days % 146_097;
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let shifted = (5 * day + 2) / 153;
@@ -154,7 +159,8 @@ fn date(days: u64) -> (u64, u64, u64) {
 /// The inverse of [`date`].
 fn days_until(year: u64, month: u64, day: u64) -> u64 {
     let year = year - u64::from(month <= 2);
-    let (era, year) = (year / 400, year % 400);
+    let era = year / 400;
+    let year = year % 400;
     let shifted = (month + 9) % 12;
     let day = (153 * shifted + 2) / 5 + day.max(1) - 1;
     era * 146_097 + year * 365 + year / 4 - year / 100 + day - 719_468

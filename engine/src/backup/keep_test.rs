@@ -216,7 +216,8 @@ fn a_store_accepts_only_one_cluster() {
         .iter()
         .map(|fork| (fork.forked_from, fork.timeline))
         .collect();
-    let (first, second) = (restored.timeline(), twice.timeline());
+    let first = restored.timeline();
+    let second = twice.timeline();
     assert_eq!(
         lines,
         [(calamus_disk::ids::Timeline(1), first), (first, second)]
@@ -362,7 +363,8 @@ fn the_rate_limit_holds_after_a_stall() {
         options,
     );
     let stall = Duration::from_secs(3600);
-    let (time, mut chunks) = (rig.time.clone(), 0);
+    let time = rig.time.clone();
+    let mut chunks = 0;
     let mut stall_once = |_| {
         chunks += 1;
         if chunks == 2 {
@@ -400,13 +402,11 @@ fn an_embedded_database_continues_from_a_cluster_backup() {
     rig.backups
         .full(&rig.workload.engine, &mut ignore_progress)
         .unwrap();
-    let (path, node) = (
-        Path::new("/new"),
-        NewNode {
-            membership: None,
-            ..node()
-        },
-    );
+    let path = Path::new("/new");
+    let node = NewNode {
+        membership: None,
+        ..node()
+    };
     let report = rig
         .backups
         .restore(
@@ -464,7 +464,8 @@ fn a_deep_check_and_a_restore_detect_a_bad_page_under_valid_checksums() {
         .unwrap()
         .backup
         .unwrap();
-    let (store, id) = (rig.backups.store.clone(), backup.backup_id());
+    let store = rig.backups.store.clone();
+    let id = backup.backup_id();
     let name = id.part_name(1);
     let part = store.read(&name, 0, usize::MAX >> 40).expect("readable");
     let begin = PART_HEADER_BYTES + CHUNK_HEADER_BYTES;

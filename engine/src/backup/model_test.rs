@@ -47,10 +47,8 @@ fn restore_to(
     );
     assert_ne!(report.timeline, report.forked_from);
     // The consensus layer finds a log with a purged prefix, and this node as the only member.
-    let (log, last) = (
-        engine.log_state(),
-        report.applied.log_id.expect("the first record"),
-    );
+    let log = engine.log_state();
+    let last = report.applied.log_id.expect("the first record");
     assert_eq!(
         log.last_purged.map(|log_id| log_id.index.next()),
         Some(last.index)
@@ -75,13 +73,11 @@ fn restore_to(
         batch.seal(1).unwrap().expect("changed")
     };
     let frame = frame_of(&engine, &staged);
-    let (next, payload) = (
-        LogId {
-            term: last.term,
-            index: last.index.next(),
-        },
-        frame.payload().clone(),
-    );
+    let next = LogId {
+        term: last.term,
+        index: last.index.next(),
+    };
+    let payload = frame.payload().clone();
     let frame = Frame::encode(
         frame.kind(),
         next,
@@ -158,7 +154,8 @@ fn case(seed: u64) -> Tally {
             workload.step(&time);
         }
         let full = workload.random.random_ratio(1, 4);
-        let (engine, mut chunks) = (workload.engine.clone(), 0);
+        let engine = workload.engine.clone();
+        let mut chunks = 0;
         let mut keep_writing = |_| {
             // Write and checkpoint between chunks, a limited number of times so that the backup ends.
             if chunks < 25 && workload.random.random() {

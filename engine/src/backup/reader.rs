@@ -69,12 +69,15 @@ pub(super) fn replay(
         PutError::Storage(error) => error.into(),
         PutError::Record(error) => damaged(format!("{item}: {error}")),
     };
-    let (mut pages, mut next_page, mut pages_allowed) = (0, 0, manifest.kind == BackupKind::Full);
+    let mut pages = 0;
+    let mut next_page = 0;
+    let mut pages_allowed = manifest.kind == BackupKind::Full;
     let flow = read_chunks(store, manifest, |content, stored_bytes| {
         match content {
             ChunkContent::Pages(runs) => {
                 for (first, bytes) in runs {
-                    let (start, count) = (u64::from(first.0), (bytes.len() / PAGE_BYTES) as u64);
+                    let start = u64::from(first.0);
+                    let count = (bytes.len() / PAGE_BYTES) as u64;
                     if !pages_allowed
                         || start < next_page
                         || start + count > u64::from(manifest.page_count)
@@ -198,7 +201,9 @@ fn read_ahead(
 ) -> Result<(), ChainError> {
     let id = manifest.backup_id();
     for (number, part) in (1..).zip(&manifest.parts) {
-        let (name, mut offset, mut hash) = (id.part_name(number), 0, Xxh3::new());
+        let name = id.part_name(number);
+        let mut offset = 0;
+        let mut hash = Xxh3::new();
         while offset < part.bytes {
             let length = usize::try_from(part.bytes - offset)
                 .unwrap_or(usize::MAX)

@@ -20,7 +20,8 @@ fn stopped_after(
     time: &TestClock,
     chunks: usize,
 ) -> bool {
-    let (engine, mut count) = (workload.engine.clone(), 0);
+    let engine = workload.engine.clone();
+    let mut count = 0;
     let mut on_progress = |_| {
         workload.step(time);
         count += 1;

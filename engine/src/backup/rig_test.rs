@@ -186,7 +186,8 @@ pub(crate) fn from_environment(name: &str, default: u64) -> u64 {
 
 /// The engine that tests back up.
 pub(crate) fn new_engine(disk: &Arc<dyn Disk>, database: u128) -> Engine {
-    let (path, identity) = (Path::new("/db"), crate::engine::rig_test::identity(1));
+    let path = Path::new("/db");
+    let identity = crate::engine::rig_test::identity(1);
     Engine::create(
         disk.clone(),
         path,
@@ -274,7 +275,8 @@ impl BackupWorkload {
             .last
             .map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
-        let (log_id, chain) = (LogId::new(self.term, last), self.engine.last_chain());
+        let log_id = LogId::new(self.term, last);
+        let chain = self.engine.last_chain();
         self.commit(&Frame::encode(
             kind,
             log_id,
@@ -331,7 +333,8 @@ impl BackupWorkload {
             return;
         };
         let frame = frame_of(&self.engine, &staged);
-        let (last, chain) = (frame.log_id().index.0, self.engine.last_chain());
+        let last = frame.log_id().index.0;
+        let chain = self.engine.last_chain();
         let payload = frame.payload().clone();
         self.commit(&Frame::encode(
             FrameKind::Record,

@@ -29,7 +29,8 @@ struct SeedRig {
 impl SeedRig {
     fn new(seed: u64) -> Self {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
-        let (engine, time) = (new_engine(&disk, DATABASE), TestClock::default());
+        let engine = new_engine(&disk, DATABASE);
+        let time = TestClock::default();
         let pin = engine.pin("test", LogIndex(0), u64::MAX).ok();
         let backups = open_backups(&disk, "/backups", &time);
         let mut rig = Self {
@@ -52,8 +53,9 @@ impl SeedRig {
 
     /// Takes a full backup with concurrent writes and checkpoints.
     fn full(&mut self) {
-        let (engine, workload, time) =
-            (self.workload.engine.clone(), &mut self.workload, &self.time);
+        let engine = self.workload.engine.clone();
+        let workload = &mut self.workload;
+        let time = &self.time;
         let mut calls = 0;
         let mut on_progress = |_| {
             calls += 1;
@@ -178,7 +180,8 @@ fn an_interrupted_seed_resumes_from_backups() {
     let mut both = 0;
     for seed in 0..20_u64 {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
-        let (engine, time) = (new_engine(&disk, DATABASE), TestClock::default());
+        let engine = new_engine(&disk, DATABASE);
+        let time = TestClock::default();
         let pin = engine.pin("test", LogIndex(0), u64::MAX).ok();
         let backups = open_backups(&disk, "/backups", &time);
         let mut rig = SeedRig {
@@ -239,7 +242,8 @@ fn unusable_backups_are_rejected() {
     let target = replica(2);
     let mut receiver = target.seed_receiver().unwrap();
     let mut never = |chunk: SeedChunk| panic!("{chunk:?} was sent");
-    let (database, cluster) = (DatabaseId(DATABASE), rig.cluster());
+    let database = DatabaseId(DATABASE);
+    let cluster = rig.cluster();
     let foreign = rig
         .backups
         .seed(database, ClusterId(cluster.0 + 1), None, &mut never);

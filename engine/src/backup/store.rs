@@ -185,7 +185,8 @@ impl DirectoryStore {
             .flatten()
             .filter(|entry| !belongs_to_file_system(entry))
         {
-            let (target, name) = (path.join(&entry), format!("{within}{entry}"));
+            let target = path.join(&entry);
+            let name = format!("{within}{entry}");
             if self.names(&target)?.is_some() {
                 self.list_in(&target, &format!("{name}/"), found)?;
             } else if target

@@ -46,7 +46,8 @@ fn crashed_node(time: &TestClock) -> (SimDisk, super::rig_test::Trees) {
 
 #[test]
 fn an_interrupted_recovery_leaves_the_old_node_or_the_new_one() {
-    let (time, path) = (TestClock::default(), Path::new(DIRECTORY));
+    let time = TestClock::default();
+    let path = Path::new(DIRECTORY);
     let (left, new) = crashed_node(&time);
     let found = examine(&as_disk(&left), path).expect("readable");
     let open = |disk: &Arc<dyn Disk>, what: &str| {
@@ -73,7 +74,8 @@ fn an_interrupted_recovery_leaves_the_old_node_or_the_new_one() {
         )
         .is_ok()
     };
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     let images = at_every_moment(&left, act, |image, what| {
         let disk = as_disk(&image);
         let report = check_directory(&disk, path, &mut |_| {}).expect("readable");
@@ -103,7 +105,8 @@ fn an_interrupted_recovery_leaves_the_old_node_or_the_new_one() {
 
 #[test]
 fn a_locked_changed_or_damaged_directory_is_not_touched() {
-    let (time, path) = (TestClock::default(), Path::new(DIRECTORY));
+    let time = TestClock::default();
+    let path = Path::new(DIRECTORY);
     let (left, _) = crashed_node(&time);
     let found = examine(&as_disk(&left), path).expect("readable");
     let attempt = |disk: &Arc<dyn Disk>| {

@@ -149,7 +149,8 @@ impl Backups {
             Err(why) => return self.write_full(engine, &catalog, why, on_progress),
         };
         let as_of_micros = self.clock.wall_micros();
-        let (from, until) = (parent.manifest.end.next_index(), engine.stable_end());
+        let from = parent.manifest.end.next_index();
+        let until = engine.stable_end();
         let mut backup = None;
         if from < until {
             let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
@@ -171,7 +172,8 @@ impl Backups {
     /// Lists the backups. Fails if they belong to another database or cluster.
     pub(super) fn list_for(&self, engine: &Engine) -> Result<Catalog, BackupError> {
         let catalog = self.list()?;
-        let (database, cluster) = (engine.database_id(), engine.identity().cluster_id);
+        let database = engine.database_id();
+        let cluster = engine.identity().cluster_id;
         for manifest in catalog.manifests() {
             if manifest.database_id() != database {
                 return Err(BackupError::OtherDatabase {
@@ -197,7 +199,8 @@ impl Backups {
         on_progress: OnProgress<'_>,
     ) -> Result<BackupReport, BackupError> {
         let previous = self.chain_end(engine, catalog)?;
-        let (mut resumable, mut begun_anew_because) = (None, None);
+        let mut resumable = None;
+        let mut begun_anew_because = None;
         if let Some(point) = self.newest_interrupted(engine, catalog)? {
             match engine.resume_seed_source(point.resume(), self.options.hold_bytes) {
                 Ok(source) => resumable = Some((point, source)),
@@ -291,8 +294,8 @@ impl Backups {
         catalog: &'c Catalog,
     ) -> Result<ChainEnd<'c>, BackupError> {
         if let Some(chain) = open_chain(catalog).filter(|chain| chain.is_long()) {
-            let (increment_bytes, full_bytes) =
-                (chain.increment_bytes(), chain.full().stored_bytes);
+            let increment_bytes = chain.increment_bytes();
+            let full_bytes = chain.full().stored_bytes;
             return Ok(Err(WhyFull::ChainIsLong {
                 increment_bytes,
                 full_bytes,
@@ -340,7 +343,8 @@ impl Backups {
             return Ok(());
         }
         let parent = self.seal(parent)?;
-        let (from, until) = (parent.manifest.end.next_index(), full.end.next_index());
+        let from = parent.manifest.end.next_index();
+        let until = full.end.next_index();
         meter.add_total(
             engine
                 .journal_bytes_from(from)
@@ -455,7 +459,8 @@ impl<'w> BackupWriter<'w> {
             state: point.start_state(),
             timeline: Timeline(point.timeline),
         };
-        let (pages, frames) = (PageBuffer::default(), RawChunk::default());
+        let pages = PageBuffer::default();
+        let frames = RawChunk::default();
         Ok(Self {
             backups,
             id,
@@ -504,7 +509,8 @@ impl<'w> BackupWriter<'w> {
         meter: &mut Meter<'_>,
     ) -> Result<Manifest, BackupError> {
         let chunk_bytes = self.backups.options.chunk_bytes;
-        let (mut as_of_micros, mut counted_bytes) = (0, 0);
+        let mut as_of_micros = 0;
+        let mut counted_bytes = 0;
         loop {
             // Read the clock before the source chooses the last frame.
             let now_micros = self.backups.clock.wall_micros();
@@ -514,7 +520,8 @@ impl<'w> BackupWriter<'w> {
             match chunk {
                 SeedChunk::Manifest(_) => {}
                 SeedChunk::Pages { first, bytes, .. } => {
-                    let (offset, length) = (page_bytes(first.0), bytes.len() as u64);
+                    let offset = page_bytes(first.0);
+                    let length = bytes.len() as u64;
                     meter.skip(offset - counted_bytes);
                     counted_bytes = offset + length;
                     self.point.pages += length / PAGE_BYTES as u64;

@@ -86,7 +86,9 @@ pub fn check_directory(
         .slots(&Paths::vote(directory), VOTE_SLOT_BYTES, Vote::decode)
         .flatten();
     let generation = find_generation(&**disk, directory, meta.as_ref())?;
-    let (mut journal, mut pages, mut checked_at) = (None, None, None);
+    let mut journal = None;
+    let mut pages = None;
+    let mut checked_at = None;
     if let Some(generation) = generation {
         let home = Paths::generation(directory, generation);
         journal = check.journal(&home, meta.as_ref(), vote, progress);
@@ -94,10 +96,8 @@ pub fn check_directory(
             (pages, checked_at) = (Some(report), at);
         }
     }
-    let (findings, unlisted) = (
-        check.findings,
-        pages.as_ref().map_or(0, |pages| pages.unlisted_problems),
-    );
+    let findings = check.findings;
+    let unlisted = pages.as_ref().map_or(0, |pages| pages.unlisted_problems);
     Ok(DirectoryReport {
         meta,
         vote,
@@ -179,7 +179,9 @@ impl DirectoryCheck<'_> {
         progress: &mut dyn FnMut(Progress),
     ) -> Option<Survey> {
         let path = Paths::journal(home);
-        let (mut count, mut anchors, mut bad_records) = (0_u64, Vec::new(), Vec::new());
+        let mut count = 0_u64;
+        let mut anchors = Vec::new();
+        let mut bad_records = Vec::new();
         let found = survey(self.disk, &path, &mut |frame, _, _| {
             let index = frame.log_id().index;
             let is_at =
@@ -329,10 +331,8 @@ impl DirectoryCheck<'_> {
                 sound = false;
             }
             // An interrupted checkpoint may leave the file at any length.
-            let (actual, expected) = (
-                state.data.bytes()?,
-                offset_of(PageNumber(superblock.page_count)),
-            );
+            let actual = state.data.bytes()?;
+            let expected = offset_of(PageNumber(superblock.page_count));
             if meta.is_some_and(|meta| !meta.checkpoint_running()) && actual != expected {
                 let what = format!("it has {actual} bytes, and should have {expected}");
                 self.find(FindingKind::Length, &data, actual.min(expected), what);
@@ -355,11 +355,9 @@ impl DirectoryCheck<'_> {
                 ProblemKind::NotZero => FindingKind::FreePage,
                 ProblemKind::Unreached => FindingKind::LostPage,
             };
-            let (file, offset, page) = (
-                data.to_path_buf(),
-                offset_of(problem.page),
-                Some(problem.page),
-            );
+            let file = data.to_path_buf();
+            let offset = offset_of(problem.page);
+            let page = Some(problem.page);
             self.findings.push(Finding {
                 kind,
                 file,

@@ -110,7 +110,8 @@ impl PageReport {
             Some(PageKind::Overflow | PageKind::Free) => Ok(()),
             None => Err("the page has no known kind"),
         };
-        let (checksum, damage) = (page.checksum(), read.err().map(str::to_owned));
+        let checksum = page.checksum();
+        let damage = read.err().map(str::to_owned);
         Self {
             number,
             offset: offset_of(number),
@@ -148,7 +149,8 @@ fn leaf(page: &Page, entries: &mut Vec<LeafEntry>) -> Result<(), PageDefect> {
             Some(Values::Tree(tree)) => tree.root,
             _ => None,
         };
-        let (key, many) = (cell.key.to_vec(), many.map(|values| values.count()));
+        let key = cell.key.to_vec();
+        let many = many.map(|values| values.count());
         entries.push(LeafEntry {
             key,
             version: cell.version,

@@ -36,7 +36,11 @@ fn every_page_is_decoded_and_damage_is_reported() {
     drop(engine);
 
     let mut many = Vec::new();
-    let (mut large, mut plain, mut children, mut leaf, mut count) = (0, 0, 0, None, 0);
+    let mut large = 0;
+    let mut plain = 0;
+    let mut children = 0;
+    let mut leaf = None;
+    let mut count = 0;
     while let Some(report) = inspect_page(&disk, home.path(), PageNumber(count)).expect("readable")
     {
         assert!(

@@ -62,7 +62,8 @@ struct MultiFixture {
 /// two-level tree of values.
 fn fixture() -> MultiFixture {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
+    let from = temp.path().join("from");
+    let to = temp.path().join("to");
     let database = Database::open_with(real(), &from, options()).expect("a new directory");
     let written = database.write(|txn| {
         txn.create_multi_tree("many")?;
@@ -280,7 +281,8 @@ fn orphaned_values_are_reattached_only_if_their_key_is_certain() {
         .iter()
         .find(|lost| lost.page == Some(leaf))
         .expect("the loss is reported");
-    let (mut named, mut values) = (BTreeSet::new(), BTreeSet::new());
+    let mut named = BTreeSet::new();
+    let mut values = BTreeSet::new();
     for (name, tree) in &found {
         if name == "many" {
             named.extend(tree.clone());

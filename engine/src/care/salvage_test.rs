@@ -131,7 +131,8 @@ struct SalvageFixture {
 
 fn fixture() -> (SalvageFixture, PlainTrees) {
     let temp = tempfile::tempdir().expect("a temporary directory");
-    let (from, to) = (temp.path().join("from"), temp.path().join("to"));
+    let from = temp.path().join("from");
+    let to = temp.path().join("to");
     let all = populate(&from);
     // Bring the data file up to date, so that replay does not hide the damage.
     let database = Database::open_with(real(), &from, options()).expect("opens");
@@ -249,7 +250,8 @@ fn below_a_lost_branch_everything_is_found() {
         report.lost
     );
     // Both lost roots covered all keys, so each leaf could belong to either tree.
-    let (mut named, mut unnamed) = (PlainTrees::new(), PlainTrees::new());
+    let mut named = PlainTrees::new();
+    let mut unnamed = PlainTrees::new();
     for (name, tree) in found {
         if name.starts_with("lost-page-") {
             &mut unnamed
@@ -459,7 +461,8 @@ fn a_lost_page_of_values_costs_those_and_keeps_their_key() {
         (report.lost[0].tree.as_deref(), &report.lost[0].key),
         (Some("many"), &Some(b"tree".to_vec()))
     );
-    let (left, before) = (found["many"].len(), all["many"].len());
+    let left = found["many"].len();
+    let before = all["many"].len();
     assert!(
         left < before
             && left > before / 2

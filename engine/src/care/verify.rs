@@ -269,11 +269,10 @@ fn read<'s, S: PageSource + ?Sized>(
 
 impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
     fn new(source: &'s S, page_count: u32) -> Self {
-        let (allocated, reached) = (
-            PageNumberSet::new(page_count),
-            PageNumberSet::new(page_count),
-        );
-        let (report, named) = (CheckReport::default(), Some(Vec::new()));
+        let allocated = PageNumberSet::new(page_count);
+        let reached = PageNumberSet::new(page_count);
+        let report = CheckReport::default();
+        let named = Some(Vec::new());
         Self {
             source,
             report,
@@ -345,7 +344,8 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
                     total: self.page_count,
                 });
             }
-            let (allocated, reached) = (self.is_allocated(number), self.reached.contains(number));
+            let allocated = self.is_allocated(number);
+            let reached = self.reached.contains(number);
             let report = &mut self.report;
             let page = match self.source.page(number) {
                 Ok(page) => page,

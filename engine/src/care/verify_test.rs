@@ -9,8 +9,9 @@ use crate::tree::page::{Page, PageKind, checksum};
 
 /// A sealed store with two trees, and their states.
 fn sound() -> (TestStore, TreeState, TreeState) {
-    let (mut store, mut first, mut second) =
-        (TestStore::new(), TreeState::default(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut first = TreeState::default();
+    let mut second = TreeState::default();
     for key in 0..500_u32 {
         insert(
             &mut store,

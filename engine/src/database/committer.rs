@@ -417,7 +417,8 @@ fn run<T, E>(
     durability: Durability,
     work: &mut impl FnMut(&mut Batch) -> WorkResult<T, E>,
 ) -> Option<Joined<T, E>> {
-    let (shared, limit) = (!open.batch.is_empty(), open.batch.record_limit());
+    let shared = !open.batch.is_empty();
+    let limit = open.batch.record_limit();
     open.batch.lend();
     let result = match catch_unwind(AssertUnwindSafe(|| work(&mut open.batch))) {
         // Report misuse of the batch first, because it may have caused the closure's error.

@@ -124,7 +124,8 @@ fn threads_share_a_frame_and_a_failure_undoes_only_one_transaction() {
         let leader = lead(scope, &database, b"leader");
         let commits: Vec<_> = (0..8_u8)
             .map(|n| {
-                let (database, ran) = (&database, &ran);
+                let database = &database;
+                let ran = &ran;
                 scope.spawn(move || {
                     database.write(|txn| {
                         txn.put("t", &[n], b"mine")?;
@@ -192,7 +193,8 @@ fn a_failed_write_is_unknown_and_the_next_group_is_not_committed() {
     std::thread::scope(|scope| {
         let held = StalledJournal::new(&database);
         let leader = lead(scope, &database, b"leader");
-        let (shared, counted) = (&database, &ran);
+        let shared = &database;
+        let counted = &ran;
         let waiting = scope.spawn(move || {
             shared.write(|txn| {
                 counted.fetch_add(1, Ordering::SeqCst);
@@ -360,8 +362,10 @@ fn a_thread_that_unwinds_may_commit_and_nothing_stops() {
 fn a_transaction_that_does_not_fit_a_shared_frame_runs_again_alone() {
     let disk = SimDisk::new(1);
     let database = new(&disk);
-    let (small, large) = (vec![1; 6 << 20], vec![2; MAX_VALUE_BYTES - (1 << 20)]);
-    let (ran_small, ran_large) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let small = vec![1; 6 << 20];
+    let large = vec![2; MAX_VALUE_BYTES - (1 << 20)];
+    let ran_small = AtomicUsize::new(0);
+    let ran_large = AtomicUsize::new(0);
     let before = last_index(&database);
     std::thread::scope(|scope| {
         let held = StalledJournal::new(&database);

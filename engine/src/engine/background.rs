@@ -210,7 +210,8 @@ impl Core {
     /// See [`super::Engine::tend_space`].
     pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
         self.fit_sizes(store);
-        let (space, sizes) = (self.space(store), self.sizes());
+        let space = self.space(store);
+        let sizes = self.sizes();
         let wants_room = self.wants_room(store);
         store.journal.set_short_of_space(wants_room)?;
         // On a large disk, the purge after the next checkpoint is soon enough.

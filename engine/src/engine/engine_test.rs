@@ -334,7 +334,8 @@ fn a_batch_staged_on_another_batch_of_the_same_txn_id_is_void() {
     let first = stage(b"first");
     // The outcome of the first batch is unknown. Drop it, and stage two others instead.
     engine.drop_staged();
-    let (second, third) = (stage(b"second"), stage(b"third"));
+    let second = stage(b"second");
+    let third = stage(b"third");
     assert_eq!((second.first_txn, third.first_txn), (TxnId(1), TxnId(2)));
     // The log gets all three. The third builds on txn 1, but a different txn 1 was applied.
     let mut applied = Vec::new();

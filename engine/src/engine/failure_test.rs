@@ -167,7 +167,8 @@ fn a_panic_of_the_checkpoint_thread_is_a_failure() {
 fn a_stalled_sync_of_node_meta_blocks_no_status_query() {
     let engine = create(Arc::new(SimDisk::new(1)), Path::new("/db"), options());
     let _syncing = engine.core.meta.lock();
-    let (asked, (answer, answers)) = (engine.clone(), mpsc::channel());
+    let asked = engine.clone();
+    let (answer, answers) = mpsc::channel();
     std::thread::spawn(move || {
         answer
             .send((

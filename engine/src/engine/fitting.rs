@@ -48,7 +48,8 @@ impl Engine {
     #[must_use]
     pub fn fits_only_in_place(&self, bytes: u64) -> bool {
         let store = self.core.store();
-        let (usage, sizes) = (self.core.usage(&store), self.core.sizes());
+        let usage = self.core.usage(&store);
+        let sizes = self.core.sizes();
         let with_journal = bytes.saturating_add(self.core.seed_journal_bytes(&store));
         let space = self.core.space(&store);
         let needed = with_journal

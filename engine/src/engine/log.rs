@@ -26,10 +26,8 @@ pub struct Vote {
 impl Vote {
     /// Layout, little endian: term u64, has-node flag u8, node u64, committed flag u8.
     pub(crate) fn encode(self) -> Vec<u8> {
-        let (term, node) = (
-            self.term.0.to_le_bytes(),
-            self.node.unwrap_or_default().0.to_le_bytes(),
-        );
+        let term = self.term.0.to_le_bytes();
+        let node = self.node.unwrap_or_default().0.to_le_bytes();
         [
             &term[..],
             &[self.node.is_some().into()],

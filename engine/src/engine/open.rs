@@ -436,11 +436,10 @@ pub(crate) fn read_meta(disk: &dyn Disk, directory: &Path) -> Result<NodeMeta, O
     let read = |file: &Path, slot_bytes| {
         SlotFile::look(disk, file, slot_bytes).map_err(|error| unreadable(file, error))
     };
-    let (meta_file, vote_file) = (Paths::meta(directory), Paths::vote(directory));
-    let (meta, vote) = (
-        read(&meta_file, SLOT_BYTES)?,
-        read(&vote_file, VOTE_SLOT_BYTES)?,
-    );
+    let meta_file = Paths::meta(directory);
+    let vote_file = Paths::vote(directory);
+    let meta = read(&meta_file, SLOT_BYTES)?;
+    let vote = read(&vote_file, VOTE_SLOT_BYTES)?;
     Vote::decode(&vote.payload).map_err(|what| bad_payload(&vote_file, what))?;
     NodeMeta::decode(&meta.payload).map_err(|what| bad_payload(&meta_file, what))
 }

@@ -39,7 +39,8 @@ fn commits_continue_during_checkpoints() {
         ..EngineOptions::default()
     };
     let (_, database) = open(directory.path(), options);
-    let (mut commits, mut during) = (0_u64, 0_u64);
+    let mut commits = 0_u64;
+    let mut during = 0_u64;
     let began = Instant::now();
     while database.engine().status().checkpoints < 3 {
         assert!(

@@ -129,7 +129,8 @@ impl Pins {
         migrates: bool,
     ) -> Result<Pin, PinError> {
         let mut all = self.0.lock();
-        let (oldest, name) = (store.journal.first_kept().next_index(), name.to_owned());
+        let oldest = store.journal.first_kept().next_index();
+        let name = name.to_owned();
         if from < oldest {
             return Err(PinError::Purged { name, from, oldest });
         }
@@ -157,7 +158,9 @@ impl Pins {
         for pinned in all.values_mut().filter(|pinned| pinned.holds_in(store)) {
             let held_bytes = pinned.held_bytes(store, Some(checkpointed));
             if held_bytes > pinned.max_bytes {
-                let (name, from, max_bytes) = (pinned.name.clone(), pinned.from, pinned.max_bytes);
+                let name = pinned.name.clone();
+                let from = pinned.from;
+                let max_bytes = pinned.max_bytes;
                 let error = PinError::Overrun {
                     name,
                     from,
@@ -216,7 +219,8 @@ impl Pin {
         let mut all = core.pins.0.lock();
         let checkpoint = core.meta.lock().value.checkpoint;
         let from = checkpoint.log_end().next_index();
-        let (name, generation) = (name.to_owned(), store.generation);
+        let name = name.to_owned();
+        let generation = store.generation;
         let pinned = Pinned {
             name,
             generation,
@@ -390,7 +394,8 @@ impl Core {
 /// The first frame that starts at most `bytes` before the frame `checkpointed`.
 fn retained_from(store: &Store, checkpointed: LogIndex, bytes: u64) -> Option<LogIndex> {
     store.journal.position(checkpointed)?;
-    let (mut low, mut high) = (store.journal.first_kept().next_index().0, checkpointed.0);
+    let mut low = store.journal.first_kept().next_index().0;
+    let mut high = checkpointed.0;
     while low < high {
         let middle = low + (high - low) / 2;
         if store.journal.distance(LogIndex(middle), checkpointed)? > bytes {

@@ -99,11 +99,10 @@ fn a_pin_keeps_the_journal_until_it_advances_or_is_dropped() {
 #[test]
 fn a_pin_over_its_limit_is_lost_and_reports_it() {
     let engine = engine("node");
-    let (few, many) = (
-        engine.pin("few", LogIndex(0), 100 << 10),
-        engine.pin("many", LogIndex(0), 10 << 20),
-    );
-    let (few, many) = (few.expect("pinned"), many.expect("pinned"));
+    let few = engine.pin("few", LogIndex(0), 100 << 10);
+    let many = engine.pin("many", LogIndex(0), 10 << 20);
+    let few = few.expect("pinned");
+    let many = many.expect("pinned");
     write(&engine, 48 << 10);
     purge(&engine);
     few.check().expect("within the limit");
@@ -200,19 +199,17 @@ fn a_concurrent_purge_never_removes_a_pinned_frame() {
 
 #[test]
 fn a_pin_survives_seeding_unless_its_frames_are_missing() {
-    let (source, target) = (engine("source"), engine("target"));
+    let source = engine("source");
+    let target = engine("target");
     write(&source, 256 << 10);
     purge(&source);
     let end = source.applied().log_id.expect("not empty").index.next();
-    let (low, high) = (
-        target.pin("low", LogIndex(0), u64::MAX),
-        target.pin("high", end, u64::MAX),
-    );
-    let (low, high) = (low.expect("pinned"), high.expect("pinned"));
-    let (mut stream, mut receiver) = (
-        source.seed_source(u64::MAX).expect("a source"),
-        target.seed_receiver().unwrap(),
-    );
+    let low = target.pin("low", LogIndex(0), u64::MAX);
+    let high = target.pin("high", end, u64::MAX);
+    let low = low.expect("pinned");
+    let high = high.expect("pinned");
+    let mut stream = source.seed_source(u64::MAX).expect("a source");
+    let mut receiver = target.seed_receiver().unwrap();
     assert_eq!(source.pins()[0].name, "seeding");
     while let Some(chunk) = stream.next(1 << 20).expect("readable") {
         receiver.feed(chunk).expect("a good stream");

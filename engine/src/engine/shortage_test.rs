@@ -53,7 +53,8 @@ fn append(engine: &Engine, keys: std::ops::Range<u8>) -> mpsc::Receiver<(u8, boo
         batch.put("t", &[key], &[key; VALUE_BYTES]).expect("fits");
         batch.commit_txn();
         let frame = frame_of(engine, &batch.seal(1).expect("fits").expect("changed"));
-        let (of_frame, of_vote) = (done.clone(), done.clone());
+        let of_frame = done.clone();
+        let of_vote = done.clone();
         engine
             .append(
                 vec![frame],

@@ -80,7 +80,8 @@ impl ChurnedDatabase {
 
     /// Runs operations, 100 per transaction. Returns the bytes written and deleted.
     fn change(&mut self, workload: &SpaceWorkload, operations: usize) -> u64 {
-        let (mut bytes, mut left) = (0, operations);
+        let mut bytes = 0;
+        let mut left = operations;
         while left > 0 {
             let Self {
                 database,
@@ -112,10 +113,9 @@ impl ChurnedDatabase {
                         } else {
                             keys[at]
                         };
-                        let (byte, length) = (
-                            random.random(),
-                            random.random_range(workload.value_bytes.0..workload.value_bytes.1),
-                        );
+                        let byte = random.random();
+                        let length =
+                            random.random_range(workload.value_bytes.0..workload.value_bytes.1);
                         batch.put(TREE, &key, &vec![byte; length])?;
                         values.insert(key, (byte, length));
                         bytes += length as u64 + 16;

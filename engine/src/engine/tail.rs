@@ -193,7 +193,8 @@ impl JournalTail {
     }
 
     fn read(&mut self, journal: &Journal, end: LogIndex) -> Result<(), TailError> {
-        let (next, first) = (self.next, journal.first_kept());
+        let next = self.next;
+        let first = journal.first_kept();
         if next < first.next_index() {
             return Err(TailError::Purged {
                 next,

@@ -159,7 +159,8 @@ fn an_applied_frame_is_returned_only_once_it_is_durable() {
 fn a_purged_frame_is_reported_and_a_pin_prevents_that() {
     let engine = engine("node");
     let frames: Vec<Frame> = (0..30).map(|_| put(&engine, 20_000)).collect();
-    let (mut slow, mut pinned) = (engine.tail(LogIndex(0)), engine.tail(LogIndex(0)));
+    let mut slow = engine.tail(LogIndex(0));
+    let mut pinned = engine.tail(LogIndex(0));
     let pin = engine
         .pin("tail", LogIndex(0), u64::MAX)
         .expect("nothing is purged");
@@ -246,7 +247,8 @@ fn a_pinned_tail_follows_a_writer_across_recycled_segments() {
         .expect("nothing is purged");
     let begun = engine.last_chain();
     let reader = std::thread::spawn(move || {
-        let (mut chain, mut next) = (begun, LogIndex(0));
+        let mut chain = begun;
+        let mut next = LogIndex(0);
         while let Some(frame) = tail.next().expect("it is pinned") {
             assert_eq!(frame.log_id().index, next);
             assert!(frame.follows(chain));
@@ -268,26 +270,24 @@ fn a_pinned_tail_follows_a_writer_across_recycled_segments() {
 
 #[test]
 fn a_tail_continues_after_seeding_if_the_history_matches() {
-    let (source, target, other) = (engine("source"), engine("target"), engine("other"));
+    let source = engine("source");
+    let target = engine("target");
+    let other = engine("other");
     let frames: Vec<Frame> = (0..5).map(|_| put(&source, 3_000)).collect();
     for frame in &frames[..3] {
         append(&target, vec![frame.clone()]);
         target.apply(frame).expect("applies");
     }
     put(&other, 7);
-    let (mut tail, mut lost, mut foreign) = (
-        target.tail(LogIndex(0)),
-        target.tail(LogIndex(0)),
-        other.tail(LogIndex(0)),
-    );
+    let mut tail = target.tail(LogIndex(0));
+    let mut lost = target.tail(LogIndex(0));
+    let mut foreign = other.tail(LogIndex(0));
     assert_eq!(available(&mut tail), frames[..3]);
     assert_eq!(available(&mut foreign).len(), 1);
     // A seeded journal starts after the source's checkpoint: at frame 3 for `target`, at frame 1 for `other`.
     let seed = |from: &Engine, to: &Engine| {
-        let (mut stream, mut receiver) = (
-            from.seed_source(u64::MAX).unwrap(),
-            to.seed_receiver().unwrap(),
-        );
+        let mut stream = from.seed_source(u64::MAX).unwrap();
+        let mut receiver = to.seed_receiver().unwrap();
         while let Some(chunk) = stream.next(1 << 20).expect("readable") {
             receiver.feed(chunk).expect("a good stream");
         }

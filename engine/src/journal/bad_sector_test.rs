@@ -58,11 +58,9 @@ impl FileInFront for UnreadableBlockFile {
 
 #[test]
 fn an_unreadable_sector_after_the_end_does_not_prevent_opening() {
-    let (disk, directory, options) = (
-        SimDisk::new(1),
-        Path::new("/journal"),
-        small(JournalMode::Inline),
-    );
+    let disk = SimDisk::new(1);
+    let directory = Path::new("/journal");
+    let options = small(JournalMode::Inline);
     let journal =
         Journal::create(Arc::new(disk.clone()), directory, EMPTY, options).expect("create");
     let (callback, outcome) = done();
@@ -74,7 +72,8 @@ fn an_unreadable_sector_after_the_end_does_not_prevent_opening() {
     );
     journal.append(frames, callback).expect("append");
     outcome.recv().expect("the callback runs").expect("durable");
-    let (last, left) = (journal.last(), disk.crash(CrashChoice::KeepAll));
+    let last = journal.last();
+    let left = disk.crash(CrashChoice::KeepAll);
     let end = SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     for bad in (end..options.segment_bytes).step_by(BLOCK_BYTES as usize) {
         let disk = UnreadableBlockDisk {

@@ -28,7 +28,8 @@ fn new_segments_never_exceed_the_estimate() {
                 .collect();
             let frames = frames_after(end_of(&journal), 1, &lengths);
             let bytes: u64 = frames.iter().map(|frame| frame.frame_bytes() as u64).sum();
-            let (needed, before) = (journal.space_needed(bytes), journal.stats());
+            let needed = journal.space_needed(bytes);
+            let before = journal.stats();
             let (callback, outcome) = done();
             journal.append(frames, callback).expect("append");
             outcome.recv().expect("the callback runs").expect("durable");

@@ -606,7 +606,8 @@ impl GroupBlock {
         last: LogEnd,
     ) -> Self {
         let end = JournalPosition(position.0 + UNIT_BYTES);
-        let (first_index, chain_low) = (last.next_index(), chain_low(last.chain));
+        let first_index = last.next_index();
+        let chain_low = chain_low(last.chain);
         Self {
             kind,
             number,

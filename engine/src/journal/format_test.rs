@@ -222,10 +222,8 @@ fn a_small_journal_byte_by_byte() {
     let mut put =
         |kind, number, epoch, attested, end, first_index, frames: &[crate::journal::Frame]| {
             let position = JournalPosition(base + expected.len() as u64);
-            let (attested, end) = (
-                JournalPosition(base + attested),
-                JournalPosition(base + end),
-            );
+            let attested = JournalPosition(base + attested);
+            let end = JournalPosition(base + end);
             chain = frames.last().map_or(chain, |frame| frame.chain());
             let count = u32::try_from(frames.len()).expect("few");
             let block = GroupBlock {

@@ -321,7 +321,8 @@ fn the_rest_of_a_spare_is_allocated_when_the_writer_waits_for_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = calamus_disk::CountingDisk::new(Arc::new(RealDisk::new()));
     let path = folder.path().join("spare-1");
-    let (length, asked) = (3 << 20, std::cell::Cell::new(0));
+    let length = 3 << 20;
+    let asked = std::cell::Cell::new(0);
     let next = |_| {
         asked.set(asked.get() + 1);
         if asked.get() == 1 {

@@ -136,7 +136,8 @@ impl Journal {
                 .damage_here("a block has an impossible epoch or number".to_owned())
                 .error());
         }
-        let (geometry, (segment, offset)) = (walker.geometry, walker.tail);
+        let geometry = walker.geometry;
+        let (segment, offset) = walker.tail;
         let end = TruncationPoint {
             segment,
             offset,
@@ -186,16 +187,16 @@ impl Journal {
 /// Walks to the end of the journal and indexes its frames.
 fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
     let first = walker.last;
-    let (mut index, mut highest_commit, mut frames) = (Index::new(first), None, 0);
+    let mut index = Index::new(first);
+    let mut highest_commit = None;
+    let mut frames = 0;
     while let Some((frame, position)) = walker.next_frame()? {
         index.push(frame.log_id(), IndexEntry::of(&frame, position));
         highest_commit = highest_commit.max(frame.commit());
         frames += 1;
     }
-    let (damage, cut_bytes) = (
-        walker.ending().damage.clone(),
-        walker.ending().unfinished_bytes,
-    );
+    let damage = walker.ending().damage.clone();
+    let cut_bytes = walker.ending().unfinished_bytes;
     let end = walker.geometry.position(walker.tail.0, walker.tail.1);
     Ok((
         Scan {

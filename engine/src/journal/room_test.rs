@@ -150,10 +150,8 @@ fn growing_segments_never_exceed_the_estimate() {
                 .iter()
                 .map(Frame::frame_bytes)
                 .sum::<usize>();
-            let (needed, before) = (
-                journal.space_needed(bytes as u64),
-                journal.allocated_bytes(),
-            );
+            let needed = journal.space_needed(bytes as u64);
+            let before = journal.allocated_bytes();
             append(&journal, 1, &lengths);
             let taken = journal.allocated_bytes().saturating_sub(before);
             assert!(

@@ -159,7 +159,8 @@ fn read_in_blocks(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> usize 
 
 /// Chooses the next run. It starts at the end of the previous frame, or at the segment header.
 fn plan(state: &JournalState, first: LogIndex, max_bytes: u64) -> Option<ScrubRun> {
-    let (index, geometry) = (&state.index, state.geometry);
+    let index = &state.index;
+    let geometry = state.geometry;
     let first = first.max(index.first_index());
     let frame_at = |at| Some((index.log_id(LogIndex(at))?, index.get(LogIndex(at))?));
     let mut durable = (first.0..=state.durable?.index.0).map_while(frame_at);
@@ -175,10 +176,8 @@ fn plan(state: &JournalState, first: LogIndex, max_bytes: u64) -> Option<ScrubRu
         .checked_sub(1)
         .and_then(frame_at)
         .and_then(end_in_segment);
-    let (start, from) = (
-        previous_end.is_none().then_some(kept.start),
-        previous_end.unwrap_or(0),
-    );
+    let start = previous_end.is_none().then_some(kept.start);
+    let from = previous_end.unwrap_or(0);
     frames.extend(
         durable
             .take_while(|frame| end_in_segment(*frame).is_some_and(|end| end - from <= max_bytes)),
@@ -388,7 +387,8 @@ fn rebuilt(
 
 /// The segment and offset of `frame`, if exactly this frame is in the index and written.
 fn locate(shared: &Shared, frame: &Frame) -> Option<(u64, u64)> {
-    let (index, id) = (&shared.state.lock().index, frame.log_id());
+    let index = &shared.state.lock().index;
+    let id = frame.log_id();
     let position = index.get(id.index)?.position;
     let matches = index.still_has((id, IndexEntry::of(frame, position)))
         && index.end_before(id.index)?.accept(frame);
@@ -505,7 +505,8 @@ impl Journal {
         repair: impl FnOnce(&Shared) -> Result<bool, StorageError> + Send + 'static,
     ) -> Result<bool, StorageError> {
         let written = Arc::new(AtomicBool::new(false));
-        let (shared, result) = (self.shared().clone(), written.clone());
+        let shared = self.shared().clone();
+        let result = written.clone();
         let job = move || repair(&shared).map(|written| result.store(written, Ordering::Release));
         self.run_and_wait(Box::new(job), Drainer::Thread)?;
         Ok(written.load(Ordering::Acquire))

@@ -223,7 +223,8 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
     let Some(task) = shared.state.lock().spares.take_task(runner) else {
         return Ok(false);
     };
-    let (disk, directory) = (&*shared.disk, shared.directory.as_path());
+    let disk = &*shared.disk;
+    let directory = shared.directory.as_path();
     let outcome = match &task {
         Task::Retire { segment, keep_as } => {
             retire_file(disk, directory, *segment, *keep_as, &shared.retrier)
@@ -283,7 +284,8 @@ fn create(
     rooms: Rooms,
     runner: Runner,
 ) -> Result<Option<Spare>, StorageError> {
-    let (disk, room) = (&*shared.disk, rooms.next());
+    let disk = &*shared.disk;
+    let room = rooms.next();
     let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
     let file = create_empty(disk, &path)?;
     let finished = make_spare(disk, &*file, rooms, room, &next)?;

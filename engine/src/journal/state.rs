@@ -188,7 +188,8 @@ impl JournalState {
         cache_bytes: usize,
     ) -> Self {
         assert!(!segments.is_empty());
-        let (durable, cache) = (index.end().previous, Cache::new(cache_bytes));
+        let durable = index.end().previous;
+        let cache = Cache::new(cache_bytes);
         Self {
             geometry,
             durable,
@@ -359,7 +360,9 @@ impl JournalState {
     ) -> (Work, Completions) {
         let mut frames: Vec<Frame> = Vec::new();
         let mut completions = Completions::default();
-        let (mut used, mut bytes, mut fresh) = (0, 0, false);
+        let mut used = 0;
+        let mut bytes = 0;
+        let mut fresh = false;
         let mut capacity = room::capacity(self.spares.rooms.current, offset);
         'jobs: while let Some(Queued {
             job: Job::Append(waiting),

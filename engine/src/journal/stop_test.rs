@@ -238,7 +238,8 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
     journal
         .append(frames_after(EMPTY, 1, &[1]), note("durable"))
         .expect("append");
-    let (inner, failing) = (journal.clone(), disk.clone());
+    let inner = journal.clone();
+    let failing = disk.clone();
     let inside = [note("failed"), note("waiting"), note("cut"), note("job")];
     let job = Box::new(move || {
         let [first, second, third, fourth] = inside;
@@ -298,7 +299,8 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
 /// fails.
 #[test]
 fn a_failed_sync_does_not_become_a_success_by_opening_again() {
-    let (options, directory) = (small(JournalMode::Inline), Path::new("/journal"));
+    let options = small(JournalMode::Inline);
+    let directory = Path::new("/journal");
     for (lengths, segments) in [(&[20, 5000][..], 1), (&[50_000, 3][..], 2)] {
         for failures_of_opening in 0..3 {
             let mut disk = SimDisk::new(1);

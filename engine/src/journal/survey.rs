@@ -369,13 +369,11 @@ impl Resync<'_> {
                 offset + FRAME_HEADER_BYTES as u64,
                 header.payload_bytes() as u64,
             )?;
-            let (start, bytes) = (
-                LogEnd {
-                    previous: Some(header.log_id),
-                    chain: header.chain,
-                },
-                header.frame_bytes(),
-            );
+            let start = LogEnd {
+                previous: Some(header.log_id),
+                chain: header.chain,
+            };
+            let bytes = header.frame_bytes();
             match header.with_payload(payload) {
                 Ok(frame) => self.frame(&frame, self.geometry.position(segment, offset)),
                 Err(error) => self.lost(segment, offset, index, error.to_string()),
@@ -397,10 +395,8 @@ impl Resync<'_> {
     }
 
     fn lost(&mut self, segment: u64, offset: u64, index: LogIndex, what: String) {
-        let (position, file) = (
-            self.geometry.position(segment, offset),
-            segment_path(self.directory, segment),
-        );
+        let position = self.geometry.position(segment, offset);
+        let file = segment_path(self.directory, segment);
         // The walk has already reported the first damage.
         if !self
             .found

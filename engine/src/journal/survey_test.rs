@@ -45,7 +45,8 @@ fn sample() -> (SimDisk, Vec<JournalPosition>) {
 /// The survey, and the indexes of the frames found after damage.
 fn run_survey(disk: &SimDisk) -> (Survey, Vec<u64>) {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    let (mut whole, mut later) = (Vec::new(), Vec::new());
+    let mut whole = Vec::new();
+    let mut later = Vec::new();
     let before = disk.image_hash();
     let found = survey(&handle, directory(), &mut |frame, _, sound| {
         if sound {

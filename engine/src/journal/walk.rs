@@ -321,7 +321,9 @@ impl Walker {
     /// Enters a group. Ends the walk instead if the group is torn: it has a bad frame header that no witness attests.
     fn enter_group(&mut self, block: &GroupBlock) -> Result<(), StorageError> {
         let end_offset = self.offset + (block.end.0 - block.position.0);
-        let (frames_left, chain_low, attested) = (block.frames, block.chain_low, block.attested);
+        let frames_left = block.frames;
+        let chain_low = block.chain_low;
+        let attested = block.attested;
         let group = CurrentGroup {
             frames_left,
             end_offset,
@@ -351,7 +353,8 @@ impl Walker {
         if group.frames_left == 1 {
             return Ok(None);
         }
-        let (mut offset, mut last) = (self.offset + UNIT_BYTES, self.last);
+        let mut offset = self.offset + UNIT_BYTES;
+        let mut last = self.last;
         while group.frames_left > 0 {
             match next_header(&mut self.headers, offset, last, group)? {
                 Ok(header) => {
@@ -508,11 +511,9 @@ fn next_header(
         Ok(header) => header,
         Err(error) => return Ok(Err(error.to_string())),
     };
-    let (id, end, is_last) = (
-        header.log_id,
-        offset + span(header.frame_bytes()),
-        group.frames_left == 1,
-    );
+    let id = header.log_id;
+    let end = offset + span(header.frame_bytes());
+    let is_last = group.frames_left == 1;
     if !(if is_last {
         end == group.end_offset
     } else {
@@ -560,7 +561,8 @@ impl Walker {
         let Self {
             disk, directory, ..
         } = self;
-        let (geometry, from) = (self.geometry, (self.segment, search_from));
+        let geometry = self.geometry;
+        let from = (self.segment, search_from);
         let mut found = WitnessSearch {
             witness: None,
             epoch: self.epoch,

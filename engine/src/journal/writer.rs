@@ -448,10 +448,8 @@ impl SegmentWriter {
     /// Writes an attest block at the end. It is not synced, because losing it loses no frame.
     pub fn attest(&mut self) -> Result<(), StorageError> {
         let position = self.durable();
-        let (encoded, offset) = (
-            self.next_block(GroupKind::Attest, position).encode(),
-            self.offset,
-        );
+        let encoded = self.next_block(GroupKind::Attest, position).encode();
+        let offset = self.offset;
         let before = self.take_tail()?;
         self.write_blocks(
             offset - before.len() as u64,
@@ -547,7 +545,8 @@ fn group_parts<'a>(block: &'a [u8; GROUP_BLOCK_BYTES], frames: &'a [Frame]) -> V
 
 /// The last `count` bytes of `parts`.
 fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
-    let (mut bytes, mut missing) = (vec![0; count], count);
+    let mut bytes = vec![0; count];
+    let mut missing = count;
     for part in parts.iter().rev() {
         let taken = part.len().min(missing);
         bytes[missing - taken..missing].copy_from_slice(&part[part.len() - taken..]);

@@ -331,7 +331,8 @@ impl Reserve {
         let mut file = self.file.lock();
         let until = self.held().saturating_add(most).min(self.wanted());
         while self.held() < until {
-            let (held, piece) = (self.held(), (until - self.held()).min(PIECE_BYTES));
+            let held = self.held();
+            let piece = (until - self.held()).min(PIECE_BYTES);
             if let Err(error) = self.grow(&mut file, held, piece) {
                 tracing::debug!(%error, "cannot fill the reserve");
                 return;

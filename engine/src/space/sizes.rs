@@ -137,7 +137,8 @@ const AMPLE_BYTES: u64 = 1 << 30;
 impl Sizes {
     /// The sizes as the options give them.
     pub fn configured(space: SpaceOptions, checkpoint_bytes: u64, retention_bytes: u64) -> Self {
-        let (segment_bytes, ordinary_frame_bytes) = (u64::MAX, u64::MAX);
+        let segment_bytes = u64::MAX;
+        let ordinary_frame_bytes = u64::MAX;
         Self {
             space,
             checkpoint_bytes,

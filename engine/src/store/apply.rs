@@ -210,7 +210,8 @@ impl Store {
             &batch.pages,
         );
         Counters::add(&self.counters.published_records, 1);
-        let (first_txn, last_txn) = (batch.first_txn, batch.last_txn);
+        let first_txn = batch.first_txn;
+        let last_txn = batch.last_txn;
         Some(Applied::Record {
             first_txn,
             last_txn,
@@ -320,10 +321,8 @@ impl Store {
             }
         }
         let mut finish = |number: PageNumber, page: Arc<Page>, old: u64, next: Option<&Page>| {
-            let (expected, found) = (
-                page.checksum(),
-                checksum::compute_before(number, &page, next),
-            );
+            let expected = page.checksum();
+            let found = checksum::compute_before(number, &page, next);
             if expected != found {
                 return Err(ApplyError::PageDiffers {
                     log_id,
@@ -422,7 +421,8 @@ fn advanced(view: &View, frame: &Frame) -> AppliedState {
 
 /// Compares two payloads. The hash or the pointer usually decides, which avoids comparing megabytes.
 fn same_payload(staged: &Payload, committed: &Payload) -> bool {
-    let (a, b) = (staged.bytes(), committed.bytes());
+    let a = staged.bytes();
+    let b = committed.bytes();
     staged.hash() == committed.hash() && a.len() == b.len() && (a.as_ptr() == b.as_ptr() || a == b)
 }
 

@@ -118,7 +118,8 @@ fn others_see_the_applied_state_while_a_record_is_decoded() {
 
     let closed = Closed::new(&gate);
     let applying = std::thread::spawn({
-        let (follower, frame) = (follower.clone(), frames[1].clone());
+        let follower = follower.clone();
+        let frame = frames[1].clone();
         move || follower.apply(&frame)
     });
     gate.wait_for_reader();

@@ -159,7 +159,8 @@ impl DataFile {
 
     /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too short for that.
     pub(crate) fn expect_pages(&self, page_count: u32) -> Result<(), StorageError> {
-        let (found, expected) = (self.bytes()?, offset_of(PageNumber(page_count)));
+        let found = self.bytes()?;
+        let expected = offset_of(PageNumber(page_count));
         if found < expected {
             let what =
                 format!("the file was cut short: its {page_count} pages need {expected} bytes");

@@ -132,8 +132,11 @@ fn read_log_id(reader: &mut FieldReader<'_>) -> Result<Option<LogId>, RecordErro
 }
 
 fn read_state(reader: &mut FieldReader<'_>) -> Result<AppliedState, RecordError> {
-    let (log_id, txn_id) = (read_log_id(reader)?, TxnId(read_counter(reader)?));
-    let (digest, chain, wall_time_micros) = (Digest(reader.u128()?), reader.u64()?, reader.u64()?);
+    let log_id = read_log_id(reader)?;
+    let txn_id = TxnId(read_counter(reader)?);
+    let digest = Digest(reader.u128()?);
+    let chain = reader.u64()?;
+    let wall_time_micros = reader.u64()?;
     let mut membership = None;
     if let Some(log_id) = read_log_id(reader)? {
         let length = reader.u32()? as usize;
@@ -185,7 +188,8 @@ impl NodeMeta {
             }
             reader.take(4)?;
             let generation = Generation(reader.u64()?);
-            let (cluster_id, raft_id) = (ClusterId(reader.u128()?), RaftId(reader.u64()?));
+            let cluster_id = ClusterId(reader.u128()?);
+            let raft_id = RaftId(reader.u64()?);
             let mut text = || reader.string("text that is not UTF-8");
             let identity = NodeIdentity {
                 cluster_id,
@@ -194,11 +198,9 @@ impl NodeMeta {
                 listen: text()?,
                 advertise: text()?,
             };
-            let (checkpoint, target, purged) = (
-                read_state(reader)?,
-                read_state(reader)?,
-                read_log_id(reader)?,
-            );
+            let checkpoint = read_state(reader)?;
+            let target = read_state(reader)?;
+            let purged = read_log_id(reader)?;
             Ok(Self {
                 generation,
                 identity,

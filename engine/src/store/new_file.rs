@@ -221,7 +221,8 @@ pub(crate) fn digest_of_file(
     let (sender, receiver) = sync_channel(2 * READERS);
     std::thread::scope(|scope| {
         let reader = || {
-            let (sender, next_block) = (sender.clone(), &next_block);
+            let sender = sender.clone();
+            let next_block = &next_block;
             scope
                 .spawn(move || digest_of_blocks(file, page_count, checksum_of, next_block, &sender))
         };
@@ -320,7 +321,8 @@ mod tests {
                 .expect("works");
             let mut pages = NewPages::new(WriteBehind::new(file.clone()), page_count);
             let mut model = vec![0; page_count as usize * PAGE_BYTES];
-            let (mut next, mut count) = (0, 0);
+            let mut next = 0;
+            let mut count = 0;
             loop {
                 let first = next + [0, 1, random.random_range(0..80)][random.random_range(0..3)];
                 let run = random.random_range(1..9);

@@ -97,7 +97,8 @@ impl PageChecksums {
 
     /// The digest of the first `page_count` pages, and at most `limit` pages whose checksum is unknown.
     pub(crate) fn digest(&self, page_count: u32, limit: usize) -> (Digest, Vec<PageNumber>) {
-        let (mut digest, mut unknown) = (Digest::default(), Vec::new());
+        let mut digest = Digest::default();
+        let mut unknown = Vec::new();
         for number in (0..page_count).map(PageNumber) {
             match self.get(number) {
                 Some(checksum) => digest = digest.replace(number, 0, checksum),
@@ -193,10 +194,8 @@ impl Recheck {
     /// Whether the page has passed in this period, or passes `verify` now.
     pub(super) fn passes(&self, number: PageNumber, verify: impl FnOnce() -> bool) -> bool {
         let period = (self.began.elapsed().as_millis() / PERIOD_MILLIS + 1) as u64;
-        let (slot, stamp) = (
-            &self.slots[number.0 as usize % SLOTS],
-            period << 32 | u64::from(number.0),
-        );
+        let slot = &self.slots[number.0 as usize % SLOTS];
+        let stamp = period << 32 | u64::from(number.0);
         if slot.load(Ordering::Relaxed) != stamp {
             if !verify() {
                 return false;
@@ -214,7 +213,8 @@ mod tests {
     #[test]
     fn the_first_checksum_is_adopted_and_only_set_replaces_it() {
         let table = PageChecksums::default();
-        let (page, free) = (PageNumber(70_000), PageNumber(3));
+        let page = PageNumber(70_000);
+        let free = PageNumber(3);
         assert_eq!(table.get(page), None);
         assert_eq!(table.get_or_adopt(page, 77), 77);
         assert_eq!(table.get_or_adopt(page, 78), 77);

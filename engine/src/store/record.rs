@@ -226,10 +226,8 @@ impl PageDiff {
     pub(crate) fn patch(&self, record: &[u8], page: &mut Page) {
         let mut rest = &record[self.encoded.clone()];
         while let Some((header, body)) = rest.split_at_checked(RANGE_HEADER_BYTES) {
-            let (offset, length) = (
-                usize::from(u16_at(header, 0)),
-                usize::from(u16_at(header, 2)),
-            );
+            let offset = usize::from(u16_at(header, 0));
+            let length = usize::from(u16_at(header, 2));
             page.bytes_mut()[offset..offset + length].copy_from_slice(&body[..length]);
             rest = &body[length..];
         }
@@ -366,9 +364,11 @@ impl Record {
         let details = listing == Listing::Everything;
         let mut reader = FieldReader { bytes, at: 0 };
         let header = Self::read_header(&mut reader)?;
-        let (freed, full) = (reader.count(8)?, reader.count(4 + PAGE_BYTES)?);
+        let freed = reader.count(8)?;
+        let full = reader.count(4 + PAGE_BYTES)?;
         let diffs = reader.count(DIFF_HEADER_BYTES)?;
-        let (names, operations) = (reader.count(2)?, reader.count(1)?);
+        let names = reader.count(2)?;
+        let operations = reader.count(1)?;
         reader.u32()?;
 
         let freed = Self::read_freed(&mut reader, freed)?;
@@ -416,7 +416,8 @@ impl Record {
         let mut freed = Vec::with_capacity(count);
         let mut free_from = 0;
         for _ in 0..count {
-            let (first, length) = (reader.u32()?, reader.u32()?);
+            let first = reader.u32()?;
+            let length = reader.u32()?;
             let Some(end) = first.checked_add(length).filter(|_| length > 0) else {
                 return reader.fail("a freed run out of range");
             };
@@ -499,9 +500,11 @@ impl Record {
             let range_count = reader.u16()?;
             reader.u16()?;
             let mut ranges = Vec::with_capacity(if details { range_count.into() } else { 0 });
-            let (first, mut free_from) = (reader.at, 0);
+            let first = reader.at;
+            let mut free_from = 0;
             for _ in 0..range_count {
-                let (offset, length) = (usize::from(reader.u16()?), usize::from(reader.u16()?));
+                let offset = usize::from(reader.u16()?);
+                let length = usize::from(reader.u16()?);
                 let valid = offset >= free_from && length > 0 && offset + length <= PAGE_BYTES;
                 reader.ensure(valid, "a range out of its page, or overlapping")?;
                 free_from = offset + length;

@@ -19,10 +19,8 @@ const FREED_COUNT_OFFSET: usize = 80;
 /// A follower with one tree, and the leader's next record, which has freed runs, a full image and diffs.
 fn next_record() -> (Engine, Bytes) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let (leader, follower) = (
-        create(&disk, Path::new("/leader"), 1),
-        create(&disk, Path::new("/follower"), 2),
-    );
+    let leader = create(&disk, Path::new("/leader"), 1);
+    let follower = create(&disk, Path::new("/follower"), 2);
     let first = commit(&leader, |batch| {
         batch.create_tree("t").expect("new");
         batch.put("t", b"a", &[1; 20_000]).expect("fits");
@@ -67,7 +65,8 @@ fn no_page_is_named_twice() {
     let record = Record::decode(&bytes).expect("sound");
     let runs = RECORD_HEADER_BYTES;
     let fulls = runs + 8 * record.freed.len();
-    let (run, diff) = (record.freed[0].0, record.diffs[0].page);
+    let run = record.freed[0].0;
+    let diff = record.diffs[0].page;
     let refused = |bytes: Vec<u8>, what: &str| {
         let error = Record::decode(&bytes).expect_err(what);
         assert_eq!(error.what, what);

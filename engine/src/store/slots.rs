@@ -158,7 +158,9 @@ impl SlotFile {
             .flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
         let empty: Vec<u8> = parts.collect();
         file.write_at(&[IoSlice::new(&empty)], 0)?;
-        let (mended, unfinished, failed) = (None, None, None);
+        let mended = None;
+        let unfinished = None;
+        let failed = None;
         let mut slots = Self {
             file,
             slot_bytes,
@@ -201,7 +203,9 @@ impl SlotFile {
             sequence,
             slot,
         } = read_newest(&*file, slot_bytes)?;
-        let (mended, unfinished, failed) = (damage, None, None);
+        let mended = damage;
+        let unfinished = None;
+        let failed = None;
         let slots = Self {
             file,
             slot_bytes,
@@ -315,7 +319,8 @@ impl SlotFile {
                 Slot::Damaged(what) => what,
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
-            let (sequence, payload) = (self.sequence, self.payload.clone());
+            let sequence = self.sequence;
+            let payload = self.payload.clone();
             self.repair(slot)
                 .inspect_err(|error| self.record_failure(error, sequence, &payload))?;
         }
@@ -690,7 +695,8 @@ impl SlotsSurvey {
                 }
             }
         }
-        let (end, slot_offset) = (file.len()?, 2 * slot_bytes);
+        let end = file.len()?;
+        let slot_offset = 2 * slot_bytes;
         if end > slot_offset {
             unsound.push(UnsoundPart {
                 slot_offset,
@@ -713,7 +719,8 @@ mod tests {
     #[test]
     fn every_byte_of_both_slots_is_checked() {
         const SLOT_BYTES: u64 = 4096;
-        let (disk, path) = (SimDisk::new(1), Path::new("/slots"));
+        let disk = SimDisk::new(1);
+        let path = Path::new("/slots");
         let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, b"first").expect("works");
         slots.write(&[7; 1000]).expect("works");
         let survey = || SlotsSurvey::read(&disk, path, SLOT_BYTES).expect("the disk works");

@@ -207,7 +207,8 @@ fn a_lost_or_misdirected_write_loses_nothing() {
 /// A vote fits one sector, so an election waits for only one sync.
 #[test]
 fn a_payload_of_one_part_is_synced_once() {
-    let (disk, path) = (SimDisk::new(1), Path::new("/vote"));
+    let disk = SimDisk::new(1);
+    let path = Path::new("/vote");
     let mut slots = SlotFile::create(&disk, path, SLOT_BYTES, &[0; 484]).expect("create");
     let mut operations = |payload: &[u8]| {
         let before = disk.operation_count();
@@ -310,7 +311,8 @@ fn kills_and_then_a_power_cut() {
     let payloads: Vec<Vec<u8>> = (1..6_u8)
         .map(|round| vec![round; 700 * usize::from(round)])
         .collect();
-    let (path, root) = (Path::new("/vote"), Path::new("/"));
+    let path = Path::new("/vote");
+    let root = Path::new("/");
     let mut opened = 0;
     for boundary in 0..30 {
         for failed_sync in [false, true] {

@@ -184,7 +184,8 @@ impl VersionTable {
         let Some(versions) = shard.get_mut(&number) else {
             return;
         };
-        let (mut kept, mut freed) = (0, 0);
+        let mut kept = 0;
+        let mut freed = 0;
         for place in 0..versions.len() {
             // Compacts in place. Entries after `place` have not moved yet.
             let next = versions.get(place + 1).map(|next| next.txn_id);

@@ -153,7 +153,8 @@ impl Batch {
 
     /// Fails if [`Self::record_bytes_bound`] exceeds the record limit.
     pub fn check_record_bound(&self) -> Result<(), BatchError> {
-        let (bytes, limit) = (self.record_bytes_bound(), self.record_limit);
+        let bytes = self.record_bytes_bound();
+        let limit = self.record_limit;
         if bytes > limit {
             Err(BatchError::TooLarge { bytes, limit })
         } else {

@@ -428,7 +428,8 @@ fn dropping_too_large_a_tree_fails_before_any_read() {
     batch.begin_txn();
     batch.create_tree("t").expect("new");
     // The root page does not exist.
-    let (root, height) = (Some(PageNumber(u32::MAX)), 4);
+    let root = Some(PageNumber(u32::MAX));
+    let height = 4;
     let huge = TreeState {
         root,
         height,

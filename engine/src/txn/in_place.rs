@@ -176,7 +176,8 @@ impl Reserved<'_> {
             }
             ValueLocation::Overflow { first, .. } => {
                 let capacity = PAGE_BYTES - PAGE_HEADER_BYTES;
-                let (index, within) = (self.filled / capacity, self.filled % capacity);
+                let index = self.filled / capacity;
+                let within = self.filled % capacity;
                 let end = capacity.min(self.length - index * capacity);
                 let page =
                     PageNumber(first.0 + u32::try_from(index).expect("a value is at most 8 MiB"));

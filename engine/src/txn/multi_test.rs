@@ -312,7 +312,8 @@ fn compaction_moves_trees_of_values() {
             )
         });
     }
-    let (left, used) = (pages(&engine), allocated(&engine));
+    let left = pages(&engine);
+    let used = allocated(&engine);
     assert!(
         left <= used + used / 16 + 8 && left < full / 2,
         "{full} pages, then {left}, of which {used} are used"
@@ -377,7 +378,8 @@ fn a_tree_with_a_huge_key_is_dropped_in_parts() {
     fill(&engine, "m", "b", 3_000);
     fill(&engine, "m", "c", 5);
     fill(&engine, "m", "d", 500);
-    let (mut kinds, mut pages) = (Vec::new(), info(&engine, "m").pages);
+    let mut kinds = Vec::new();
+    let mut pages = info(&engine, "m").pages;
     assert!(pages > 20, "{pages}");
     loop {
         let mut progress = DropProgress::More;
@@ -408,7 +410,8 @@ fn a_tree_with_a_huge_key_is_dropped_in_parts() {
 fn values_between_two_bounds_are_removed() {
     let engine = engine();
     fill(&engine, "m", "key", 500);
-    let (from, to) = (value("key", 20), value("key", 480));
+    let from = value("key", 20);
+    let to = value("key", 480);
     commit(&engine, |batch| {
         let removed = batch
             .remove_values("m", b"key", Bound::Included(&from), Bound::Excluded(&to))

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn take_range_removes_only_the_range() {
-        let (tree, other) = (3, 4);
+        let tree = 3;
+        let other = 4;
         let (a, b, c) = (&b"a"[..], &b"b"[..], &b"c"[..]);
         let operations: Vec<Pending> = [a, c, b]
             .iter()

@@ -177,7 +177,8 @@ impl Copies {
             PageRef::Mapped(page) => (raw::shared_copy(page), None),
         };
         self.save(number);
-        let (written, saved_in) = (Lines::CHECKSUM, self.last_epoch);
+        let written = Lines::CHECKSUM;
+        let saved_in = self.last_epoch;
         self.dirty.insert(
             number,
             Dirty {
@@ -641,7 +642,8 @@ mod tests {
     proptest! {
         #[test]
         fn agrees_with_a_set(changes in prop::collection::vec((any::<bool>(), 0..40_u32), 0..200)) {
-            let (mut found, mut model) = (FreedPages::default(), BTreeSet::new());
+            let mut found = FreedPages::default();
+            let mut model = BTreeSet::new();
             for (insert, number) in changes {
                 let number = PageNumber(number);
                 if insert {

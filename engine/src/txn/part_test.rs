@@ -36,7 +36,8 @@ fn put_some(
     commit(engine, |txn| {
         txn.create_tree("t").expect("works");
         for _ in 0..count {
-            let (key, value) = (key(random), value(random));
+            let key = key(random);
+            let value = value(random);
             txn.put("t", &key, &value).expect("fits");
             map.insert(key, value);
         }
@@ -54,24 +55,23 @@ fn a_range_is_deleted_in_parts_between_other_writes() {
     for seed in 0..6 {
         let mut random = SmallRng::seed_from_u64(seed);
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
-        let (engine, follower) = (
-            create(&disk, Path::new("/n1"), 1),
-            create(&disk, Path::new("/n2"), 2),
-        );
+        let engine = create(&disk, Path::new("/n1"), 1);
+        let follower = create(&disk, Path::new("/n2"), 2);
         let mut map = PartModel::new();
         for _ in 0..4 {
             follow(&follower, put_some(&engine, &mut map, &mut random, 100));
         }
         engine.checkpoint().expect("works");
-        let (one, other) = (key(&mut random), key(&mut random));
-        let (start, end) = (one.clone().min(other.clone()), one.max(other));
-        let (keys, pages) = (
-            [3, 9, 100, u64::MAX][random.random_range(0..4)],
-            [3, 9, 40][random.random_range(0..3)],
-        );
+        let one = key(&mut random);
+        let other = key(&mut random);
+        let start = one.clone().min(other.clone());
+        let end = one.max(other);
+        let keys = [3, 9, 100, u64::MAX][random.random_range(0..4)];
+        let pages = [3, 9, 40][random.random_range(0..3)];
         let mut rest = Some(start);
         while let Some(from) = rest {
-            let (mut deleted, mut next) = (0, None);
+            let mut deleted = 0;
+            let mut next = None;
             let frame = commit(&engine, |txn| {
                 let part = txn.delete_range_part(
                     "t",
@@ -144,7 +144,8 @@ fn freeing_a_page_written_by_this_process_needs_no_read() {
         txn.create_tree("t").expect("works");
         txn.put("t", b"k", &[7; 80_000]).expect("fits");
     });
-    let (store, applied) = (engine.core.store(), engine.applied().txn_id);
+    let store = engine.core.store();
+    let applied = engine.applied().txn_id;
     let checksums = || {
         (2..10)
             .map(|page| store.checksum_at(calamus_disk::ids::PageNumber(page), applied))

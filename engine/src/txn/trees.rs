@@ -231,7 +231,8 @@ impl OpenTrees {
             return Err(BatchError::NameLength(name.len()));
         }
         let stored = find(pages, &self.root, name)?;
-        let (name, place) = (Arc::<str>::from(name), self.open.len());
+        let name = Arc::<str>::from(name);
+        let place = self.open.len();
         self.places.insert(name.clone(), place);
         self.open.push(OpenTree {
             name,

@@ -174,7 +174,8 @@ fn unfilled_bytes_are_zero() {
 fn the_record_holds_reserved_values_whole() {
     let (_, database) = database();
     let engine = database.engine();
-    let (short, long) = (pattern(300, 1), pattern(50_000, 2));
+    let short = pattern(300, 1);
+    let long = pattern(50_000, 2);
     database
         .write(|txn| txn.put("t", b"long", &pattern(50_000, 3)).map(drop))
         .unwrap();
@@ -264,7 +265,8 @@ fn filled(entries: usize) -> (Arc<dyn Disk>, Database) {
 fn a_tree_is_dropped_in_parts() {
     let (disk, database) = filled(2_000);
     let pages = |database: &Database| database.engine().status().page_count;
-    let (mut parts, mut left) = (0, pages(&database));
+    let mut parts = 0;
+    let mut left = pages(&database);
     assert!(left > 700);
     loop {
         let mut progress = DropProgress::NoSuchTree;

@@ -427,7 +427,8 @@ impl Batch {
 
     /// Removes leading leaves until at most `goal` pages or one leaf remain. Returns the remaining page count.
     fn shorten(&mut self, tree: &str, state: &TreeState, goal: u64) -> Result<u64, BatchError> {
-        let (mut left, mut gone) = (state.pages, None);
+        let mut left = state.pages;
+        let mut gone = None;
         while left > goal {
             let state = self.tree(tree)?.state;
             let Some(end) = btree::key_after_leaf(&self.pages, &state, &[])? else {
@@ -458,7 +459,9 @@ impl Batch {
         state: &TreeState,
         goal: u64,
     ) -> Result<u64, BatchError> {
-        let (mut left, mut gone, mut part) = (state.pages, None, None);
+        let mut left = state.pages;
+        let mut gone = None;
+        let mut part = None;
         while left > goal {
             let state = self.tree(tree)?.state;
             let key = {

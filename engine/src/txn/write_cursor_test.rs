@@ -138,7 +138,8 @@ fn take(
             None
         }
         CursorStep::DeleteRangeBeside(key, count) => {
-            let (start, end) = (key_of(*key), key_of(key + count));
+            let start = key_of(*key);
+            let end = key_of(key + count);
             let counted =
                 cursor
                     .batch()
@@ -187,7 +188,8 @@ proptest! {
         let mut map = CursorModel::new();
         commit(&engine, |batch| {
             filled(batch, &mut map);
-            let (mut cursor, mut position) = (batch.cursor_mut("t").unwrap(), ExpectedPosition::Unpositioned);
+            let mut cursor = batch.cursor_mut("t").unwrap();
+            let mut position = ExpectedPosition::Unpositioned;
             for step in &steps {
                 take(&mut cursor, &mut map, &mut position, step).unwrap();
             }

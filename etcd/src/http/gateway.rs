@@ -106,10 +106,8 @@ impl Http {
         let mut client = tonic::client::Grpc::new(self.grpc.clone())
             .max_decoding_message_size(8 * MAX_MESSAGE_BYTES);
         let Ok(()) = client.ready().await;
-        let (request, path) = (
-            origin.request(futures::stream::iter(messages)),
-            path.try_into().expect("names are plain"),
-        );
+        let request = origin.request(futures::stream::iter(messages));
+        let path = path.try_into().expect("names are plain");
         let responses = client
             .streaming(request, path, DynamicCodec(method.output()))
             .await;
@@ -187,10 +185,8 @@ fn parse(
 }
 
 fn render(message: &DynamicMessage) -> Result<Vec<u8>, Status> {
-    let (mut serializer, options) = (
-        serde_json::Serializer::new(Vec::new()),
-        SerializeOptions::new().use_proto_field_name(true),
-    );
+    let mut serializer = serde_json::Serializer::new(Vec::new());
+    let options = SerializeOptions::new().use_proto_field_name(true);
     message
         .serialize_with_options(&mut serializer, &options)
         .map_err(|error| Status::internal(error.to_string()))?;
@@ -213,7 +209,8 @@ fn metadata_of(headers: &HeaderMap) -> MetadataMap {
 /// An error as the gateway reports it. The field `error` is for the clients of etcd before 3.6.
 #[must_use]
 pub fn error_page(status: &Status) -> Response<Body> {
-    let (code, message) = (status.code() as i32, status.message());
+    let code = status.code() as i32;
+    let message = status.message();
     json_page(
         http_status(status.code()),
         &json!({"error": message, "code": code, "message": message}),
@@ -221,8 +218,10 @@ pub fn error_page(status: &Status) -> Response<Body> {
 }
 
 fn stream_error(status: &Status) -> Value {
-    let (code, http) = (status.code() as i32, http_status(status.code()));
-    let (message, http_status) = (status.message(), http.canonical_reason());
+    let code = status.code() as i32;
+    let http = http_status(status.code());
+    let message = status.message();
+    let http_status = http.canonical_reason();
     json!({"error": {"code": code, "grpc_code": code, "http_code": http.as_u16(), "message": message, "http_status": http_status}})
 }
 

@@ -58,7 +58,8 @@ impl Http {
             let method = request.method().clone();
             return probe.answer(&self.etcd, &method, None).await.map(whole);
         }
-        let (path, headers) = (request.uri().path(), request.headers());
+        let path = request.uri().path();
+        let headers = request.headers();
         let is_from_page = headers.contains_key(ORIGIN)
             || headers
                 .get("sec-fetch-site")

@@ -123,10 +123,8 @@ impl Http {
                 .flat_map(|name| b"/".iter().chain(name))
                 .copied()
                 .collect();
-            let (query, form) = (
-                parts.uri.query().unwrap_or_default().as_bytes(),
-                self.body_of(body).await?,
-            );
+            let query = parts.uri.query().unwrap_or_default().as_bytes();
+            let form = self.body_of(body).await?;
             call.fields = url::form_urlencoded::parse(query)
                 .chain(url::form_urlencoded::parse(&form))
                 .map(|(name, value)| (name.into(), value.into()))
@@ -146,10 +144,8 @@ impl Http {
         let mut response = run.await.unwrap_or_else(|Failure((status, code, message), cause)| {
             json_page(status, &json!({"errorCode": code, "message": message, "cause": cause, "index": call.index}))
         });
-        let (ids, headers) = (
-            self.etcd.header(0).unwrap_or_default(),
-            response.headers_mut(),
-        );
+        let ids = self.etcd.header(0).unwrap_or_default();
+        let headers = response.headers_mut();
         headers.insert(
             "x-etcd-cluster-id",
             format!("{:x}", ids.cluster_id)
@@ -361,7 +357,9 @@ impl Call {
 
     fn compares(&self) -> Result<Vec<Compare>, Failure> {
         let compare = |result: CompareResult, target: CompareTarget, operand| {
-            let (result, target, key) = (result.into(), target.into(), self.key.clone());
+            let result = result.into();
+            let target = target.into();
+            let key = self.key.clone();
             Compare {
                 result,
                 target,
@@ -410,10 +408,8 @@ impl Call {
     }
 
     async fn put(&mut self) -> Result<(StatusCode, Value), Failure> {
-        let (ttl, value) = (
-            self.number("ttl")?,
-            Bytes::from(self.fields.get("value").cloned().unwrap_or_default()),
-        );
+        let ttl = self.number("ttl")?;
+        let value = Bytes::from(self.fields.get("value").cloned().unwrap_or_default());
         let mut put = PutRequest {
             key: self.key.clone(),
             value,
@@ -477,14 +473,12 @@ impl Call {
             .collect();
         let (previous, has_compared) = self.write(operations).await?;
         let first = previous.first().ok_or_else(|| self.fails(NOT_FOUND))?;
-        let (key, action) = (
-            String::from_utf8_lossy(&self.key),
-            if has_compared {
-                "compareAndDelete"
-            } else {
-                "delete"
-            },
-        );
+        let key = String::from_utf8_lossy(&self.key);
+        let action = if has_compared {
+            "compareAndDelete"
+        } else {
+            "delete"
+        };
         let mut gone =
             json!({"key": key, "modifiedIndex": self.index, "createdIndex": first.create_revision});
         if first.key != self.key {
@@ -550,10 +544,8 @@ impl Call {
 }
 
 fn node(pair: &KeyValue) -> Value {
-    let (key, value) = (
-        String::from_utf8_lossy(&pair.key),
-        String::from_utf8_lossy(&pair.value),
-    );
+    let key = String::from_utf8_lossy(&pair.key);
+    let value = String::from_utf8_lossy(&pair.value);
     json!({"key": key, "value": value, "modifiedIndex": pair.mod_revision, "createdIndex": pair.create_revision})
 }
 

@@ -154,7 +154,9 @@ pub(super) fn compact(writer: &mut Writer<'_, '_>, revision: i64) -> Result<(), 
 pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     writer.txn.frees_space();
-    let (mut last, mut marks, mut bytes) = (None, Vec::new(), 0);
+    let mut last = None;
+    let mut marks = Vec::new();
+    let mut bytes = 0;
     writer.view().changes(Position::default(), |change| {
         if change.at.revision >= writer.state.oldest()
             || bytes >= SWEPT_BYTES

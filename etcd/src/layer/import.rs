@@ -100,7 +100,8 @@ fn replay(
         sub,
     };
     if pair.key.is_empty() || !key_fits(&pair.key) || !(1..MAX_REVISION).contains(&at.revision) {
-        let (bytes, revision) = (pair.key.len(), at.revision);
+        let bytes = pair.key.len();
+        let revision = at.revision;
         return Err(LayerError::refused(format!(
             "a key of {bytes} bytes at revision {revision} cannot be imported: a key has 1 to 2,032 bytes; delete it in \
              etcd, compact, and take a new snapshot"

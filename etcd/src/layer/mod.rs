@@ -218,11 +218,10 @@ impl Layer for EtcdLayer {
     }
 
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
-        let (state, budget) = (State::read(applied)?, Budget::unlimited());
-        let (view, must_jump) = (
-            View::new(applied, 0, &[], &budget),
-            state.must_jump(applied.view().superblock.timeline.0),
-        );
+        let state = State::read(applied)?;
+        let budget = Budget::unlimited();
+        let view = View::new(applied, 0, &[], &budget);
+        let must_jump = state.must_jump(applied.view().superblock.timeline.0);
         let mut chores = Vec::new();
         if state.format == 0 {
             return Ok(Vec::new());
@@ -263,13 +262,11 @@ fn alarm(
     writer: &mut Writer<'_, '_>,
     request: AlarmRequest,
 ) -> Result<Vec<AlarmMember>, LayerError> {
-    let (alarm, alarms) = (
-        AlarmMember {
-            member_id: request.member_id,
-            alarm: request.alarm,
-        },
-        &mut writer.state.alarms,
-    );
+    let alarm = AlarmMember {
+        member_id: request.member_id,
+        alarm: request.alarm,
+    };
+    let alarms = &mut writer.state.alarms;
     match (request.action(), alarms.contains(&alarm)) {
         (AlarmAction::Activate, true) => return Ok(vec![alarm]),
         (AlarmAction::Activate, false) if alarms.len() >= MAX_ALARMS => {

@@ -19,7 +19,9 @@ use crate::error::Refusal;
 
 async fn start(temp: &tempfile::TempDir) -> Node {
     let address = || "127.0.0.1:1".to_owned();
-    let (cluster_id, raft_id, name) = (ClusterId(1), RaftId(1), "n1".to_owned());
+    let cluster_id = ClusterId(1);
+    let raft_id = RaftId(1);
+    let name = "n1".to_owned();
     let identity = NodeIdentity {
         cluster_id,
         raft_id,

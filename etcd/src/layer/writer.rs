@@ -97,15 +97,13 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// Writes a change to all trees.
     pub fn record(&mut self, change: &Change) -> Result<(), LayerError> {
-        let (
-            Change {
-                at,
-                key,
-                new,
-                previous,
-            },
-            (bytes, new_record),
-        ) = (change, change.encode());
+        let Change {
+            at,
+            key,
+            new,
+            previous,
+        } = change;
+        let (bytes, new_record) = change.encode();
         match new {
             Some(_) => self.txn.put(KEYS, key, &bytes[new_record])?,
             None => drop(self.txn.delete(KEYS, key)?),
@@ -158,7 +156,10 @@ impl<'a, 'b> Writer<'a, 'b> {
         span: Span,
         wants_pairs: bool,
     ) -> Result<(i64, Vec<KeyValue>), LayerError> {
-        let (mut part, mut room, mut found, mut fits) = (self.part, self.room, Vec::new(), true);
+        let mut part = self.part;
+        let mut room = self.room;
+        let mut found = Vec::new();
+        let mut fits = true;
         self.view().scan(&span, self.revision(), |key, record| {
             fits &= part.take(&key, &record);
             if wants_pairs {
@@ -178,7 +179,8 @@ impl<'a, 'b> Writer<'a, 'b> {
             .iter()
             .filter(|_| wants_pairs)
             .map(|(key, record)| record.clone().into_pair(key.clone()));
-        let (pairs, mut count) = (pairs.collect(), found.len() as i64);
+        let pairs = pairs.collect();
+        let mut count = found.len() as i64;
         if fits {
             self.part = part;
             let first = self.reserve(found.len())?;
@@ -214,7 +216,9 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// The first keys of a lease, and whether they are all.
     fn leased_part(&self, lease: i64) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
-        let (view, mut part, mut found) = (self.view(), Part::default(), Vec::new());
+        let view = self.view();
+        let mut part = Part::default();
+        let mut found = Vec::new();
         for key in view.leased_keys(lease, PART_KEYS + 1)? {
             let record = view
                 .stored(&key)?
@@ -250,7 +254,9 @@ impl<'a, 'b> Writer<'a, 'b> {
         let (found, is_whole) = match delete.lease {
             Some(lease) => self.leased_part(lease)?,
             None => {
-                let (mut part, mut found, mut is_whole) = (Part::default(), Vec::new(), true);
+                let mut part = Part::default();
+                let mut found = Vec::new();
+                let mut is_whole = true;
                 self.view().scan(&delete.span(), revision, |key, record| {
                     if delete.deletes(revision, &key, &record) {
                         is_whole = part.take(&key, &record);

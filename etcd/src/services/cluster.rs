@@ -155,15 +155,15 @@ impl Etcd {
 
     /// Hashes the keys of a revision, without their history.
     async fn hash_keys(&self, permit: Permit, revision: i64) -> Result<HashKvResponse, Status> {
-        let (snapshot, etcd) = (Etcd::snapshot(self, true).await?, self.clone());
+        let snapshot = Etcd::snapshot(self, true).await?;
+        let etcd = self.clone();
         permit.check(|rights| rights.has(Privilege::Backup))?;
-        let (current, compact_revision) = (snapshot.state.revision, snapshot.state.oldest());
+        let current = snapshot.state.revision;
+        let compact_revision = snapshot.state.oldest();
         let hash_revision = if revision > 0 { revision } else { current };
         let hash = self.on_thread(move || {
-            let (mut pages, mut hasher) = (
-                Pages::all(snapshot, hash_revision),
-                crc32fast::Hasher::new(),
-            );
+            let mut pages = Pages::all(snapshot, hash_revision);
+            let mut hasher = crc32fast::Hasher::new();
             hasher.update(b"keys");
             while !pages.is_done() {
                 for (key, record) in pages.next(&etcd)? {

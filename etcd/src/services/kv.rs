@@ -90,9 +90,12 @@ impl Kv for Etcd {
             revision.unwrap_or_default(),
             limit,
         );
-        let (etcd, keys_only) = (self.clone(), request.keys_only);
+        let etcd = self.clone();
+        let keys_only = request.keys_only;
         let parts = futures::stream::try_unfold(Some(pages), move |pages| {
-            let (etcd, last, account) = (etcd.clone(), last.clone(), account.clone());
+            let etcd = etcd.clone();
+            let last = last.clone();
+            let account = account.clone();
             async move {
                 let Some(mut pages) = pages else {
                     return Ok(None);
@@ -299,8 +302,8 @@ impl Etcd {
                 is_serializable(&txn),
                 check,
                 move |view, state, tally| {
-                    let (succeeded, mut room) =
-                        (view.all_hold(&txn.compare, state.revision)?, RESPONSE_BYTES);
+                    let succeeded = view.all_hold(&txn.compare, state.revision)?;
+                    let mut room = RESPONSE_BYTES;
                     let mut responses = Vec::new();
                     for range in if succeeded {
                         &txn.success
@@ -360,7 +363,8 @@ impl Etcd {
         permit: &Permit,
         operation: Operation,
     ) -> Result<(Done, Option<ResponseHeader>), Status> {
-        let (bytes, limit) = (operation.encoded_len(), self.options().max_request_bytes);
+        let bytes = operation.encoded_len();
+        let limit = self.options().max_request_bytes;
         if bytes > limit + (512 << 10) {
             let text = format!(
                 "grpc: received message larger than max ({bytes} vs. {})",

@@ -47,10 +47,12 @@ impl Lease for Etcd {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Answer<Self::LeaseKeepAliveStream> {
         let (metadata, mut extensions, requests) = request.into_parts();
-        let (requires_leader, etcd) = (self.check_leader(&metadata).await?, self.clone());
+        let requires_leader = self.check_leader(&metadata).await?;
+        let etcd = self.clone();
         let permit: Permit = extensions.remove().unwrap_or_default();
         let renew = move |LeaseKeepAliveRequest { id }| {
-            let (etcd, permit) = (etcd.clone(), permit.clone());
+            let etcd = etcd.clone();
+            let permit = permit.clone();
             async move {
                 etcd.check_renewal(&permit, id).await?;
                 let reply = etcd.call(&permit, Command::Renew(id)).await?;

@@ -53,7 +53,8 @@ impl Import for Etcd {
         } else {
             None
         };
-        let (mut steps, mut revision) = (vec![step], 0);
+        let mut steps = vec![step];
+        let mut revision = 0;
         while let Some(step) = steps.pop() {
             match (
                 self.call(&permit, Command::Import(step.clone())).await,
@@ -92,14 +93,16 @@ pub(super) async fn snapshot(
         false => Etcd::snapshot(etcd, true).await?,
     };
     permit.check(|rights| rights.has(Privilege::Backup))?;
-    let (accounts, builder) = (etcd.host().accounts()?, etcd.clone());
+    let accounts = etcd.host().accounts()?;
+    let builder = etcd.clone();
     let build_file = move || {
         // The thread goes on even if the client leaves.
         let _memory = memory;
         build(&builder, snapshot, accounts)
     };
     let file = etcd.on_thread(build_file).await?;
-    let (left, etcd) = (file.metadata().map_err(scratch_failed)?.len(), etcd.clone());
+    let left = file.metadata().map_err(scratch_failed)?.len();
+    let etcd = etcd.clone();
     let blobs = futures::stream::try_unfold((file, left), move |(mut file, left)| {
         let etcd = etcd.clone();
         async move {
@@ -148,8 +151,10 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
         .map(|(id, ttl_seconds)| Lease { id, ttl_seconds })
         .collect();
 
-    let (mut pages, mut unsorted) = (Pages::all(snapshot, revision), BufWriter::new(scratch()?));
-    let (mut places, mut end) = (Vec::new(), 0);
+    let mut pages = Pages::all(snapshot, revision);
+    let mut unsorted = BufWriter::new(scratch()?);
+    let mut places = Vec::new();
+    let mut end = 0;
     while !pages.is_done() {
         for (key, record) in pages.next(etcd)? {
             let at = record.at;

@@ -71,7 +71,8 @@ impl Pages {
         span: &Span,
     ) -> Result<Vec<(Bytes, Record)>, LayerError> {
         snapshot.state.check_revision(self.revision)?;
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         snapshot
             .view(&Budget::unlimited())
             .scan(span, self.revision, |key, record| {

@@ -109,12 +109,12 @@ impl Election for Etcd {
                     .filter_map(|event| Some(Ok::<_, Status>(event.kv?.mod_revision))),
             )
         });
-        let (etcd, revisions) = (
-            self.clone(),
-            futures::stream::iter([Ok(now)]).chain(later.try_flatten()),
-        );
+        let etcd = self.clone();
+        let revisions = futures::stream::iter([Ok(now)]).chain(later.try_flatten());
         let leaders = revisions.and_then(move |revision| {
-            let (etcd, permit, name) = (etcd.clone(), permit.clone(), name.clone());
+            let etcd = etcd.clone();
+            let permit = permit.clone();
+            let name = name.clone();
             async move {
                 Ok((
                     etcd.header(revision),
@@ -249,7 +249,8 @@ impl Etcd {
         let [before, own] =
             [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
         // An end of either stream, by a compaction, is also a reason to look again.
-        let (mut before, mut own) = (pin!(before), pin!(own));
+        let mut before = pin!(before);
+        let mut own = pin!(own);
         futures::future::select(before.next(), own.next())
             .await
             .factor_first()
@@ -342,7 +343,8 @@ fn guarded(key: Bytes, target: CompareTarget, equals: TargetUnion, then: Operati
 /// Reads the first contender.
 fn first(name: &[u8], revision: i64) -> RangeRequest {
     let span = Span::below(name);
-    let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
+    let sort_order = SortOrder::Ascend.into();
+    let sort_target = SortTarget::Create.into();
     RangeRequest {
         range_end: span.range_end(),
         key: span.start,

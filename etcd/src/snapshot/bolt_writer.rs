@@ -104,7 +104,8 @@ impl BoltWriter {
         }
         let root = self.end_tree()?;
         self.flush()?;
-        let (page_size, pages) = (self.page_size as u32, self.next_page());
+        let page_size = self.page_size as u32;
+        let pages = self.next_page();
         for id in 0..2 {
             // Transaction n writes meta page n % 2.
             let meta = Meta {

@@ -116,7 +116,8 @@ fn one_intact_meta_page_is_enough_and_the_newer_one_wins() {
 #[test]
 fn impossible_trees_are_refused() {
     let bytes = bare();
-    let (leaf, branch) = (nodes(&bytes, PAGE, LEAF)[0], nodes(&bytes, PAGE, BRANCH)[0]);
+    let leaf = nodes(&bytes, PAGE, LEAF)[0];
+    let branch = nodes(&bytes, PAGE, BRANCH)[0];
     let child = |index: usize, page: usize| {
         changed(
             &bytes,

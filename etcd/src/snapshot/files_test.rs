@@ -12,7 +12,8 @@ use super::{Contents, SnapshotError, SnapshotFile, SnapshotWriter};
 pub(super) type All = (Contents, Vec<importpb::Version>);
 
 pub(super) fn put(revision: i64, sub: u32, key: &str, value_bytes: usize) -> importpb::Version {
-    let (key, value) = (key.to_owned().into(), vec![b'v'; value_bytes].into());
+    let key = key.to_owned().into();
+    let value = vec![b'v'; value_bytes].into();
     let kv = mvccpb::KeyValue {
         key,
         create_revision: revision,

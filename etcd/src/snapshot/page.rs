@@ -81,11 +81,9 @@ impl Meta {
         fields.advance(4);
         let root = fields.get_u64_le();
         fields.advance(8);
-        let (free_list, pages, transaction) = (
-            fields.get_u64_le(),
-            fields.get_u64_le(),
-            fields.get_u64_le(),
-        );
+        let free_list = fields.get_u64_le();
+        let pages = fields.get_u64_le();
+        let transaction = fields.get_u64_le();
         page_sizes().any(|size| size == page_size).then_some(Self {
             page_size,
             root,

@@ -44,7 +44,9 @@ impl SnapshotWriter {
         let Some(kv) = version.kv.as_ref().filter(|kv| !kv.key.is_empty()) else {
             return Err(invalid("a version without a key".into()));
         };
-        let (revision, sub, deleted) = (kv.mod_revision, version.sub, version.deleted);
+        let revision = kv.mod_revision;
+        let sub = version.sub;
+        let deleted = version.deleted;
         if (revision, sub) <= self.last {
             return Err(invalid(format!(
                 "change {sub} of revision {revision} out of order"

@@ -91,14 +91,13 @@ impl Record {
         let end = value.len().checked_sub(TRAILER_BYTES);
         let end = end.ok_or_else(|| LayerError::unreadable(KEYS, "a record is too short"))?;
         let mut trailer = &value[end..];
-        let (created, at) = (
-            trailer.get_i64(),
-            Position {
-                revision: trailer.get_i64(),
-                sub: trailer.get_u32(),
-            },
-        );
-        let (version, lease) = (trailer.get_i64(), trailer.get_i64());
+        let created = trailer.get_i64();
+        let at = Position {
+            revision: trailer.get_i64(),
+            sub: trailer.get_u32(),
+        };
+        let version = trailer.get_i64();
+        let lease = trailer.get_i64();
         value.truncate(end);
         Ok(Record {
             value,
@@ -157,10 +156,8 @@ impl Change {
 
     /// Returns the bytes, and the place of the new record in them.
     pub fn encode(&self) -> (Vec<u8>, std::ops::Range<usize>) {
-        let (mut to, new_bytes) = (
-            Vec::with_capacity(self.bytes()),
-            self.new.as_ref().map_or(0, Record::bytes),
-        );
+        let mut to = Vec::with_capacity(self.bytes());
+        let new_bytes = self.new.as_ref().map_or(0, Record::bytes);
         to.put_u8(self.has_mark().into());
         to.put_u16(u16::try_from(self.key.len()).expect("the key fits"));
         to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
@@ -176,7 +173,8 @@ impl Change {
     pub fn decode(at: Position, mut bytes: Bytes) -> Result<Change, LayerError> {
         let short = || LayerError::unreadable(LOG, "a change is too short");
         let mut header = bytes.get(1..CHANGE_HEADER_BYTES).ok_or_else(short)?;
-        let (key_bytes, new_bytes) = (usize::from(header.get_u16()), header.get_u32() as usize);
+        let key_bytes = usize::from(header.get_u16());
+        let new_bytes = header.get_u32() as usize;
         bytes.advance(CHANGE_HEADER_BYTES);
         if bytes.len() < key_bytes + new_bytes {
             return Err(short());
@@ -186,7 +184,8 @@ impl Change {
                 .then(|| Record::decode(bytes))
                 .transpose()
         };
-        let (key, new) = (bytes.split_to(key_bytes), bytes.split_to(new_bytes));
+        let key = bytes.split_to(key_bytes);
+        let new = bytes.split_to(new_bytes);
         Ok(Change {
             at,
             key,
@@ -232,7 +231,8 @@ pub(crate) fn decode_mark(mark: &[u8]) -> Result<(Bytes, Position), LayerError> 
         .len()
         .checked_sub(14)
         .ok_or_else(|| LayerError::unreadable(MARKS, "a mark is too short"))?;
-    let (mut key, mut escaped) = (Vec::with_capacity(end), mark[..end].iter());
+    let mut key = Vec::with_capacity(end);
+    let mut escaped = mark[..end].iter();
     while let Some(byte) = escaped.next() {
         key.push(*byte);
         if *byte == 0 {

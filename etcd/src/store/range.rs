@@ -116,7 +116,8 @@ impl<T: Trees> View<'_, T> {
             .ok()
             .filter(|limit| *limit > 0)
             .unwrap_or(usize::MAX);
-        let (target, order) = (request.sort_target(), request.sort_order());
+        let target = request.sort_target();
+        let order = request.sort_order();
         let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
         // Without an order and a filter, etcd sorts only the keys that the limit has let through, and one more.
         let reads_all = is_sorted && (order != SortOrder::None || has_filter(request));
@@ -134,7 +135,10 @@ impl<T: Trees> View<'_, T> {
         // The most pairs that are kept at once. A sort then halves them.
         let most_kept = limit.saturating_add(1).saturating_mul(2);
         let mut dropped = Dropped::new(if reads_all { most_kept } else { usize::MAX });
-        let (mut seen, mut passed, mut bytes, mut is_whole) = (0, 0, 0, true);
+        let mut seen = 0;
+        let mut passed = 0;
+        let mut bytes = 0;
+        let mut is_whole = true;
         self.scan(&span, revision, |key, mut record| {
             seen += 1;
             if passes(request, &record) {

@@ -387,7 +387,8 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The first `limit` keys of a lease, in order.
     pub fn leased_keys(&self, id: i64, limit: usize) -> Result<Vec<Bytes>, LayerError> {
-        let (prefix, mut keys) = (leased(id, &[]), Vec::new());
+        let prefix = leased(id, &[]);
+        let mut keys = Vec::new();
         let Some(mut entries) = self.trees.cursor(LEASED)? else {
             return Ok(keys);
         };

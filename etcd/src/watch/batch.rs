@@ -171,7 +171,9 @@ impl Batch {
         &self,
         limit_bytes: usize,
     ) -> impl Fn(&View<'_, ReadTxn>) -> Result<Option<Cache>, LayerError> + use<> {
-        let (selection, next, through) = (self.selection.clone(), self.next, self.through);
+        let selection = self.selection.clone();
+        let next = self.next;
+        let through = self.through;
         move |view| {
             if view.first_change()?.is_none_or(|first| first > next) {
                 return Ok(None);

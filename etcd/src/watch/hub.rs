@@ -351,11 +351,9 @@ fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read,
     if from.revision < state.oldest() && view.first_change()?.is_none_or(|first| first > from) {
         return Ok(Read::Gap);
     }
-    let (mut changes, mut bytes, mut next) = (
-        Vec::<Change>::new(),
-        0,
-        Position::start_of(state.revision + 1),
-    );
+    let mut changes = Vec::<Change>::new();
+    let mut bytes = 0;
+    let mut next = Position::start_of(state.revision + 1);
     view.changes(from, |change| {
         let is_full = if change.at.sub == 0 {
             bytes >= READ_BYTES || from.sub > 0
@@ -387,8 +385,10 @@ mod tests {
 
     #[test]
     fn a_watcher_that_ends_leaves_the_others_of_its_key_and_no_trace() {
-        let (hub, mailbox) = (Hub::default(), Arc::<Mailbox>::default());
-        let (key, range) = (Span::key(&"k".into()), Span::new(&"k".into(), &"l".into()));
+        let hub = Hub::default();
+        let mailbox = Arc::<Mailbox>::default();
+        let key = Span::key(&"k".into());
+        let range = Span::new(&"k".into(), &"l".into());
         let mut tokens: Vec<Token> = [&key, &range, &key, &range]
             .map(|span| join(&hub, span, &mailbox))
             .into();
@@ -429,7 +429,8 @@ mod tests {
 
     #[test]
     fn a_watcher_whose_mail_is_set_aside_continues_at_its_first_undelivered_revision() {
-        let (hub, mailbox) = (Hub::default(), Arc::<Mailbox>::default());
+        let hub = Hub::default();
+        let mailbox = Arc::<Mailbox>::default();
         let busy = join(&hub, &Span::key(&"k".into()), &mailbox);
         let idle = join(&hub, &Span::key(&"other".into()), &mailbox);
         for revision in 2..6 {

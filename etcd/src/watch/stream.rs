@@ -115,7 +115,8 @@ pub(crate) fn changes_of(
     span: &Span,
     from: i64,
 ) -> impl Stream<Item = Result<Vec<Event>, Status>> + use<> {
-    let (key, range_end) = (span.start.clone(), span.range_end());
+    let key = span.start.clone();
+    let range_end = span.range_end();
     let create = WatchCreateRequest {
         key,
         range_end,
@@ -205,11 +206,9 @@ impl Drop for WatchStream {
 impl WatchStream {
     async fn run(&mut self, requests: Requests) -> Result<(), Status> {
         let mut requests = pin!(requests.chain(futures::stream::pending()));
-        let (mailbox, mut moved, period) = (
-            self.mailbox.clone(),
-            self.etcd.hub().moved(),
-            self.etcd.options().progress_interval,
-        );
+        let mailbox = self.mailbox.clone();
+        let mut moved = self.etcd.hub().moved();
+        let period = self.etcd.options().progress_interval;
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -258,10 +257,8 @@ impl WatchStream {
             Bytes::copy_from_slice(&request.key),
             Bytes::copy_from_slice(&request.range_end),
         );
-        let (span, revision) = (
-            Span::new(&request.key, &request.range_end),
-            self.revision().await?,
-        );
+        let span = Span::new(&request.key, &request.range_end);
+        let revision = self.revision().await?;
         let watcher_bytes = self.watcher_bytes + memory_of(&request);
         let refusal = match self.permit.check(|rights| rights.reads(&span)) {
             _ if request.start_revision < 0 => {
@@ -306,14 +303,12 @@ impl WatchStream {
                 .expect("the watchers are limited");
             self.next_id = id + 1;
         }
-        let (token, next) = (
-            self.etcd.hub().new_watcher(),
-            if request.start_revision > 0 {
-                request.start_revision
-            } else {
-                revision + 1
-            },
-        );
+        let token = self.etcd.hub().new_watcher();
+        let next = if request.start_revision > 0 {
+            request.start_revision
+        } else {
+            revision + 1
+        };
         let is_joined = next > revision
             && self
                 .etcd
@@ -411,7 +406,8 @@ impl WatchStream {
             return Ok(());
         };
         let snapshot = self.etcd.snapshot(true).await?;
-        let (current, oldest) = (snapshot.state.revision, snapshot.state.oldest());
+        let current = snapshot.state.revision;
+        let oldest = snapshot.state.oldest();
         if watcher.next < oldest {
             let response = WatchResponse {
                 compact_revision: oldest,
@@ -420,14 +416,16 @@ impl WatchStream {
             return self.end(token, response).await;
         }
         // The revision before the compacted one is gone, as far as clients know.
-        let (empty, from) = (watcher.batch(&self.etcd, oldest), watcher.next);
+        let empty = watcher.batch(&self.etcd, oldest);
+        let from = watcher.next;
         let (memory, cache_bytes) = self.out.cache_memory();
         let mut batch = self
             .etcd
             .read(snapshot, move |view, _| {
                 let mut batch = empty.empty_copy();
                 batch.through = current.max(from - 1);
-                let (mut bytes, mut last) = (0, 0);
+                let mut bytes = 0;
+                let mut last = 0;
                 view.changes(Position::start_of(from), |change| {
                     let revision = change.at.revision;
                     if revision > current || revision > last && bytes >= 16 * RESPONSE_BYTES {

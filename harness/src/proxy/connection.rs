@@ -66,7 +66,9 @@ async fn relay_to_target(client: &mut Socket, mut wire: Wire, number: u64) -> io
         let mut target = Socket::new(TcpStream::connect(&*wire.target).await?);
         let (target_read, target_write) = target.stream.split();
         let (from_target, to_client) = queue();
-        let (there, back, counts) = (&wire.to_target, &wire.to_client, &wire.counts);
+        let there = &wire.to_target;
+        let back = &wire.to_client;
+        let counts = &wire.counts;
         let read_target = async {
             read_all(target_read, from_target, 2 * number + 1).await;
             Ok(())

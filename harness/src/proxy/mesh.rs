@@ -82,7 +82,8 @@ impl ProxyMesh {
 
     /// Blocks all traffic between two nodes.
     pub async fn cut(&self, one: &str, other: &str) -> io::Result<()> {
-        let (one, other) = (self.number(one), self.number(other));
+        let one = self.number(one);
+        let other = self.number(other);
         self.add([(one, other), (other, one)]).await
     }
 
@@ -147,7 +148,8 @@ impl ProxyMesh {
                     Flow::Pass
                 }
             };
-            let (to_target, to_client) = (flow((from, to)), flow((to, from)));
+            let to_target = flow((from, to));
+            let to_client = flow((to, from));
             let fault = Fault {
                 to_target,
                 to_client,

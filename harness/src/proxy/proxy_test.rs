@@ -250,7 +250,8 @@ async fn a_hold_buffers_a_bounded_amount_and_then_blocks_the_sender() {
 async fn a_delay_delays_each_piece_and_keeps_the_order() {
     let (proxy, target) = proxy_and_target().await;
     let (mut client, mut server) = connected(proxy.address(), &target).await;
-    let (delay, jitter) = (Duration::from_millis(60), Duration::from_millis(20));
+    let delay = Duration::from_millis(60);
+    let jitter = Duration::from_millis(20);
     proxy.set(Fault::delay(delay, jitter)).await.expect("set");
     let began = Instant::now();
     for number in 0..20u8 {

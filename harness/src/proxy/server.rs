@@ -59,7 +59,8 @@ impl Server {
             to_client,
             counts,
         };
-        let (tasks, alive) = (JoinSet::new(), VecDeque::new());
+        let tasks = JoinSet::new();
+        let alive = VecDeque::new();
         Ok(Server {
             address,
             _port: port,

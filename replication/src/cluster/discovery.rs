@@ -121,10 +121,8 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
         .iter()
         .filter(|member| !peers.has_address_override(member.id))
     {
-        let (known, now) = (
-            found.get(&member.id),
-            place(member, found.get(&member.id), &met),
-        );
+        let known = found.get(&member.id);
+        let now = place(member, found.get(&member.id), &met);
         if known == now.as_ref() {
             continue;
         }
@@ -207,7 +205,8 @@ pub(crate) fn answer(
 /// Looks for the other members whenever there is no leader for a while. Runs until the core stops.
 pub(crate) async fn run(core: Core) {
     let timeout = core.config.election_timeout.end;
-    let (mut pause, mut rounds) = (PAUSE, 0u32);
+    let mut pause = PAUSE;
+    let mut rounds = 0u32;
     // A member may start late at a configured address, without knowing any other address.
     let mut expects_more = core.peers.address_book.has_configured();
     while core.runs_after(tokio::time::sleep(pause)).await {

@@ -78,7 +78,8 @@ pub(crate) fn trouble(core: &Core) -> Option<String> {
 fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
     let what =
         format!("elections keep failing: {failed} terms in a row have ended without a commit");
-    let (save_ms, timeout_ms) = (save.as_millis(), timeout.as_millis());
+    let save_ms = save.as_millis();
+    let timeout_ms = timeout.as_millis();
     let needed = save.saturating_mul(SAVES_PER_ELECTION);
     if needed > timeout {
         let needed_ms = needed.as_millis().next_multiple_of(100);
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn only_terms_without_a_commit_count() {
-        let (terms, start) = (FailedTerms::default(), Instant::now());
+        let terms = FailedTerms::default();
+        let start = Instant::now();
         let count = |term, applied, seconds| {
             terms.observe(
                 Term(term),

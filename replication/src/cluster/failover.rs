@@ -360,7 +360,8 @@ mod tests {
 
     #[test]
     fn an_attempt_is_not_restarted_before_its_timeout() {
-        let (mut candidacy, start) = (Candidacy::default(), Instant::now());
+        let mut candidacy = Candidacy::default();
+        let start = Instant::now();
         let limits = Some(Limits {
             own: Duration::from_millis(500),
             other: Duration::ZERO,
@@ -412,8 +413,9 @@ mod tests {
     fn a_voter_lets_its_candidate_finish() {
         let millis = Duration::from_millis;
         let first_attempt = |save, failed_terms| {
-            let (saves, mut candidacy, start) =
-                (VoteSaves::default(), Candidacy::default(), Instant::now());
+            let saves = VoteSaves::default();
+            let mut candidacy = Candidacy::default();
+            let start = Instant::now();
             saves.note(millis(save));
             let limits = Limits::new(&(millis(500)..millis(1000)), &saves, failed_terms);
             (0..)
@@ -432,11 +434,10 @@ mod tests {
 
     #[test]
     fn no_attempt_starts_while_a_vote_is_saved() {
-        let (saves, election) = (
-            VoteSaves::default(),
-            Duration::from_millis(500)..Duration::from_millis(1000),
-        );
-        let (mut candidacy, start) = (Candidacy::default(), Instant::now());
+        let saves = VoteSaves::default();
+        let election = Duration::from_millis(500)..Duration::from_millis(1000);
+        let mut candidacy = Candidacy::default();
+        let start = Instant::now();
         let hour = Duration::from_secs(3600);
         let mut may = |vote: &RaftVote, now| {
             candidacy.may_campaign(vote, 7, now, Limits::new(&election, &saves, 0))

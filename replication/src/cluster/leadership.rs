@@ -204,10 +204,8 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
     if target == core.peers.this().0 {
         return Ok(name);
     }
-    let (fresh, max_lag) = (
-        core.config.heartbeat_interval * FRESH_HEARTBEATS,
-        core.config.promotion_lag_entries,
-    );
+    let fresh = core.config.heartbeat_interval * FRESH_HEARTBEATS;
+    let max_lag = core.config.promotion_lag_entries;
     let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
     if !core.config.fail_points().is_set("transfer_blindly") {
         able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;

@@ -35,7 +35,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core) {
-    let (mut wait, mut round) = (REPAIR_POLL, 0_usize);
+    let mut wait = REPAIR_POLL;
+    let mut round = 0_usize;
     // The applied entry, and the time since which a page has been unobtainable at that entry.
     let mut stalled: Option<(Option<LogId>, Instant)> = None;
     while core.runs_after(tokio::time::sleep(wait)).await {
@@ -44,7 +45,9 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             continue;
         }
         round = round.wrapping_add(1);
-        let (mut repaired, mut gone, mut undecided) = (false, None, false);
+        let mut repaired = false;
+        let mut gone = None;
+        let mut undecided = false;
         for damage in engine.damaged() {
             let mut members: Vec<RaftId> = core
                 .membership()

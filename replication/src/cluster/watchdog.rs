@@ -129,7 +129,8 @@ impl SpaceHandover {
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core) {
     let election = core.config.election_timeout.end;
-    let (mut watchdog, mut space_handover) = (Watchdog::default(), SpaceHandover::default());
+    let mut watchdog = Watchdog::default();
+    let mut space_handover = SpaceHandover::default();
     let mut tick = tokio::time::interval((election / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let status = engine.status();
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_long_sync_transfers_leadership_and_then_stops_the_node() {
-        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        let mut dog = Watchdog::default();
+        let start = Instant::now();
         assert_eq!(dog.step(start, None, true, ELECTION), Step::Nothing);
         assert_eq!(dog.step(start, pending(499), true, ELECTION), Step::Nothing);
         assert_eq!(
@@ -214,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_recovered_leader_resumes_and_a_follower_is_unaffected() {
-        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        let mut dog = Watchdog::default();
+        let start = Instant::now();
         assert_eq!(
             dog.step(start, pending(900), false, ELECTION),
             Step::Nothing
@@ -229,7 +232,8 @@ mod tests {
 
     #[test]
     fn a_long_shortage_that_has_just_ended_is_no_hung_sync() {
-        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        let mut dog = Watchdog::default();
+        let start = Instant::now();
         assert_eq!(dog.sync_age(start, pending(900), false), pending(900));
         assert_eq!(dog.sync_age(start, pending(60_000), true), pending(0));
         assert_eq!(
@@ -240,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_never_recovers_stops_the_node_in_any_role() {
-        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        let mut dog = Watchdog::default();
+        let start = Instant::now();
         assert_eq!(
             dog.step(start, pending(15_000), false, ELECTION),
             Step::Nothing
@@ -253,7 +258,8 @@ mod tests {
 
     #[test]
     fn a_former_leader_accepts_proposals_only_after_its_disk_recovers() {
-        let (mut dog, start) = (Watchdog::default(), Instant::now());
+        let mut dog = Watchdog::default();
+        let start = Instant::now();
         assert_eq!(
             dog.step(start, pending(900), true, ELECTION),
             Step::HandOver

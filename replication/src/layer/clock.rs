@@ -132,7 +132,8 @@ impl LeaseClock {
         mut ttl_of: impl FnMut(u64) -> Result<Option<Duration>, LayerError>,
     ) -> Result<Vec<u64>, LayerError> {
         self.advance(reading);
-        let (now, mut due) = (self.now, Vec::new());
+        let now = self.now;
+        let mut due = Vec::new();
         let soon = now + Duration::from_millis(1);
         for _ in 0..LOOKED_AT {
             let Some(&(at, id)) = self

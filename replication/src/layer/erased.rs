@@ -130,7 +130,8 @@ impl<L: Erased + ?Sized> Slot<L> {
             );
             return Err(TxnError::not_committed(reason::RECOVERING, text).into());
         }
-        let (name, mut has_written) = (self.name, self.has_written);
+        let name = self.name;
+        let mut has_written = self.has_written;
         let result = self.guarded(|layer| {
             call(
                 layer,

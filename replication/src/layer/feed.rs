@@ -31,7 +31,8 @@ impl Feeding {
         layer: &'static str,
         mut reader: Box<dyn FeedReader>,
     ) -> std::io::Result<Self> {
-        let (engine, stop) = (engine.clone(), Arc::new(AtomicBool::new(false)));
+        let engine = engine.clone();
+        let stop = Arc::new(AtomicBool::new(false));
         let feeding = Self(stop.clone());
         std::thread::Builder::new()
             .name("layer-feed".to_owned())

@@ -36,7 +36,8 @@ impl FeedReader for Reporter {
 #[test]
 fn a_reader_gets_every_change_and_starts_over_after_its_panic() {
     let temp = tempfile::tempdir().unwrap();
-    let (database, (reports, reported)) = (Database::open(temp.path()).unwrap(), channel());
+    let database = Database::open(temp.path()).unwrap();
+    let (reports, reported) = channel();
     database.write(|txn| txn.create_tree("t")).unwrap();
     let feeding = Feeding::start(database.engine(), "test", Box::new(Reporter(reports))).unwrap();
     let next = || reported.recv_timeout(Duration::from_secs(60));

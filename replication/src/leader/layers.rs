@@ -33,11 +33,9 @@ pub(crate) struct Hosted {
 
 impl Hosted {
     pub(crate) fn new(sessions: Sessions, others: Layers) -> Self {
-        let (sessions, leases, setting) = (
-            Slot::new(sessions),
-            Slot::new(Leases::default()),
-            Setting::default(),
-        );
+        let sessions = Slot::new(sessions);
+        let leases = Slot::new(Leases::default());
+        let setting = Setting::default();
         Self {
             sessions,
             leases,

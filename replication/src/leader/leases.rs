@@ -124,7 +124,8 @@ impl Layer for Leases {
     type Response = Response;
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
-        let (now, mut response) = (txn.now(), Response::default());
+        let now = txn.now();
+        let mut response = Response::default();
         match request.kind.ok_or_else(|| {
             LayerError::refused("the leader does not know this request for leases")
         })? {
@@ -247,7 +248,8 @@ impl Leases {
         let Some(lease) = stored(txn, id)? else {
             return Ok(RevokeLeaseResponse::default());
         };
-        let (full, mut deleted_keys) = (txn.record_bytes_bound() + END_BYTES, 0);
+        let full = txn.record_bytes_bound() + END_BYTES;
+        let mut deleted_keys = 0;
         txn.frees_space();
         self.clock.end(id, txn.id());
         for Binding {

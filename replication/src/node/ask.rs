@@ -31,10 +31,8 @@ pub(super) fn answers(
     service: RaftService,
     request: Request<Streaming<wire::AskRequest>>,
 ) -> BoxStream<'static, Result<wire::AskResponse, Status>> {
-    let (name, stop) = (
-        request.extensions().get().cloned(),
-        service.core.stop.clone(),
-    );
+    let name = request.extensions().get().cloned();
+    let stop = service.core.stop.clone();
     let answering = Box::new(Answering {
         service,
         name,
@@ -53,7 +51,8 @@ pub(super) fn answers(
 
 impl Answering {
     async fn answer(&mut self, request: wire::AskRequest) -> Result<Answer, Status> {
-        let (question, wire::AskRequest { envelope, vote, .. }) = (request.question(), request);
+        let question = request.question();
+        let wire::AskRequest { envelope, vote, .. } = request;
         self.service
             .check_name(self.name.as_ref(), envelope.as_ref())?;
         match question {

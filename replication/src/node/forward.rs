@@ -110,7 +110,8 @@ impl Forwarding {
             system,
         };
         let Ok(result) = timeout(wait, client.forward(request)).await else {
-            let (LeaderInfo { name, address, .. }, millis) = (leader, wait.as_millis());
+            let LeaderInfo { name, address, .. } = leader;
+            let millis = wait.as_millis();
             let text = format!(
                 "the leader {name} at {address} has not answered within {millis} ms; the transaction may still be \
                  committed: read to find out"
@@ -184,7 +185,9 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
     if let Some(detail) = detail {
         return TxnError::from_detail(detail);
     }
-    let (LeaderInfo { name, address, .. }, code, why) = (leader, status.code(), status.message());
+    let LeaderInfo { name, address, .. } = leader;
+    let code = status.code();
+    let why = status.message();
     if never_sent(status) {
         let text = format!(
             "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, send the transaction again"
@@ -369,7 +372,8 @@ mod tests {
     }
 
     fn leader_of_term(term: u64) -> LeaderInfo {
-        let (name, address) = ("n2".to_owned(), "127.0.0.1:1".to_owned());
+        let name = "n2".to_owned();
+        let address = "127.0.0.1:1".to_owned();
         LeaderInfo {
             raft_id: RaftId(2),
             name,

@@ -137,7 +137,8 @@ impl Node {
 
 /// Shows each layer the recovered state, and starts its reader.
 pub(super) fn recover(engine: &Engine, layers: &mut Layers) -> Result<Vec<Feeding>, NodeError> {
-    let (state, mut feeds) = (engine.read(), Vec::new());
+    let state = engine.read();
+    let mut feeds = Vec::new();
     for slot in &mut layers.0 {
         let name = slot.name;
         let failed = |error: &dyn std::fmt::Display| {

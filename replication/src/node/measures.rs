@@ -128,8 +128,10 @@ impl Node {
     /// The lag of each other member.
     #[must_use]
     pub fn peer_lags(&self) -> Vec<PeerLag> {
-        let (core, log) = (self.core(), self.engine().log_state());
-        let (timings, leads) = (&core.peers.timings, core.is_elected());
+        let core = self.core();
+        let log = self.engine().log_state();
+        let timings = &core.peers.timings;
+        let leads = core.is_elected();
         let others = self
             .members()
             .into_iter()
@@ -170,7 +172,8 @@ impl Node {
 
     /// The first entry from `from` on that has the term of `last`.
     fn first_of_term(&self, from: LogIndex, last: LogId) -> LogIndex {
-        let (mut low, mut high) = (from.0, last.index.0);
+        let mut low = from.0;
+        let mut high = last.index.0;
         while low < high {
             let middle = low.midpoint(high);
             let is_of_term = self
@@ -201,7 +204,8 @@ impl Node {
         let Some(mut cursor) = snapshot.cursor(TREE)? else {
             return Ok(0);
         };
-        let (mut count, mut at_entry) = (0, cursor.seek(&FIRST_SESSION_KEY)?);
+        let mut count = 0;
+        let mut at_entry = cursor.seek(&FIRST_SESSION_KEY)?;
         while at_entry && cursor.key().starts_with(&FIRST_SESSION_KEY) {
             (count, at_entry) = (count + 1, cursor.next()?);
         }

@@ -146,7 +146,8 @@ impl Node {
         ));
         tokio::spawn(stop_with_the_merger(merger.ended(), core.clone()));
         let reads = Reads::start(engine.clone(), consensus, known_committed);
-        let (timeout, reach) = (config.merger.default_timeout, config.reach);
+        let timeout = config.merger.default_timeout;
+        let reach = config.reach;
         let forwarding = Forwarding::new(
             identity.cluster_id,
             identity.raft_id,
@@ -154,11 +155,10 @@ impl Node {
             timeout,
             reach,
         );
-        let (seeding, seed_pace) = (
-            Arc::default(),
-            Arc::new(Pace::new(config.seed_bytes_per_second)),
-        );
-        let (name, tasks) = (identity.name, Mutex::new(tasks));
+        let seeding = Arc::default();
+        let seed_pace = Arc::new(Pace::new(config.seed_bytes_per_second));
+        let name = identity.name;
+        let tasks = Mutex::new(tasks);
         let parts = NodeParts {
             name,
             engine,
@@ -187,11 +187,10 @@ impl Node {
     }
 
     pub(crate) fn raft_server_with(&self, forwarder: Forwarder) -> RaftServer<RaftService> {
-        let (engine, core) = (self.engine().clone(), self.core().clone());
-        let (seeding, seed_pace) = (
-            Arc::clone(&self.inner.seeding),
-            Arc::clone(&self.inner.seed_pace),
-        );
+        let engine = self.engine().clone();
+        let core = self.core().clone();
+        let seeding = Arc::clone(&self.inner.seeding);
+        let seed_pace = Arc::clone(&self.inner.seed_pace);
         RaftServer::new(RaftService {
             engine,
             core,
@@ -608,7 +607,8 @@ impl Node {
             .await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
-        let (partial_seed, engine) = (self.seeding().end(), self.engine().clone());
+        let partial_seed = self.seeding().end();
+        let engine = self.engine().clone();
         let closing = tokio::task::spawn_blocking(move || {
             drop(partial_seed);
             let result = engine.checkpoint();

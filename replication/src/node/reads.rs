@@ -260,7 +260,8 @@ pub(crate) async fn wait_for_txn(
     if matches!(tokio::time::timeout(limit, wait).await, Ok(Ok(_))) {
         return Ok(());
     }
-    let (txn_id, timeline) = (engine.applied().txn_id.0, engine.timeline().0);
+    let txn_id = engine.applied().txn_id.0;
+    let timeline = engine.timeline().0;
     if other_timeline(seen, timeline) && txn_id > 0 {
         return Err(refuse_timeline(seen, timeline));
     }

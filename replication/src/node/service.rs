@@ -280,7 +280,8 @@ impl RaftService {
                 "a heartbeat may carry at most one entry, which must be blank",
             ));
         }
-        let (previous, committed) = (request.prev_log_id, request.leader_commit);
+        let previous = request.prev_log_id;
+        let committed = request.leader_commit;
         let last = request
             .entries
             .last()
@@ -346,7 +347,8 @@ impl RaftService {
         budget: Arc<Budget>,
     ) -> Result<(), Status> {
         let mut chain = ChainCheck::new(self.engine.clone());
-        let (name, mut inbound) = (inbound.extensions().get().cloned(), inbound.into_inner());
+        let name = inbound.extensions().get().cloned();
+        let mut inbound = inbound.into_inner();
         while let Some(message) = inbound.message().await? {
             self.check_name(name.as_ref(), message.envelope.as_ref())?;
             let bytes = message
@@ -390,8 +392,9 @@ impl wire::raft_server::Raft for RaftService {
         let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
         let refusal = Arc::new(Mutex::new(None));
         let reading = {
-            let (service, budget, refusal) =
-                (self.clone(), Arc::clone(&budget), Arc::clone(&refusal));
+            let service = self.clone();
+            let budget = Arc::clone(&budget);
+            let refusal = Arc::clone(&refusal);
             let connected = self.core.leader_contact.connected();
             AbortOnDrop(tokio::spawn(async move {
                 let _connected = connected;

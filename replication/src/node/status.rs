@@ -23,13 +23,12 @@ pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
 
 /// Builds the status from local information only.
 pub(crate) fn of(node: &Node) -> NodeStatus {
-    let (engine, core) = (node.engine(), node.core());
-    let (identity, counters, log, applied) = (
-        engine.identity(),
-        engine.status(),
-        engine.log_state(),
-        engine.applied(),
-    );
+    let engine = node.engine();
+    let core = node.core();
+    let identity = engine.identity();
+    let counters = engine.status();
+    let log = engine.log_state();
+    let applied = engine.applied();
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
     let id = identity.raft_id.0;

@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn local_answers_count_from_the_time_of_the_probe() {
-        let (credit, start) = (AckSkew::default(), Instant::now());
+        let credit = AckSkew::default();
+        let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let before = |millis| credit.before(at(millis)).as_millis();
         assert_eq!(before(50), 0);

@@ -321,14 +321,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_round_turns_to_the_spare_voter_when_the_previous_quorum_is_silent() {
-        let (peers, limit) = (
-            Arc::new(OnePeer(watch::Sender::new(2))),
-            Duration::from_secs(60),
-        );
-        let (rounds, voters) = (
-            Arc::new(Rounds::new(1, peers.clone(), limit)),
-            [BTreeSet::from([1, 2, 3])],
-        );
+        let peers = Arc::new(OnePeer(watch::Sender::new(2)));
+        let limit = Duration::from_secs(60);
+        let rounds = Arc::new(Rounds::new(1, peers.clone(), limit));
+        let voters = [BTreeSet::from([1, 2, 3])];
         for (responding, spare, probed_at_first) in [(2, 3, 2), (3, 2, 1), (2, 3, 1)] {
             peers.0.send_replace(responding);
             let round = rounds.confirm(

@@ -60,7 +60,8 @@ impl QuorumLoss {
             return false;
         }
         let since = now - *self.0.get_or_insert(now);
-        let (quiet, loud) = (longest * 5 / 2, longest);
+        let quiet = longest * 5 / 2;
+        let loud = longest;
         since
             .checked_sub(loud)
             .is_some_and(|past| past.as_nanos() % (quiet + loud).as_nanos() < quiet.as_nanos())
@@ -76,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_quorum_alternates_between_silence_and_sending() {
-        let (mut loss, start) = (QuorumLoss::default(), Instant::now());
+        let mut loss = QuorumLoss::default();
+        let start = Instant::now();
         let silent: Vec<bool> = (0..9)
             .map(|half| loss.is_silent(start + LONGEST / 2 * half, true, false, LONGEST))
             .collect();
@@ -92,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_quorum_response_or_lost_leadership_resets_the_cycle() {
-        let (mut loss, start) = (QuorumLoss::default(), Instant::now());
+        let mut loss = QuorumLoss::default();
+        let start = Instant::now();
         for (leads, answers) in [(true, true), (false, false)] {
             loss.is_silent(start, true, false, LONGEST);
             assert!(loss.is_silent(start + LONGEST * 2, true, false, LONGEST));

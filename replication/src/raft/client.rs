@@ -415,7 +415,8 @@ impl Peer {
         let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
         let call = client.append(ReceiverStream::new(receiver));
         let responses = self.limited(RPCTypes::AppendEntries, limit, call).await?;
-        let (target, shared) = (self.target, Arc::clone(&self.shared));
+        let target = self.target;
+        let shared = Arc::clone(&self.shared);
         Ok(AppendResponses {
             target,
             shared,

@@ -148,11 +148,9 @@ impl Core {
             config.connect_limit,
             config.reach.clone(),
         ));
-        let (holds, notes, stop) = (
-            SeedHolds::default(),
-            CommitNotes::default(),
-            StopReason::default(),
-        );
+        let holds = SeedHolds::default();
+        let notes = CommitNotes::default();
+        let stop = StopReason::default();
         let network = Network::new(
             engine.clone(),
             Arc::clone(&peers),
@@ -606,7 +604,8 @@ impl Core {
 
     /// Among the other voters that responded recently and are `eligible`, the one with the longest matching log.
     fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
-        let (metrics, fresh) = (self.metrics(), self.config.heartbeat_interval * 3);
+        let metrics = self.metrics();
+        let fresh = self.config.heartbeat_interval * 3;
         let others = metrics
             .membership_config
             .voter_ids()
@@ -636,7 +635,8 @@ impl Core {
 
     /// Asks the leader for a read index.
     pub(crate) async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
-        let (to, limit) = (leader.raft_id, self.config.election_timeout.end);
+        let to = leader.raft_id;
+        let limit = self.config.election_timeout.end;
         let unreachable = |why: &str| ReadIndexError::Unreachable {
             leader: leader.clone(),
             why: why.to_owned(),
@@ -869,7 +869,8 @@ mod tests {
 
     #[test]
     fn messages_and_connections_count_as_leader_contact() {
-        let (lost, began) = (LeaderContact::default(), Instant::now());
+        let lost = LeaderContact::default();
+        let began = Instant::now();
         assert!(!lost.seen_since(began));
         lost.touch();
         assert!(lost.seen_since(began));

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn the_age_counts_from_the_heartbeat_whose_commit_is_applied() {
-        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
         let freshness = Freshness::default();
         let at = |index| Some(LogId::new(1, index));
         freshness.record(None, None, start);

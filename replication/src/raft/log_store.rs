@@ -213,7 +213,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 .map_err(storage_error);
         }
         self.timings.appended(&frames);
-        let (timings, last) = (self.timings.clone(), frames[frames.len() - 1].log_id());
+        let timings = self.timings.clone();
+        let last = frames[frames.len() - 1].log_id();
         let done: Done = Box::new(move |result| {
             callback.io_completed(
                 result
@@ -320,7 +321,8 @@ impl LogReader {
     }
 
     fn last_of_term(&self, first: LogId, last: LogId) -> Result<LogId, io::Error> {
-        let (mut low, mut high) = (first, last.index.0);
+        let mut low = first;
+        let mut high = last.index.0;
         // Invariant: `low` belongs to the term, and no entry above `high` does.
         while low.index.0 < high {
             let middle = low.index.0 + (high - low.index.0).div_ceil(2);

@@ -121,7 +121,8 @@ impl Questions {
                 }
             }
         }
-        let (question, wire::AskRequest { envelope, vote, .. }) = (request.question(), request);
+        let question = request.question();
+        let wire::AskRequest { envelope, vote, .. } = request;
         Ok(if question == Question::Probe {
             let heartbeat = wire::AppendRequest {
                 envelope,

@@ -63,7 +63,8 @@ impl Peer {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Option<RaftLogId> {
         let end = request.entries.last()?.log_id;
-        let (last, term) = (types::to_log_id(&end), Term(request.vote.leader_id.term));
+        let last = types::to_log_id(&end);
+        let term = Term(request.vote.leader_id.term);
         if self.search == Search::Begins {
             self.search = self.ask_for_end(request.vote, last).await;
         }
@@ -90,7 +91,8 @@ impl Peer {
 
     /// Probes whether the peer has the log before this term. `last` is the end of openraft's first search step.
     async fn ask_for_end(&self, vote: RaftVote, last: LogId) -> Search {
-        let (peers, engine) = (&self.shared.peers, &self.shared.engine);
+        let peers = &self.shared.peers;
+        let engine = &self.shared.engine;
         let term = Term(vote.leader_id.term);
         let Some(place) = peers
             .ends
@@ -142,7 +144,8 @@ impl Peer {
 
     /// The entry at `index`, if it is the one that this node appended when it was elected for `term`.
     fn first_entry(&self, term: Term, index: LogIndex) -> Option<Entry> {
-        let (engine, wanted) = (&self.shared.engine, LogId { term, index });
+        let engine = &self.shared.engine;
+        let wanted = LogId { term, index };
         if engine.log_id(index) != Some(wanted) {
             return None;
         }

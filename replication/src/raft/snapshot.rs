@@ -27,7 +27,8 @@ use crate::types::{self, NodeInfo, RaftVote, TypeConfig};
 impl Peer {
     /// The sources for the peer, best first. This node is always included, with its current address.
     fn seed_sources(&self, at_least: LogId) -> Vec<wire::SeedSource> {
-        let (shared, identity) = (&self.shared, self.shared.engine.identity());
+        let shared = &self.shared;
+        let identity = self.shared.engine.identity();
         let since = tokio::time::Instant::now() - shared.config.election_timeout.end * 2;
         let mut sources = shared.peers.seed_sources(self.target, at_least, since);
         let this = wire::SeedSource {
@@ -215,7 +216,8 @@ impl SeedHold {
 
 impl Drop for SeedHold {
     fn drop(&mut self) {
-        let (holds, key) = (self.holds.clone(), self.key);
+        let holds = self.holds.clone();
+        let key = self.key;
         let release = move || {
             holds.0.lock().held.remove(&key);
         };

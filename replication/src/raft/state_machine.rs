@@ -315,7 +315,8 @@ async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyErr
     if !is_long(frame) {
         return engine.apply(frame);
     }
-    let (engine, frame) = (engine.clone(), frame.clone());
+    let engine = engine.clone();
+    let frame = frame.clone();
     match tokio::task::spawn_blocking(move || engine.apply(&frame)).await {
         Ok(applied) => applied,
         Err(error) if error.is_panic() => resume_unwind(error.into_panic()),

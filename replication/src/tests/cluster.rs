@@ -52,7 +52,8 @@ impl TestNode {
         let directory = root.join(format!("{name}-{raft_id}"));
         let disk = LosingDisk::new();
         let engine = support::create(Arc::new(disk.clone()), &directory, &identity);
-        let (config, wish) = (config.clone(), SeedFrom::Any);
+        let config = config.clone();
+        let wish = SeedFrom::Any;
         let mut node = Self {
             identity,
             directory,
@@ -76,8 +77,10 @@ impl TestNode {
         let disk = LosingDisk::new();
         let opened = Engine::open(Arc::new(disk.clone()), directory, support::options());
         let (engine, _) = opened.expect("the directory opens");
-        let (identity, config) = (engine.identity(), NodeConfig::default());
-        let (directory, wish) = (directory.to_path_buf(), SeedFrom::Any);
+        let identity = engine.identity();
+        let config = NodeConfig::default();
+        let directory = directory.to_path_buf();
+        let wish = SeedFrom::Any;
         let mut node = Self {
             identity,
             directory,

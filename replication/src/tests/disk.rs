@@ -95,7 +95,8 @@ async fn the_duration_of_a_vote_save_is_recorded() {
         store.save_vote(&vote).await.expect("saved");
     });
     let early = (&mut vote).now_or_never().is_some();
-    let (saving, began) = (saves.is_saving(), saves.longest());
+    let saving = saves.is_saving();
+    let began = saves.longest();
     // The measured duration grows while the save hangs.
     let hung = retry("it takes longer", || {
         Some(saves.longest()).filter(|now| *now > began)

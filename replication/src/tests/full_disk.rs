@@ -166,7 +166,8 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
     let leader = cluster.leader();
-    let (term, core) = (leader.leading(), leader.node().core());
+    let term = leader.leading();
+    let core = leader.node().core();
     // The followers go first: the leader would hand over to one that has not reported its shortage yet.
     for node in cluster
         .nodes

@@ -108,7 +108,8 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     retry("the new one has caught up", || {
         (other.get("k").is_some()).then_some(())
     });
-    let (started, mut round) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut round = 0;
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", format!("{round}").as_bytes());
         let leader = cluster.leader();
@@ -179,13 +180,12 @@ fn remove(cluster: &TestCluster, request: &RemoveRequest) -> Result<(), NodeErro
 #[test]
 fn a_removal_that_leaves_no_quorum_needs_force_and_removes_the_dead_voters() {
     let mut cluster = TestCluster::start(3);
-    let (leader, dead) = (cluster.leader_index(), follower(&cluster));
+    let leader = cluster.leader_index();
+    let dead = follower(&cluster);
     let living = 3 - leader - dead;
     cluster.nodes[dead].kill();
-    let (name, dead_name) = (
-        cluster.nodes[living].identity.name.clone(),
-        cluster.nodes[dead].identity.name.clone(),
-    );
+    let name = cluster.nodes[living].identity.name.clone();
+    let dead_name = cluster.nodes[dead].identity.name.clone();
     let request = RemoveRequest {
         name,
         ..RemoveRequest::default()
@@ -271,7 +271,8 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     cluster.nodes.push(other);
     cluster.write("k", b"to the learner too");
     retry("it has caught up", || cluster.nodes[3].get("k").map(drop));
-    let (started, mut round) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut round = 0;
     while started.elapsed() < PROMOTION_TICK * 10 {
         cluster.write("k", format!("{round}").as_bytes());
         assert!(!is_voter(&cluster, 104), "it must stay a learner");
@@ -290,7 +291,8 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     assert!(add(&cluster, &held).is_ok() && is_voter(&cluster, 104));
 
     let leader = cluster.leader();
-    let (name, id) = (leader.identity.name.clone(), leader.identity.raft_id.0);
+    let name = leader.identity.name.clone();
+    let id = leader.identity.raft_id.0;
     let request = proto::ObserveRequest {
         name,
         ..Default::default()
@@ -328,7 +330,8 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
 #[test]
 fn a_demotion_that_leaves_no_quorum_is_rejected() {
     let mut cluster = TestCluster::start(3);
-    let (leader, dead) = (cluster.leader_index(), follower(&cluster));
+    let leader = cluster.leader_index();
+    let dead = follower(&cluster);
     let name = cluster.nodes[3 - leader - dead].identity.name.clone();
     cluster.nodes[dead].kill();
     let request = proto::ObserveRequest {
@@ -353,10 +356,8 @@ fn is_replaced(dead: bool) {
     let mut cluster = TestCluster::start(3);
     cluster.write("k", b"before");
     let old = follower(&cluster);
-    let (name, old_id) = (
-        cluster.nodes[old].identity.name.clone(),
-        cluster.nodes[old].identity.raft_id.0,
-    );
+    let name = cluster.nodes[old].identity.name.clone();
+    let old_id = cluster.nodes[old].identity.raft_id.0;
     if dead {
         cluster.nodes[old].kill();
     }

@@ -87,7 +87,8 @@ fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
         let node = TestNode::create(root.path(), "n1", 101, &config);
         let questions = questions_to(&node.identity.listen, &runtime);
         assert!(runtime.block_on(accepts(&questions, 1, 77)));
-        let ((has_begun, begun), (_release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (has_begun, begun) = mpsc::channel();
+        let (_release, released) = mpsc::channel::<()>();
         let core = node.node().core().clone();
         let hang = move || has_begun.send(()).map(|()| released.recv());
         drop(node.spawn(async move {
@@ -110,10 +111,8 @@ fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
 fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), rare_heartbeats(), &runtime);
-    let (term, questions) = (
-        node.leading().expect("it leads").0,
-        questions_to(&node.identity.listen, &runtime),
-    );
+    let term = node.leading().expect("it leads").0;
+    let questions = questions_to(&node.identity.listen, &runtime);
     node.on(node.node().core().leader_read_index(None))
         .expect("the peers answer");
     peers.iter().for_each(ScriptedPeer::hold);
@@ -139,10 +138,8 @@ fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
 fn a_leader_that_reaches_no_follower_stops_giving_them_read_indexes() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
-    let (term, questions) = (
-        node.leading().expect("it leads").0,
-        questions_to(&node.identity.listen, &runtime),
-    );
+    let term = node.leading().expect("it leads").0;
+    let questions = questions_to(&node.identity.listen, &runtime);
     peers.iter().for_each(ScriptedPeer::hold);
     let ask = || async {
         timeout(

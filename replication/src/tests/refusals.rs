@@ -307,7 +307,8 @@ fn any_flipped_bit_in_a_frame_is_rejected() {
     lone.node.on(async {
         let right = lone.append(frames());
         let record = &right.frames[1];
-        let (header, payload) = (record.header.len() * 8, record.payload.len() * 8);
+        let header = record.header.len() * 8;
+        let payload = record.payload.len() * 8;
         for bit in (0..header + payload).step_by(11) {
             let mut request = right.clone();
             let raw = &mut request.frames[1];

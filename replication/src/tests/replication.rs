@@ -375,10 +375,8 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     write_range(&cluster, 0..10);
     cluster.assert_equal();
     let wiped = (cluster.leader_index() + 1) % 3;
-    let (name, old) = (
-        cluster.nodes[wiped].identity.name.clone(),
-        cluster.nodes[wiped].identity.raft_id.0,
-    );
+    let name = cluster.nodes[wiped].identity.name.clone();
+    let old = cluster.nodes[wiped].identity.raft_id.0;
     cluster.nodes[wiped].kill();
     std::fs::remove_dir_all(&cluster.nodes[wiped].directory).expect("removed");
     purge_past(&cluster, 5);
@@ -420,14 +418,16 @@ fn a_removal_never_leaves_the_cluster_without_a_quorum() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..5);
     let leader = cluster.leader_index();
-    let (second, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let second = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     cluster.nodes[second].kill();
     let request = |index: usize| calamus_proto::v1::RemoveRequest {
         name: cluster.nodes[index].identity.name.clone(),
         force_cluster_id: String::new(),
     };
     // Removing the third node would leave two voters, with only the leader alive.
-    let (third_request, second_request) = (request(third), request(second));
+    let third_request = request(third);
+    let second_request = request(second);
     let dead = cluster.nodes[second].identity.raft_id.0;
     let refused = retry("the dead node's last answer is old", || {
         let leader = cluster.leader();

@@ -105,7 +105,8 @@ impl ScriptedPeer {
 
 /// The response for the current entry count.
 fn answer(request: &wire::AppendRequest, entries: &Mutex<u64>) -> wire::AppendResponse {
-    let (mut entries, count) = (entries.lock(), |log_id: LogId| log_id.index.0 + 1);
+    let mut entries = entries.lock();
+    let count = |log_id: LogId| log_id.index.0 + 1;
     let last = last_of(request);
     let result = match request.previous {
         Some(previous) if *entries < count(types::plain_log_id_from_wire(previous)) => {
@@ -149,11 +150,9 @@ impl Raft for ScriptedPeer {
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (sender, answers) = mpsc::channel(1000);
-        let (arrived, entries, mut inbound) = (
-            Arc::clone(&self.arrived),
-            Arc::clone(&self.entries),
-            request.into_inner(),
-        );
+        let arrived = Arc::clone(&self.arrived);
+        let entries = Arc::clone(&self.entries);
+        let mut inbound = request.into_inner();
         tokio::spawn(async move {
             while let Ok(Some(request)) = inbound.message().await {
                 let last = last_of(&request);

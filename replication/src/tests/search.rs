@@ -38,10 +38,8 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
         };
         peers.iter().all(has).then_some(())
     });
-    let (before, term) = (
-        [arrived(&peers[0]), arrived(&peers[1])],
-        node.leading().expect("no other node is elected"),
-    );
+    let before = [arrived(&peers[0]), arrived(&peers[1])];
+    let term = node.leading().expect("no other node is elected");
     for peer in &peers {
         peer.set_log(
             said.checked_sub(1)

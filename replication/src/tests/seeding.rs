@@ -102,7 +102,8 @@ fn end_of_stream(engine: &Engine) -> Option<LogId> {
 /// the journal already holds the seed's last entry.
 async fn offers_what_it_installed(held: bool) {
     let root = tempfile::tempdir().expect("a temporary directory");
-    let (source, target) = (engine(root.path(), "source"), engine(root.path(), "target"));
+    let source = engine(root.path(), "source");
+    let target = engine(root.path(), "target");
     (0..5).for_each(|number| commit(&source, number));
     source.checkpoint().expect("works");
     let seeded = seed_over_a_checkpoint(&source, &target);
@@ -172,10 +173,8 @@ async fn a_node_that_held_the_end_of_its_seed_offers_it_too() {
 /// ended after its checkpoint.
 fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
     let engine = cluster.nodes[node].engine();
-    let (last, generation) = (
-        engine.log_state().last.expect("a log").index.0,
-        engine.status().generation,
-    );
+    let last = engine.log_state().last.expect("a log").index.0;
+    let generation = engine.status().generation;
     cluster.nodes[node].kill();
     purge_past(cluster, last);
     cluster.nodes[node].restart();
@@ -204,7 +203,8 @@ fn a_seeded_node_that_leads_seeds_the_next() {
         cluster.write(&format!("large{number}"), &[b'x'; 64 << 10]);
     }
     let leader = cluster.leader_index();
-    let (seeded, lagging) = ((leader + 1) % 5, (leader + 2) % 5);
+    let seeded = (leader + 1) % 5;
+    let lagging = (leader + 2) % 5;
     cluster.nodes[lagging].kill();
     let above = (0..20).any(|_| seed_under_load(&mut cluster, seeded));
     assert!(above, "no checkpoint finished while pages were copied");

@@ -133,7 +133,8 @@ fn a_resolved_outcome_survives_a_crash_of_all_nodes() {
 #[test]
 fn a_closed_session_and_its_outcomes_are_removed_on_every_node() {
     let cluster = TestCluster::start(3);
-    let (kept, closed) = (open(cluster.leader()), open(cluster.leader()));
+    let kept = open(cluster.leader());
+    let closed = open(cluster.leader());
     for session in [kept, closed] {
         ask(cluster.leader(), &count(session, 1));
     }

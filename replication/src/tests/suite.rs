@@ -254,7 +254,8 @@ impl StoreBuilder<TypeConfig, SuiteLog, SuiteMachine, TempDir> for Builder {
                 &support::identity(1, part, "nowhere:1"),
             )
         };
-        let (log, machine) = (open("log"), open("machine"));
+        let log = open("log");
+        let machine = open("machine");
         let gate = SwitchGate::default();
         let store = SuiteLog {
             inner: LogStore::new(log.clone(), gate.clone(), FailPoints::default()),

@@ -91,7 +91,8 @@ fn followers_of_a_deposed_leader_vote_without_waiting_for_their_leases() {
         ..NodeConfig::default()
     };
     let cluster = TestCluster::start_with(3, &config);
-    let (leader, candidate) = (&cluster.nodes[0], cluster.nodes[1].identity.raft_id);
+    let leader = &cluster.nodes[0];
+    let candidate = cluster.nodes[1].identity.raft_id;
     let term = leader.leading().expect("the first node leads");
     let request = wire::VoteRequest {
         envelope: Some(types::envelope(CLUSTER, candidate, leader.identity.raft_id)),

@@ -157,7 +157,8 @@ pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
             what: "no membership magic".to_owned(),
         });
     }
-    let (sets, nodes) = (reader.u16()?, reader.u16()?);
+    let sets = reader.u16()?;
+    let nodes = reader.u16()?;
     if sets > 2 {
         return Err(reader.error(format!("{sets} voter sets")));
     }
@@ -183,7 +184,8 @@ pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
         let Some(aim) = aim_of(flags) else {
             return Err(reader.error(format!("unknown flags {flags:#04x}")));
         };
-        let (name, address) = (reader.text()?, reader.text()?);
+        let name = reader.text()?;
+        let address = reader.text()?;
         let replaces = if flags & REPLACES != 0 {
             Some(reader.u64()?)
         } else {

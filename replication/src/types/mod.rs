@@ -423,7 +423,8 @@ mod tests {
 
     #[test]
     fn only_the_right_cluster_and_addressee_pass() {
-        let (me, peer) = (RaftId(1), RaftId(2));
+        let me = RaftId(1);
+        let peer = RaftId(2);
         assert_eq!(
             check_envelope(Some(&envelope(CLUSTER, peer, me)), CLUSTER, me).expect("right"),
             peer

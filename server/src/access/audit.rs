@@ -93,7 +93,8 @@ impl Audit {
                             next,
                         )
                     })?;
-                let ((sender, jobs), lost) = (mpsc::sync_channel(QUEUED_LINES), lost.clone());
+                let (sender, jobs) = mpsc::sync_channel(QUEUED_LINES);
+                let lost = lost.clone();
                 let thread = std::thread::Builder::new()
                     .name("audit".into())
                     .spawn(move || file.run(&jobs, &lost));
@@ -233,7 +234,8 @@ mod tests {
 
     #[test]
     fn a_line_that_cannot_be_written_passes_its_count_of_lost_lines_on() {
-        let ((sender, jobs), lost) = (mpsc::sync_channel(1), AtomicU64::new(0));
+        let (sender, jobs) = mpsc::sync_channel(1);
+        let lost = AtomicU64::new(0);
         sender.send(Job::Line("{}\n".to_owned(), 4)).unwrap();
         drop(sender);
         Rotating::open(Path::new("/dev/full"), u64::MAX)
@@ -276,7 +278,8 @@ mod tests {
             true,
         )
         .unwrap();
-        let (from, who) = (([127, 0, 0, 1], 1).into(), "a\"}\n{");
+        let from = ([127, 0, 0, 1], 1).into();
+        let who = "a\"}\n{";
         let event = |outcome| Event {
             who,
             by: "password",

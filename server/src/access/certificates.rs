@@ -88,14 +88,17 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
     let Some(tls) = tls else {
         return std::future::pending().await;
     };
-    let (mut warned_at, mut last_error, mut repeats) = (None::<Instant>, None, 0);
+    let mut warned_at = None::<Instant>;
+    let mut last_error = None;
+    let mut repeats = 0;
     loop {
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             warn_about(&tls.current());
             warned_at = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (files, engine) = (tls.clone(), must_fit.cloned());
+        let files = tls.clone();
+        let engine = must_fit.cloned();
         let check = move |new: &Material| engine.map_or(Ok(()), |engine| check_fits(new, &engine));
         let reload = tokio::task::spawn_blocking(move || files.reload(check));
         let reloaded = reload.await.unwrap_or(Ok(false));

@@ -50,10 +50,8 @@ impl Verifier {
     pub fn matching_nothing() -> Verifier {
         let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>())
             .expect("a seed has 32 bytes");
-        let (salt, public_key) = (
-            rand::random::<[u8; 16]>().to_vec(),
-            key.public_key().as_ref().to_vec(),
-        );
+        let salt = rand::random::<[u8; 16]>().to_vec();
+        let public_key = key.public_key().as_ref().to_vec();
         Verifier {
             memory_kib: MEMORY_KIB,
             passes: PASSES,
@@ -144,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_token_holds_only_unchanged_for_its_password_and_cluster() {
-        let (verifier, cluster) = (Verifier::of("open sesame"), ClusterId(7));
+        let verifier = Verifier::of("open sesame");
+        let cluster = ClusterId(7);
         let claims = Claims {
             user: "ann".to_owned(),
             expires_micros: 5,

@@ -318,11 +318,9 @@ mod tests {
 
     fn rights(grants: &[(&str, &str, Range)]) -> Rights {
         let area = |(actions, tree, range): &(&str, &str, Range)| {
-            let (read, write, range) = (
-                actions.contains('r'),
-                actions.contains('w'),
-                Some(range.clone()),
-            );
+            let read = actions.contains('r');
+            let write = actions.contains('w');
+            let range = Some(range.clone());
             let (tree, tree_is_prefix) =
                 (tree.trim_end_matches('*').to_owned(), tree.ends_with('*'));
             Area::of(&Grant {
@@ -355,7 +353,8 @@ mod tests {
             (start..end, range::between(bound(start), bound(end)))
         };
         for _ in 0..2000 {
-            let (granted, (mut keys, wanted)) = ([draw(), draw(), draw()], draw());
+            let granted = [draw(), draw(), draw()];
+            let (mut keys, wanted) = draw();
             let expected = keys.all(|key| granted.iter().any(|(keys, _)| keys.contains(&key)));
             let rights = rights(&granted.map(|(_, range)| ("r", "t", range)));
             assert_eq!(
@@ -452,10 +451,8 @@ mod tests {
             include_system,
             ..Default::default()
         };
-        let (some, all) = (
-            rights(&[("r", "app*", range::all())]),
-            rights(&[("r", "*", range::all())]),
-        );
+        let some = rights(&[("r", "app*", range::all())]);
+        let all = rights(&[("r", "*", range::all())]);
         assert!(
             some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err()
         );

@@ -138,7 +138,8 @@ impl Access {
         let access = self.clone();
         // The failure is recorded here, so that it counts even if the caller has gone, and before the next guess begins.
         let check = move |turn: &Turn| {
-            let (sign_ins, policy) = (&access.sign_ins, access.policy()?);
+            let sign_ins = &access.sign_ins;
+            let policy = access.policy()?;
             sign_ins.check_throttle(&user, from)?;
             let response =
                 sign_ins.issue(turn, sign_ins.verifier(&policy, &user), &user, &password);
@@ -215,7 +216,8 @@ impl Access {
         let text = split
             .map(|(_, text)| text.trim_ascii())
             .filter(|text| text.len() <= MAX_TOKEN_BYTES);
-        let (text, sign_ins) = (text.ok_or_else(malformed)?, &self.sign_ins);
+        let text = text.ok_or_else(malformed)?;
+        let sign_ins = &self.sign_ins;
         if let Some(known) = sign_ins.known.lock().get(text) {
             return Ok(known.clone());
         }
@@ -226,13 +228,11 @@ impl Access {
         if !verifier.has_signed(&claims, sign_ins.cluster, &signature) {
             return Err(bad_token());
         }
-        let (token, mut known) = (
-            Arc::new(Token {
-                claims,
-                public_key: verifier.public_key.clone(),
-            }),
-            sign_ins.known.lock(),
-        );
+        let token = Arc::new(Token {
+            claims,
+            public_key: verifier.public_key.clone(),
+        });
+        let mut known = sign_ins.known.lock();
         if known.len() >= KNOWN_TOKENS {
             known.clear();
         }

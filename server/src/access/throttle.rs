@@ -99,9 +99,9 @@ mod tests {
 
     #[test]
     fn failures_slow_down_their_name_and_their_address_but_no_familiar_pair() {
-        let (mut throttle, now, at) = (Throttle::default(), Instant::now(), |host: u8| {
-            IpAddr::from([10, 0, 0, host])
-        });
+        let mut throttle = Throttle::default();
+        let now = Instant::now();
+        let at = |host: u8| IpAddr::from([10, 0, 0, host]);
         throttle.record("ann", at(200), true, now);
         let mut waits = Vec::new();
         for host in 0..12 {
@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn the_tables_are_bounded() {
-        let (mut counts, now) = (Counts::default(), Instant::now());
+        let mut counts = Counts::default();
+        let now = Instant::now();
         (0..3 * ENTRIES).for_each(|key| counts.add(key, now + Duration::from_micros(key as u64)));
         assert!(
             (ENTRIES / 3..=ENTRIES).contains(&counts.0.len())

@@ -46,10 +46,8 @@ fn header(id: &[u8], salt: &[u8]) -> Vec<u8> {
 }
 
 fn object_key(key: &Key, salt: &[u8], name: &str) -> LessSafeKey {
-    let (secret, info) = (
-        Salt::new(HKDF_SHA256, salt).extract(key),
-        [b"calamus backup object ", name.as_bytes()],
-    );
+    let secret = Salt::new(HKDF_SHA256, salt).extract(key);
+    let info = [b"calamus backup object ", name.as_bytes()];
     LessSafeKey::new(
         secret
             .expand(&info, &AES_256_GCM)
@@ -90,7 +88,8 @@ impl EncryptedStore {
                 what: "its header is not intact".to_owned(),
             });
         }
-        let (id, salt) = (&found[8..16], &found[16..48]);
+        let id = &found[8..16];
+        let salt = &found[16..48];
         let key = self.keys.iter().find(|key| key_id(key) == id).ok_or_else(|| {
             let given: Vec<String> = self.keys.iter().map(|key| hex::encode(key_id(key))).collect();
             StoreError::Key(format!(
@@ -143,11 +142,9 @@ impl BackupStore for EncryptedStore {
         if self.keys.is_empty() {
             return self.read_plain(name, offset, length);
         }
-        let (key, first, skipped) = (
-            self.key_of(name)?,
-            offset / CHUNK_BYTES as u64,
-            offset as usize % CHUNK_BYTES,
-        );
+        let key = self.key_of(name)?;
+        let first = offset / CHUNK_BYTES as u64;
+        let skipped = offset as usize % CHUNK_BYTES;
         // A read that ends with a full chunk takes the next one too, so reading to the end always checks the end.
         let count = (skipped + length) / CHUNK_BYTES + 1;
         let mut bytes = self.inner.read(
@@ -155,7 +152,8 @@ impl BackupStore for EncryptedStore {
             HEADER_BYTES as u64 + first * SEALED_BYTES as u64,
             count * SEALED_BYTES,
         )?;
-        let (mut opened, mut has_end) = (0, false);
+        let mut opened = 0;
+        let mut has_end = false;
         for (at, number) in (0..bytes.len()).step_by(SEALED_BYTES).zip(first..) {
             let sealed = at..bytes.len().min(at + SEALED_BYTES);
             has_end = sealed.len() < SEALED_BYTES;
@@ -182,7 +180,8 @@ impl BackupStore for EncryptedStore {
         let mut objects = self.inner.list(prefix)?;
         for object in objects.iter_mut().filter(|_| !self.keys.is_empty()) {
             let sealed = object.bytes.saturating_sub(HEADER_BYTES as u64);
-            let (full, rest) = (sealed / SEALED_BYTES as u64, sealed % SEALED_BYTES as u64);
+            let full = sealed / SEALED_BYTES as u64;
+            let rest = sealed % SEALED_BYTES as u64;
             object.bytes = full * CHUNK_BYTES as u64 + rest.saturating_sub(TAG_BYTES as u64);
         }
         Ok(objects)
@@ -269,7 +268,8 @@ mod tests {
             2 * CHUNK_BYTES + 7,
         ];
         for total in edges {
-            let (store, bytes) = (open(&dir, &[2, 1]), content(total));
+            let store = open(&dir, &[2, 1]);
+            let bytes = content(total);
             open(&dir, &[1]).put("b/part", &bytes).unwrap();
             assert_eq!(store.list("").unwrap()[0].bytes, total as u64);
             for (offset, length) in edges
@@ -289,12 +289,15 @@ mod tests {
     #[test]
     fn every_change_of_bytes_order_end_or_name_is_damage() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, path) = (open(&dir, &[1]), dir.path().join("b/part"));
+        let store = open(&dir, &[1]);
+        let path = dir.path().join("b/part");
         let stored = |name: &str| {
             store.put(name, &content(3 * CHUNK_BYTES)).unwrap();
             std::fs::read(dir.path().join(name)).unwrap()
         };
-        let (earlier, other, good) = (stored("b/part"), stored("b/other"), stored("b/part"));
+        let earlier = stored("b/part");
+        let other = stored("b/other");
+        let good = stored("b/part");
         let chunk = |number: usize| HEADER_BYTES + number * SEALED_BYTES;
         let flipped = (0..HEADER_BYTES + 2)
             .chain([chunk(1) - 1, chunk(2), good.len() - 1])

@@ -34,7 +34,9 @@ pub(crate) struct JournalHold {
 /// Pins the whole journal for each target, up to `max_bytes`. Call it before starting Raft, which may purge at once.
 pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<JournalHold> {
     let hold = |(target, _): (&String, _)| {
-        let (engine, targets, target) = (engine.clone(), targets.clone(), target.clone());
+        let engine = engine.clone();
+        let targets = targets.clone();
+        let target = target.clone();
         let mut hold = JournalHold {
             engine,
             targets,
@@ -77,8 +79,9 @@ impl JournalHold {
             let checkpoint = self.engine.checkpointed().log_end().next_index();
             let mut pause = CHECK_INTERVAL;
             if checkpoint != listed_at {
-                let (targets, target, began) =
-                    (self.targets.clone(), self.target.clone(), Instant::now());
+                let targets = self.targets.clone();
+                let target = self.target.clone();
+                let began = Instant::now();
                 let listing = tokio::task::spawn_blocking(move || {
                     targets.open(&target, None).ok()?.list().ok()
                 });

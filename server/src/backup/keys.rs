@@ -80,7 +80,8 @@ fn run(command: &str) -> Result<Vec<u8>, String> {
         .stdout(Stdio::piped())
         .spawn();
     let mut child = child.map_err(|error| format!("cannot start sh: {error}"))?;
-    let (stdout, (sender, output)) = (child.stdout.take().expect("it is piped"), mpsc::channel());
+    let stdout = child.stdout.take().expect("it is piped");
+    let (sender, output) = mpsc::channel();
     let reader = std::thread::Builder::new()
         .name("backup-key".into())
         .spawn(move || {
@@ -94,12 +95,10 @@ fn run(command: &str) -> Result<Vec<u8>, String> {
                 )
                 .ok()
         });
-    let (began, output) = (
-        Instant::now(),
-        reader
-            .ok()
-            .and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok()),
-    );
+    let began = Instant::now();
+    let output = reader
+        .ok()
+        .and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok());
     if let Some(output) = output {
         while began.elapsed() < COMMAND_LIMIT {
             match child.try_wait().map_err(|error| error.to_string())? {

@@ -37,11 +37,9 @@ pub fn run(command: AboutCommand) -> Result<Exit, Failure> {
     match command {
         AboutCommand::Version { json: false } => print(format!("calamus {version}\n"), Exit::Done),
         AboutCommand::Version { json: true } => {
-            let (commit, os, arch) = (
-                option_env!("CALAMUS_COMMIT"),
-                std::env::consts::OS,
-                std::env::consts::ARCH,
-            );
+            let commit = option_env!("CALAMUS_COMMIT");
+            let os = std::env::consts::OS;
+            let arch = std::env::consts::ARCH;
             let about = json!({ "version": version, "commit": commit, "format": FORMAT, "os": os, "arch": arch });
             print(format!("{about}\n"), Exit::Done)
         }

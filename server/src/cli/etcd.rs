@@ -288,7 +288,8 @@ async fn send(
         "importing [{bar:32}] {human_pos}/{human_len} versions  {elapsed} elapsed",
         snapshot.versions,
     );
-    let (mut versions, mut bytes) = (Vec::new(), 0);
+    let mut versions = Vec::new();
+    let mut bytes = 0;
     for version in snapshot.file.versions() {
         let version = version.map_err(|error| Failure::new(what, error, ""))?;
         if versions.len() == STEP_ITEMS
@@ -400,7 +401,8 @@ async fn export(args: &ExportArgs) -> Result<Report, Failure> {
     document["bytes"] = bytes.into();
     document["cluster_auth_enabled"] = has_auth.into();
     document["users_without_password"] = json!(without_password);
-    let (size, revision) = (table::bytes(bytes), snapshot.contents.revision);
+    let size = table::bytes(bytes);
+    let revision = snapshot.contents.revision;
     Ok((
         format!(
             "Exported {what} at revision {revision} to {} ({size}).\n",
@@ -465,7 +467,8 @@ impl Checked {
         let check = || -> Result<Checked, SnapshotError> {
             let file = SnapshotFile::open(file)?;
             let contents = file.contents()?;
-            let (mut versions, mut too_long) = (0, None);
+            let mut versions = 0;
+            let mut too_long = None;
             for version in file.versions() {
                 too_long = too_long.or(version?
                     .kv
@@ -522,12 +525,10 @@ impl Checked {
             leases,
             accounts,
         } = &self.contents;
-        let (versions, leases, users, roles) = (
-            self.versions,
-            leases.len() as u64,
-            accounts.users.len() as u64,
-            accounts.roles.len() as u64,
-        );
+        let versions = self.versions;
+        let leases = leases.len() as u64;
+        let users = accounts.users.len() as u64;
+        let roles = accounts.roles.len() as u64;
         let count =
             |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         let text = format!(
@@ -639,7 +640,8 @@ impl SourceFlags {
             self.from_user.as_deref(),
             self.from_password_file.as_deref(),
         )?;
-        let (addresses, credentials) = (vec![url.address.to_string()], dialer.into());
+        let addresses = vec![url.address.to_string()];
+        let credentials = dialer.into();
         Ok(Some(Link {
             server: Server::Source,
             addresses,
@@ -705,7 +707,9 @@ impl Link {
         } else {
             SOURCE_PATIENCE
         };
-        let (mut first_failure, mut has_told, mut has_signed_in_again) = (None, false, false);
+        let mut first_failure = None;
+        let mut has_told = false;
+        let mut has_signed_in_again = false;
         loop {
             let answer = match self.prepare().await {
                 Ok((channel, request)) => send(channel, request).await,
@@ -878,7 +882,8 @@ async fn save_snapshot(
         "taking a snapshot [{bar:32}] {bytes}/{total_bytes}  {elapsed} elapsed",
         0,
     );
-    let (mut out, mut length) = (BufWriter::new(file), 0u64);
+    let mut out = BufWriter::new(file);
+    let mut length = 0u64;
     while let Some(piece) = pieces.message().await? {
         if let Err(error) = out.write_all(&piece.blob) {
             return Ok(Err(error));

@@ -118,10 +118,8 @@ pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
                         .with_exit(Exit::Usage),
                 );
             }
-            let (authority, expires) = (
-                Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?,
-                in_days(issue.days),
-            );
+            let authority = Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?;
+            let expires = in_days(issue.days);
             let nodes = nodes
                 .iter()
                 .map(|(name, hosts)| authority.issue_node(name, hosts, expires));

@@ -174,7 +174,8 @@ fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
 }
 
 fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
-    let (identity, restored) = (&report.identity, &report.restored);
+    let identity = &report.identity;
+    let restored = &report.restored;
     words::document(&json!({
         "directory": args.to.display().to_string(), "name": identity.name, "cluster_id": identity.cluster_id.to_string(),
         "raft_id": format!("{:016x}", identity.raft_id.0), "timeline": report.timeline.0,

@@ -251,7 +251,8 @@ impl ProtocolFlags {
             VersionName::Tls12 => Version::Tls12,
             VersionName::Tls13 => Version::Tls13,
         };
-        let (min, max) = (version(self.tls_min_version), version(self.tls_max_version));
+        let min = version(self.tls_min_version);
+        let max = version(self.tls_max_version);
         Protocols::new(min, max, &items(&self.cipher_suites)).map_err(|why| {
             let next = "check --tls-min-version, --tls-max-version and --cipher-suites; a suite is named like \
                         TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";

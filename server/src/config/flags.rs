@@ -57,14 +57,11 @@ pub(super) fn read<'t>(
 ) -> Result<Vec<WrittenFlag>, String> {
     let mut written: Vec<_> = written.collect();
     written.sort_by_key(|(line, ..)| *line);
-    let (command, mut flags) = (
-        declared().mut_args(|arg| arg.env(None)),
-        Vec::<WrittenFlag>::new(),
-    );
+    let command = declared().mut_args(|arg| arg.env(None));
+    let mut flags = Vec::<WrittenFlag>::new();
     for (line, name, value) in written {
-        let (long, at) = (name.replace('_', "-"), |why| {
-            format!("line {line} ({}): {why}", name.escape_debug())
-        });
+        let long = name.replace('_', "-");
+        let at = |why| format!("line {line} ({}): {why}", name.escape_debug());
         if flags.iter().any(|flag| flag.long == long) {
             return Err(at("it is set twice".to_owned()));
         }
@@ -198,7 +195,8 @@ pub(super) fn in_file(line: usize) -> String {
 }
 
 fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting> {
-    let (long, id) = (arg.get_long()?, arg.get_id().as_str());
+    let long = arg.get_long()?;
+    let id = arg.get_id().as_str();
     let values: Vec<_> = matches
         .get_raw(id)
         .into_iter()
@@ -278,10 +276,8 @@ mod tests {
             .get_arguments()
             .filter(|arg| arg.get_id() != "config")
         {
-            let (name, kind) = (
-                arg.get_long().unwrap().replace('-', "_"),
-                arg.get_value_names().map(|names| names[0].as_str()),
-            );
+            let name = arg.get_long().unwrap().replace('-', "_");
+            let kind = arg.get_value_names().map(|names| names[0].as_str());
             let value = match (arg.get_default_values(), kind) {
                 _ if !arg.get_action().takes_values() => "true",
                 ([default], _) => default.to_str().unwrap(),

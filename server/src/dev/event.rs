@@ -116,10 +116,8 @@ fn hints(layout: &Layout) -> String {
         text += &format!("  {} {command}{admin}{endpoints}\n", program());
     }
     if let Some(dir) = layout.certs() {
-        let (certs, password) = (
-            shell_path(&dir),
-            shell_path(&dir.join(super::secure::PASSWORD_FILE)),
-        );
+        let certs = shell_path(&dir);
+        let password = shell_path(&dir.join(super::secure::PASSWORD_FILE));
         let ann = format!("--certs {certs} --user ann --password-file {password}{endpoints}");
         text += "The user ann has a password, and may use only that tree:\n";
         text.extend(
@@ -137,7 +135,8 @@ fn hints(layout: &Layout) -> String {
                 file("tls.key")
             )
         });
-        let (tls, endpoints) = (tls.unwrap_or_default(), layout.endpoints());
+        let tls = tls.unwrap_or_default();
+        let endpoints = layout.endpoints();
         text += &format!(
             "Or with any client of etcd:\n  etcdctl{tls} --endpoints {endpoints} put hello 'good morning'\n"
         );

@@ -156,10 +156,8 @@ struct DevSignals {
 
 impl DevSignals {
     fn new(printer: Printer) -> Result<DevSignals, Failure> {
-        let (interrupt, terminate) = (
-            take(SignalKind::interrupt())?,
-            take(SignalKind::terminate())?,
-        );
+        let interrupt = take(SignalKind::interrupt())?;
+        let terminate = take(SignalKind::terminate())?;
         Ok(DevSignals {
             interrupt,
             terminate,

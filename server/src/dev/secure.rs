@@ -23,10 +23,8 @@ pub fn issue_certificates(layout: &Layout) -> Result<(), Failure> {
     } else {
         Authority::create(&dir, in_days(DAYS))?
     };
-    let (issued, hosts) = (
-        authority.holders()?,
-        ["127.0.0.1".to_owned(), "localhost".to_owned()],
-    );
+    let issued = authority.holders()?;
+    let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
     for node in layout
         .nodes
         .iter()

@@ -153,7 +153,8 @@ async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
 /// The process that holds the lock of a node's directory. This finds a node that was started by hand even if it hangs,
 /// and never names a process outside the cluster.
 fn lock_holder(layout: &Layout, name: &str) -> Option<Pid> {
-    let (disk, directory) = (RealDisk::new(), layout.node_dir(name));
+    let disk = RealDisk::new();
+    let directory = layout.node_dir(name);
     if !layout.has_database(name) || disk.lock(&directory).ok()?.is_some() {
         return None;
     }

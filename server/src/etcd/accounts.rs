@@ -136,15 +136,11 @@ fn covered_by(permission: &Permission) -> Option<Span> {
 
 /// Replaces the permission for the same keys, if there is one.
 pub fn grant(role: &mut AccessRole, permission: &Permission) -> Result<(), Refusal> {
-    let (span, kind) = (
-        covered_by(permission).ok_or(Refusal::INVALID_AUTH_MANAGEMENT)?,
-        permission.perm_type(),
-    );
-    let (read, write, range) = (
-        kind != Type::Write,
-        kind != Type::Read,
-        Some(range_of(&span)),
-    );
+    let span = covered_by(permission).ok_or(Refusal::INVALID_AUTH_MANAGEMENT)?;
+    let kind = permission.perm_type();
+    let read = kind != Type::Write;
+    let write = kind != Type::Read;
+    let range = Some(range_of(&span));
     let grant = Grant {
         read,
         write,

@@ -41,9 +41,8 @@ fn an_import_grants_what_etcd_has_granted() {
         []
     );
 
-    let (key, prefix) = (permission(Type::Read, "a/", ""), |kind| {
-        permission(kind, "a/", "a0")
-    });
+    let key = permission(Type::Read, "a/", "");
+    let prefix = |kind| permission(kind, "a/", "a0");
     let stored = imported(&accounts(
         "hash",
         vec![key.clone(), prefix(Type::Read), prefix(Type::Write)],

@@ -188,7 +188,8 @@ impl Auth for EtcdAuth {
     }
 
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Answer<AuthStatusResponse> {
-        let (policy, header) = (newest_policy(&self.users).await?, self.etcd.local_header()?);
+        let policy = newest_policy(&self.users).await?;
+        let header = self.etcd.local_header()?;
         Ok(Response::new(AuthStatusResponse {
             header,
             enabled: policy.guards_etcd(),
@@ -202,7 +203,8 @@ impl Auth for EtcdAuth {
     ) -> Answer<AuthenticateResponse> {
         self.etcd.check_leader(request.metadata()).await?;
         let (visit, AuthenticateRequest { name, password }) = split(request);
-        let (access, policy) = (&self.users.access, newest_policy(&self.users).await?);
+        let access = &self.users.access;
+        let policy = newest_policy(&self.users).await?;
         if !policy.guards_etcd()
             && (visit.caller.is_trusted_by_port()
                 || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))

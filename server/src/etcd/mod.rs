@@ -63,15 +63,13 @@ pub fn add_services(
     config: &ServeConfig,
     sockets: &[listeners::Listener],
 ) -> Routes {
-    let (
-        Monitor {
-            node,
-            access,
-            targets,
-            ..
-        },
-        flags,
-    ) = (monitor, &config.etcd);
+    let Monitor {
+        node,
+        access,
+        targets,
+        ..
+    } = monitor;
+    let flags = &config.etcd;
     if !flags.is_on() {
         return routes;
     }
@@ -178,7 +176,9 @@ impl Pages {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> + use<> {
-        let (origin, caller, http) = (origin_of(&request).1, Caller::default(), self.http.clone());
+        let origin = origin_of(&request).1;
+        let caller = Caller::default();
+        let http = self.http.clone();
         let is_probe = matches!(request.uri().path(), "/health" | "/version");
         let ticket = match origin.proof {
             Proof::Plain if !self.allows_plain && !is_probe => Err(Status::unauthenticated(

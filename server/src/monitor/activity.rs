@@ -105,7 +105,8 @@ impl Monitor {
                 p99_seconds,
             })
         };
-        let (members, frames) = (self.node.members(), self.node.recent_frames());
+        let members = self.node.members();
+        let frames = self.node.recent_frames();
         let followers = if self.node.leads() {
             self.node.peer_lags()
         } else {

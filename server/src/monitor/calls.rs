@@ -218,10 +218,8 @@ impl Calls {
         self.of(call).times.record_time(took);
         // The other calls wait by design, for elections or for members.
         if let Some(left_out) = call.is_data().then(|| self.slow.admit(took)).flatten() {
-            let (user, result) = (
-                Some(who.describe().0).filter(|name| !name.is_empty()),
-                CallResult::LABELS[ending.result() as usize],
-            );
+            let user = Some(who.describe().0).filter(|name| !name.is_empty());
+            let result = CallResult::LABELS[ending.result() as usize];
             tracing::warn!(call = call.name(), took_ms = millis(took), result, user, %from, left_out, "slow call");
         }
     }
@@ -309,7 +307,8 @@ mod tests {
 
     #[test]
     fn a_call_is_running_until_its_timer_is_dropped_and_a_watch_is_never_long() {
-        let (calls, from) = (Arc::<Calls>::default(), "127.0.0.1:1".parse().unwrap());
+        let calls = Arc::<Calls>::default();
+        let from = "127.0.0.1:1".parse().unwrap();
         let [get, watch] = ["Kv/Get", "Watch/Watch"]
             .map(|name| Call::find(&format!("/calamus.v1.{name}")).unwrap());
         let mut timers = [get, get, watch].map(|call| {

@@ -223,7 +223,8 @@ mod tests {
     use super::*;
 
     fn page(format: Format) -> String {
-        let (mut page, histogram) = (Page::new(format), Histogram::default());
+        let mut page = Page::new(format);
+        let histogram = Histogram::default();
         [1, 4, 5]
             .into_iter()
             .for_each(|value| histogram.record(value));

@@ -26,11 +26,9 @@ macro_rules! metrics {
 impl Monitor {
     /// May wait for the disk: call it through [`Self::read`].
     pub fn metrics(&self, format: Format) -> String {
-        let (mut page, status, engine) = (
-            Page::new(format),
-            self.node.status(),
-            self.node.engine().status(),
-        );
+        let mut page = Page::new(format);
+        let status = self.node.status();
+        let engine = self.node.engine().status();
         self.node_metrics(&mut page, &status);
         self.log_metrics(&mut page, &status);
         self.write_metrics(&mut page);
@@ -61,7 +59,8 @@ impl Monitor {
             "The node's name, cluster and version. Always 1.",
             [(labels(&identity), true)],
         );
-        let (members, security) = (self.node.members(), self.access.status());
+        let members = self.node.members();
+        let security = self.access.status();
         metrics! { page;
             "calamus_ready" = self.not_ready.lock().is_none(), "1 if the node reaches a leader with a quorum, as /readyz reports.";
             "calamus_working" = status.working(), "1 if the node can append, and so counts towards a quorum.";
@@ -150,7 +149,8 @@ impl Monitor {
     }
 
     fn write_metrics(&self, page: &mut Page) {
-        let (merger, batches) = (self.node.merger_stats(), self.node.batch_times());
+        let merger = self.node.merger_stats();
+        let batches = self.node.batch_times();
         metrics! { page;
             "calamus_commits_total" = merger.committed, "The transactions that this node has committed as leader.";
             "calamus_unchanged_txns_total" = merger.answered_without_entry, "The transactions that changed nothing, and so cost no entry.";
@@ -199,7 +199,8 @@ impl Monitor {
     }
 
     fn backup_metrics(&self, page: &mut Page) {
-        let (engine, targets) = (self.node.engine(), self.targets.borrow().clone());
+        let engine = self.node.engine();
+        let targets = self.targets.borrow().clone();
         let scheduled = targets.scheduled().map(|(name, plan)| {
             (
                 labels(&[("target", name)]),
@@ -279,8 +280,8 @@ impl Monitor {
     }
 
     fn process_metrics(&self, page: &mut Page) {
-        let ([resident, anonymous], (open_files, max_files)) =
-            (process::memory(), process::files());
+        let [resident, anonymous] = process::memory();
+        let (open_files, max_files) = process::files();
         metrics! { page;
             "process_cpu_seconds_total" = process::cpu_time(), "The user and system time of the process.";
             "process_start_time_seconds" = unix(self.began_micros), "When the node started.";
@@ -298,7 +299,8 @@ fn storage_metrics(
     engine: &EngineStatus,
     disk_bytes: Option<u64>,
 ) {
-    let (space, oldest) = (&engine.space, engine.oldest_reader.as_ref());
+    let space = &engine.space;
+    let oldest = engine.oldest_reader.as_ref();
     let levels = [
         SpaceLevel::NoGrowth,
         SpaceLevel::DeletesOnly,

@@ -106,7 +106,8 @@ impl Monitor {
         self: &Arc<Self>,
         read: impl FnOnce(&Monitor) -> T + Send + 'static,
     ) -> Option<T> {
-        let (monitor, turn) = (self.clone(), self.reader.clone().acquire_owned().await);
+        let monitor = self.clone();
+        let turn = self.reader.clone().acquire_owned().await;
         tokio::task::spawn_blocking(move || (read(&monitor), drop(turn)).0)
             .await
             .ok()
@@ -129,7 +130,8 @@ impl Monitor {
     }
 
     async fn count_leaders(&self) {
-        let (mut leadership, mut known) = (self.node.leadership(), None);
+        let mut leadership = self.node.leadership();
+        let mut known = None;
         loop {
             let (term, leads) = match &*leadership.borrow_and_update() {
                 Leadership::Leading { term } => (Some(*term), true),

@@ -114,7 +114,8 @@ pub(crate) fn describe_offset(shown: u64, right: u64) -> Option<String> {
 pub(crate) async fn follow_majority(node: &Node) -> Infallible {
     let raft_id = node.engine().identity().raft_id.0;
     let mut others = BTreeMap::new();
-    let (mut was_wrong, mut seen) = (false, node.engine().applied().wall_time_micros);
+    let mut was_wrong = false;
+    let mut seen = node.engine().applied().wall_time_micros;
     loop {
         let members = ask_members(node, raft_id, &mut others).await;
         let own = Reading::new(machine_micros());
@@ -178,7 +179,8 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
 ///
 /// `seen` is the time of the last record at the previous check. The next check retries a failed commit.
 async fn mark_steps(node: &Node, seen: &mut u64) {
-    let (last, now) = (node.engine().applied().wall_time_micros, now_micros());
+    let last = node.engine().applied().wall_time_micros;
+    let now = now_micros();
     let before = std::mem::replace(seen, last).max(last);
     if !matches!(*node.leadership().borrow(), Leadership::Leading { .. }) {
         return;
@@ -189,7 +191,8 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
             ..TxnRequest::default()
         })
     };
-    let (tree, key) = (TREE.to_owned(), KEY.into());
+    let tree = TREE.to_owned();
+    let key = KEY.into();
     if let Some(error) = describe_offset(before, now).filter(|_| before > now) {
         let put = Put {
             tree,

@@ -197,7 +197,8 @@ pub async fn seed_from(
 /// The request that adds `node` to its cluster or updates its address.
 pub(crate) fn add_request(node: &Node, aim: Aim, replace: bool) -> AddRequest {
     let identity = node.engine().identity();
-    let (raft_id, cluster_id) = (identity.raft_id.0, identity.cluster_id.to_string());
+    let raft_id = identity.raft_id.0;
+    let cluster_id = identity.cluster_id.to_string();
     AddRequest {
         name: identity.name,
         raft_id,

@@ -123,7 +123,8 @@ fn log_notice(lost: u64, why: &str) -> String {
 
 /// A line in the form of the log, for what cannot pass through `tracing`.
 fn log_line(level: &str, message: &str) -> String {
-    let (mut now, target) = (String::new(), module_path!());
+    let mut now = String::new();
+    let target = module_path!();
     let _ = SystemTime.format_time(&mut Writer::new(&mut now));
     match IS_JSON.load(Ordering::Relaxed) {
         true => {

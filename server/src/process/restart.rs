@@ -161,7 +161,8 @@ pub async fn when_possible(
     let mut last_logged = String::new();
     loop {
         tokio::time::sleep(next).await;
-        let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
+        let disk = Arc::clone(disk);
+        let directory = directory.to_path_buf();
         // No timeout: if the disk hangs, the restart waits for it.
         let probed = tokio::task::spawn_blocking(move || probe_directory(&*disk, &directory)).await;
         match probed {
@@ -327,7 +328,8 @@ mod tests {
     #[test]
     fn damage_errors_are_recognized_by_their_text() {
         use calamus_engine::{ApplyError, LogId, PageNumber};
-        let (page, log_id) = (PageNumber(3), LogId::new(1, 2));
+        let page = PageNumber(3);
+        let log_id = LogId::new(1, 2);
         let errors: [ApplyError; 4] = [
             StorageError::corrupted("data", 0, "").into(),
             StorageError::DamagedPage {

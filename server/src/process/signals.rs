@@ -63,10 +63,8 @@ pub struct ShutdownSignals {
 impl ShutdownSignals {
     /// Installs the handlers, including those for the ignored signals.
     pub fn new() -> Result<ShutdownSignals, Failure> {
-        let (terminate, interrupt) = (
-            take(SignalKind::terminate())?,
-            take(SignalKind::interrupt())?,
-        );
+        let terminate = take(SignalKind::terminate())?;
+        let interrupt = take(SignalKind::interrupt())?;
         let no_hand_over = take(SignalKind::user_defined1())?;
         Ok(ShutdownSignals {
             terminate,

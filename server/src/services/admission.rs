@@ -307,10 +307,8 @@ mod tests {
             }
             check_cluster(ClusterId(0xabc).to_string().as_bytes(), &headers)
         };
-        let (ours, theirs) = (
-            "00000000000000000000000000000abc",
-            "00000000000000000000000000000abd",
-        );
+        let ours = "00000000000000000000000000000abc";
+        let theirs = "00000000000000000000000000000abd";
         for taken in [
             &[][..],
             &[""],

@@ -67,7 +67,8 @@ impl Auth for AuthService {
         &self,
         request: Request<WhoAmIRequest>,
     ) -> Result<Response<WhoAmIResponse>, Status> {
-        let (caller, policy) = (caller_of(&request)?, self.access.policy().map_err(failed)?);
+        let caller = caller_of(&request)?;
+        let policy = self.access.policy().map_err(failed)?;
         let (name, by) = caller.who().describe();
         let user = policy.user(name).filter(|_| !caller.is_node());
         let mut roles = policy.stored().all_roles();

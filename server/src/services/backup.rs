@@ -106,7 +106,8 @@ impl Backup for BackupService {
         });
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
-        let (engine, targets) = (self.node.engine().clone(), self.targets.borrow().clone());
+        let engine = self.node.engine().clone();
+        let targets = self.targets.borrow().clone();
         let place = targets
             .place(&request.target)
             .map_err(|error| of_run_error(&error))?;
@@ -126,7 +127,8 @@ impl Backup for BackupService {
         request: Request<ListBackupsRequest>,
     ) -> Result<Response<ListBackupsResponse>, Status> {
         Caller::of(&request).about(|| request.get_ref().target.clone());
-        let (targets, target) = (self.targets.borrow().clone(), request.into_inner().target);
+        let targets = self.targets.borrow().clone();
+        let target = request.into_inner().target;
         let catalog = self
             .listings
             .list(&targets, &target)
@@ -144,7 +146,8 @@ impl Backup for BackupService {
             .iter()
             .map(|(name, place)| self.status_of(&targets, name, place));
         let targets = futures::future::join_all(statuses).await;
-        let (running, last) = (self.runs.now(), self.runs.last());
+        let running = self.runs.now();
+        let last = self.runs.last();
         Ok(Response::new(BackupStatusResponse {
             node: self.node.engine().identity().name,
             targets,
@@ -170,7 +173,8 @@ fn serve_run(
     request: &RunBackupRequest,
     sender: &mpsc::Sender<Result<BackupEvent, Status>>,
 ) {
-    let (target, kind) = (&request.target, request.kind());
+    let target = &request.target;
+    let kind = request.kind();
     let limit = Some(request.bytes_per_second).filter(|limit| *limit > 0);
     let every = match request.every_ms {
         0 => FOLLOW_EVERY,

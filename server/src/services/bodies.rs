@@ -305,7 +305,8 @@ impl HttpBody for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (hint, rest) = (self.body.size_hint(), self.outflow.rest_bytes() as u64);
+        let hint = self.body.size_hint();
+        let rest = self.outflow.rest_bytes() as u64;
         hint.exact()
             .map_or_else(SizeHint::new, |bytes| SizeHint::with_exact(bytes + rest))
     }

@@ -97,7 +97,8 @@ fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
 
 /// A node adds itself only under the name in its certificate.
 fn check_own_name(request: &Request<AddRequest>) -> Result<(), Status> {
-    let (caller, wanted) = (described(request), &request.get_ref().name);
+    let caller = described(request);
+    let wanted = &request.get_ref().name;
     match caller.who() {
         Who::Node(Some(name))
             if **name != *wanted && !request.metadata().contains_key(FORWARDED_METADATA) =>
@@ -126,7 +127,9 @@ fn for_routing(status: NodeStatus) -> NodeStatus {
         cluster_id,
         ..
     } = status;
-    let (voter, unreachable, working) = (status.voter, status.unreachable, status.working);
+    let voter = status.voter;
+    let unreachable = status.unreachable;
+    let working = status.working;
     NodeStatus {
         name,
         raft_id,
@@ -200,10 +203,8 @@ impl Cluster for ClusterService {
         let sees_all = Caller::of(&request)
             .with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()));
         if !sees_all.map_err(|error| of_txn_error(&error))? {
-            let (node, members) = (
-                Some(for_routing(node)),
-                members.into_iter().map(for_routing).collect(),
-            );
+            let node = Some(for_routing(node));
+            let members = members.into_iter().map(for_routing).collect();
             return Ok(Response::new(StatusResponse {
                 node,
                 members,
@@ -285,7 +286,8 @@ impl Cluster for ClusterService {
                  `calamus serve --seed-from`"
             )));
         }
-        let (node, wishes) = (self.node.clone(), self.wishes.clone());
+        let node = self.node.clone();
+        let wishes = self.wishes.clone();
         // This writes a file, so it must not run on a worker thread.
         let taken = tokio::task::spawn_blocking(move || wishes.take(&node, &wish)).await;
         taken
@@ -414,7 +416,9 @@ mod tests {
             ..NodeStatus::default()
         };
         let tolerates = |nodes: &[NodeStatus]| quorum_of(nodes).map(|quorum| quorum.tolerates);
-        let (up, down, observer) = (node(true, false), node(true, true), node(false, false));
+        let up = node(true, false);
+        let down = node(true, true);
+        let observer = node(false, false);
         assert_eq!(tolerates(&[]), None);
         assert_eq!(
             tolerates(&[up.clone(), up.clone(), up.clone(), observer.clone()]),
@@ -437,7 +441,8 @@ mod tests {
             state: state.to_owned(),
             ..NodeStatus::default()
         };
-        let (leader, follower) = (node(Role::Leader, "ready"), node(Role::Follower, "ready"));
+        let leader = node(Role::Leader, "ready");
+        let follower = node(Role::Follower, "ready");
         let with = |third: NodeStatus| {
             let quorum =
                 quorum_of(&[leader.clone(), follower.clone(), third]).expect("there are voters");

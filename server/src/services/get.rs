@@ -58,7 +58,8 @@ pub async fn run(
         // A later snapshot includes all that the first one did, so it needs no second quorum round.
         let txn = node.engine().read();
         point.txn_id = txn.txn_id().0;
-        let (tree, key) = (tree.clone(), key.clone());
+        let tree = tree.clone();
+        let key = key.clone();
         match Box::pin(read_pool::run(move || find(txn, &tree, &key, max_bytes))).await?? {
             Lookup::Copied(entry) => {
                 let answer = GetResponse {

@@ -98,7 +98,8 @@ impl Handshakes {
         socket: Socket,
         deadline: tokio::time::Instant,
     ) -> io::Result<Greeted> {
-        let (address, connection) = (socket.tcp().peer_addr()?, socket.connect_info());
+        let address = socket.tcp().peer_addr()?;
+        let connection = socket.connect_info();
         let ends = (address, socket.tcp().local_addr()?);
         let place = self
             .limits

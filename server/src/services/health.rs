@@ -134,8 +134,9 @@ mod tests {
 
     #[test]
     fn an_election_is_ignored_and_a_lost_quorum_is_reported_once() {
-        let (mut outage, start, grace) =
-            (Outage::default(), Instant::now(), Duration::from_secs(3));
+        let mut outage = Outage::default();
+        let start = Instant::now();
+        let grace = Duration::from_secs(3);
         let mut at =
             |seconds, reached| outage.change(reached, start + Duration::from_secs(seconds), grace);
         assert_eq!(

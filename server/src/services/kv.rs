@@ -92,7 +92,8 @@ impl Kv for KvService {
     async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
         let GetRequest { tree, key, .. } = request.get_ref();
         require(&request, || {
-            let (tree, key) = (tree.clone(), key.clone());
+            let tree = tree.clone();
+            let key = key.clone();
             move |rights: &Rights| rights.key(Action::Read, &tree, &key)
         })?;
         reply(
@@ -192,7 +193,8 @@ pub fn require_range<T>(
     range: Option<&Range>,
 ) -> Result<(), Status> {
     require(request, || {
-        let (tree, range) = (tree.to_owned(), range.cloned());
+        let tree = tree.to_owned();
+        let range = range.cloned();
         move |rights: &Rights| rights.range(Action::Read, &tree, range.as_ref())
     })
 }

@@ -55,7 +55,8 @@ impl Usage {
 
     /// Counts a request for an HTTP page; `None` if this address has too many unread.
     pub fn begin_page(self: &Arc<Self>) -> Option<PageTicket> {
-        let (before, ticket) = (self.pages.fetch_add(1, Relaxed), PageTicket(self.clone()));
+        let before = self.pages.fetch_add(1, Relaxed);
+        let ticket = PageTicket(self.clone());
         (before < PAGES).then_some(ticket)
     }
 }
@@ -144,7 +145,8 @@ impl Limits {
             client_mib = limits.client_mib,
             "memory budget"
         );
-        let (addresses, users) = (Clients(Mutex::default()), Clients(Mutex::default()));
+        let addresses = Clients(Mutex::default());
+        let users = Clients(Mutex::default());
         Arc::new(Limits {
             config: limits,
             budget,
@@ -161,10 +163,8 @@ impl Limits {
 
     /// Counts a new connection; `None` if it must be closed at once.
     pub fn connect(&self, address: IpAddr) -> Option<Place> {
-        let (usage, limit) = (
-            self.addresses.of(&address),
-            self.config.client_connections as usize,
-        );
+        let usage = self.addresses.of(&address);
+        let limit = self.config.client_connections as usize;
         let before = usage.connections.fetch_add(1, Relaxed);
         Some(Place {
             usage,

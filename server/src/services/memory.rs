@@ -104,7 +104,8 @@ impl Estimate<'_> {
     fn of_branch(&mut self, operations: &[Operation]) -> usize {
         let mut bytes = 0;
         // A read may return what the branch has written before it.
-        let (mut all_written, mut largest_written) = (0, 0);
+        let mut all_written = 0;
+        let mut largest_written = 0;
         for operation in operations {
             if self.left_entries == 0 || bytes >= LARGEST_TXN_BYTES {
                 return LARGEST_TXN_BYTES;

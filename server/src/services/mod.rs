@@ -114,7 +114,8 @@ pub(crate) async fn routes_with(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     // Many tools still use only the v1alpha reflection protocol.
-    let (reflection, reflection_alpha) = (described().build_v1()?, described().build_v1alpha()?);
+    let reflection = described().build_v1()?;
+    let reflection_alpha = described().build_v1alpha()?;
     let ranges = RangesServer::new(kv::KvService { node: node.clone() });
     let cluster = cluster::ClusterService {
         node: node.clone(),

@@ -31,10 +31,8 @@ impl MonitorCalls for MonitorService {
     ) -> Result<Response<ActivityResponse>, Status> {
         let mut nodes = Vec::from_iter(self.0.read(Monitor::activity).await);
         if request.get_ref().all_nodes {
-            let (_survey, this) = (
-                SURVEYS.acquire().await,
-                self.0.node.engine().identity().raft_id.0,
-            );
+            let _survey = SURVEYS.acquire().await;
+            let this = self.0.node.engine().identity().raft_id.0;
             let others = self
                 .0
                 .node

@@ -76,7 +76,8 @@ fn split(
 ) -> Result<SplitResponse, ReadError> {
     let SplitRequest { tree, range } = request;
     let (_, next) = txn.read_part_ahead(&tree, whole.start(), whole.end(), false)?;
-    let (mut next, mut values) = (next.map(Bytes::from), None);
+    let mut next = next.map(Bytes::from);
+    let mut values = None;
     // The part ends with the key that fills it, so only that key can be of any size.
     if let Some((key, is_only)) =
         last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?
@@ -130,7 +131,9 @@ fn last_key(
 
 /// The first value of a key that does not fit into one part, if there is one.
 fn end_of_first_values(txn: &ReadTxn, tree: &str, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-    let (mut values, mut count, mut bytes) = (txn.values(tree, key)?, 0, 0);
+    let mut values = txn.values(tree, key)?;
+    let mut count = 0;
+    let mut bytes = 0;
     while values.next()? {
         if count == PART_VALUES || bytes >= PART_BYTES {
             return Ok(Some(Bytes::copy_from_slice(values.value())));

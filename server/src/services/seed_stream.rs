@@ -188,7 +188,10 @@ fn frames(
     let until = engine.applied().log_end().next_index();
     let mut tail = engine.tail(from);
     out.send(Chunk::Begin(begin(engine, from)), 0)?;
-    let (mut buffered, mut bytes, mut last, mut chain) = (Vec::new(), 0, None, 0);
+    let mut buffered = Vec::new();
+    let mut bytes = 0;
+    let mut last = None;
+    let mut chain = 0;
     loop {
         let timeout = if buffered.is_empty() {
             DISCONNECT_CHECK_INTERVAL
@@ -200,10 +203,8 @@ fn frames(
         } else {
             TailNext::Closed
         };
-        let (idle, closed) = (
-            matches!(next, TailNext::TimedOut),
-            matches!(next, TailNext::Closed),
-        );
+        let idle = matches!(next, TailNext::TimedOut);
+        let closed = matches!(next, TailNext::Closed);
         if let TailNext::Frame(frame) = next {
             (last, chain) = (Some(frame.log_id()), frame.chain());
             bytes += frame.frame_bytes();

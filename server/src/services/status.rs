@@ -65,7 +65,8 @@ pub fn of_node_error(error: &NodeError) -> Status {
         } => leader.address.clone(),
         _ => String::new(),
     };
-    let (message, reason) = (error.to_string(), reason.to_owned());
+    let message = error.to_string();
+    let reason = reason.to_owned();
     with_detail(
         code,
         ErrorDetail {
@@ -99,7 +100,8 @@ pub fn of_run_error(error: &RunError) -> Status {
         ) => (Code::Aborted, reason::OTHER, true),
         RunError::Backup(_) => (Code::FailedPrecondition, reason::REFUSED, false),
     };
-    let (message, reason) = (error.to_string(), reason.to_owned());
+    let message = error.to_string();
+    let reason = reason.to_owned();
     with_detail(
         code,
         ErrorDetail {

@@ -50,10 +50,8 @@ pub fn start(
     node: Node,
     request: Request<Streaming<TxnStreamRequest>>,
 ) -> ReceiverStream<Result<TxnStreamResponse, Status>> {
-    let (ticket, meter) = (
-        request.extensions().get().cloned(),
-        request.extensions().get().cloned(),
-    );
+    let ticket = request.extensions().get().cloned();
+    let meter = request.extensions().get().cloned();
     let drain = request.extensions().get().cloned();
     let owner = StreamOwner {
         caller: Caller::of(&request),
@@ -91,18 +89,16 @@ async fn serve(
     mut requests: Streaming<TxnStreamRequest>,
     responses: &mpsc::Sender<Result<TxnStreamResponse, Status>>,
 ) -> Result<(), Status> {
-    let (caller, ticket, large_values) = (
-        &owner.caller,
-        owner.ticket.as_deref(),
-        Semaphore::new(LARGE_VALUES),
-    );
+    let caller = &owner.caller;
+    let ticket = owner.ticket.as_deref();
+    let large_values = Semaphore::new(LARGE_VALUES);
     // A call passes through these three in order.
-    let (mut waiting, mut running, mut finished) = (
-        VecDeque::<WaitingCall>::new(),
-        FuturesUnordered::new(),
-        VecDeque::new(),
-    );
-    let (mut taken_slots, mut unanswered_bytes, mut end) = (0, 0, None);
+    let mut waiting = VecDeque::<WaitingCall>::new();
+    let mut running = FuturesUnordered::new();
+    let mut finished = VecDeque::new();
+    let mut taken_slots = 0;
+    let mut unanswered_bytes = 0;
+    let mut end = None;
     loop {
         while taken_slots < STREAM_SLOTS
             && let Some(call) = waiting.pop_front()

@@ -87,14 +87,12 @@ fn page(
         return Ok(page);
     };
     let from = request.from.clone().unwrap_or_default();
-    let (mut left, mut bytes) = (
-        if request.limit == 0 {
-            u32::MAX
-        } else {
-            request.limit
-        },
-        0,
-    );
+    let mut left = if request.limit == 0 {
+        u32::MAX
+    } else {
+        request.limit
+    };
+    let mut bytes = 0;
     // The rights were checked for `keys`, so `from` must not lead out of them.
     let mut at_key = at.seek(keys.start().max(&from.key[..]))?;
     while at_key && keys.contains(at.key()) && page.next.is_none() {
@@ -106,7 +104,8 @@ fn page(
             });
             break;
         }
-        let (mut cursor, mut listed) = (at.values()?, Vec::new());
+        let mut cursor = at.values()?;
+        let mut listed = Vec::new();
         let first = if key == from.key {
             values.start().max(&from.value[..])
         } else {

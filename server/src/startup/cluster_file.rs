@@ -119,7 +119,8 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
         {
             // Recorded even if the write fails, so that a failing disk does not get the same write again.
             written = Some(current.clone());
-            let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
+            let disk = Arc::clone(disk);
+            let directory = directory.to_path_buf();
             if let Err(why) =
                 run_blocking(move || small_file::write_json(&*disk, &directory, FILE, &current))
                     .await
@@ -132,7 +133,8 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
         }
         let this = node.engine().identity().raft_id;
         if !refilled && is_caught_up(node, this).await {
-            let (disk, directory) = (Arc::clone(disk), directory.to_path_buf());
+            let disk = Arc::clone(disk);
+            let directory = directory.to_path_buf();
             if let Err(why) =
                 run_blocking(move || refill::log_removable_folders(&*disk, &directory)).await
             {
@@ -181,11 +183,9 @@ mod tests {
             advertise: "a:1".to_owned(),
             others: others.iter().map(|&other| other.to_owned()).collect(),
         };
-        let (file, joined_again, restored) = (
-            known("c", 1, &["b:1"]),
-            known("c", 2, &[]),
-            known("d", 3, &[]),
-        );
+        let file = known("c", 1, &["b:1"]);
+        let joined_again = known("c", 2, &[]);
+        let restored = known("d", 3, &[]);
         assert_eq!(
             ClusterFile::merge(Some(file.clone()), Some(joined_again)),
             Some(known("c", 2, &["b:1"]))

@@ -101,7 +101,8 @@ pub(super) async fn choose(start: &AsEtcd, patience: Duration) -> Result<Entry, 
 }
 
 async fn check_own_entry(start: &AsEtcd) -> Result<(), Failure> {
-    let (name, address) = (&start.own.name, &start.own.address);
+    let name = &start.own.name;
+    let address = &start.own.address;
     let why = match start.members.iter().find(|member| member.name == *name) {
         None => format!("it has no member called {name}"),
         Some(listed) if !claim::is_same_address(&listed.address, address).await => {
@@ -129,7 +130,8 @@ async fn find_place(
     hosts: &[String],
     patience: Duration,
 ) -> Result<HostResponse, Failure> {
-    let (name, address) = (&start.own.name, &start.own.address);
+    let name = &start.own.name;
+    let address = &start.own.address;
     let mut until = Instant::now() + patience;
     let mut answered = None;
     loop {

@@ -116,7 +116,8 @@ async fn query_hosts(
         let asked = places
             .iter()
             .map(|host| async move { (host, peer::status(host, true, RESPONSE_TIMEOUT).await) });
-        let (mut found, mut silent) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut silent = Vec::new();
         for (host, answer) in join_all(asked).await {
             match answer {
                 Ok(status) => found.push(parse_response(host, status)?),

@@ -25,7 +25,8 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
     let cannot = |why: &dyn std::fmt::Display, next: &str| {
         Failure::new(format!("cannot listen on {listen}"), why, next)
     };
-    let (host, port) = (listen.host(), listen.port());
+    let host = listen.host();
+    let port = listen.port();
     if advertise.is_none() && is_wildcard(listen.as_str()) {
         let next =
             format!("pass the address at which they reach this node: --advertise HOST:{port}");
@@ -104,7 +105,8 @@ pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), 
         .iter()
         .find(|member| is_wildcard(&member.address))
     {
-        let (name, address) = (&member.name, &member.address);
+        let name = &member.name;
+        let address = &member.address;
         warn!(
             "{name} advertises {address}, which only its own machine can reach; start it with --advertise HOST:PORT"
         );

@@ -190,7 +190,8 @@ fn prepare(
         .join_as
         .filter(|_| !is_refill)
         .or_else(|| earlier?.join_as);
-    let (listen, advertise) = (listening.listen.clone(), listening.advertise.clone());
+    let listen = listening.listen.clone();
+    let advertise = listening.advertise.clone();
     Ok((
         FirstStart {
             name,

@@ -77,7 +77,8 @@ impl Filter {
         messages: &mut Vec<WatchTransaction>,
     ) {
         let mut message = template.clone();
-        let (mut tree_indexes, mut bytes) = (HashMap::new(), 0);
+        let mut tree_indexes = HashMap::new();
+        let mut bytes = 0;
         for (change, kind) in wanted {
             let name = &frame.trees()[usize::from(change.tree)];
             let next = tree_indexes.len();
@@ -112,7 +113,8 @@ impl Filter {
             wall_time_micros: frame.wall_time_micros(),
             ..WatchBatch::default()
         };
-        let (mut tree_indexes, mut keys_and_values) = (vec![None; frame.trees().len()], Vec::new());
+        let mut tree_indexes = vec![None; frame.trees().len()];
+        let mut keys_and_values = Vec::new();
         for (change, kind) in self.select(frame, new) {
             if batch.txn_ids.last() != Some(&change.txn.0) {
                 batch.txn_ids.push(change.txn.0);

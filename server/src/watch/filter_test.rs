@@ -163,7 +163,8 @@ fn a_transaction_larger_than_a_message_continues_in_the_next() {
                 .unwrap();
         }
     }]);
-    let (filter, (frame, new)) = (filter("", ""), &frames[0]);
+    let filter = filter("", "");
+    let (frame, new) = &frames[0];
     let wanted = filter.select(frame, frame.last(*new)).collect();
     let mut parts = Vec::new();
     let template = WatchTransaction {
@@ -237,7 +238,8 @@ fn equal_filters_share_a_batch_within_the_frames_budget() {
             .map(|length| Arc::new(filter("a", &"a long key"[..length])))
             .collect::<Vec<_>>()
     };
-    let (first, second) = (prefixes(), prefixes());
+    let first = prefixes();
+    let second = prefixes();
     let shares = |(first, second)| encode(first, new).as_ptr() == encode(second, new).as_ptr();
     let shared = first
         .iter()

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn only_a_full_schedule_makes_watchers_pause() {
-        let (pace, start) = (Pace::default(), Instant::now());
+        let pace = Pace::default();
+        let start = Instant::now();
         let burst = |turns, millis| {
             (0..turns)
                 .map(|_| pace.reserve(MESSAGE, 64, start + Duration::from_millis(millis)))

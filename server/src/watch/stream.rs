@@ -224,11 +224,9 @@ impl Watches {
             0 => HEARTBEAT,
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
-        let (node, pace, passed) = (
-            self.node.clone(),
-            self.pace.clone(),
-            self.positions.register(),
-        );
+        let node = self.node.clone();
+        let pace = self.pace.clone();
+        let passed = self.positions.register();
         let account = account.clone();
         tokio::spawn(
             Watcher {
@@ -447,7 +445,8 @@ impl Watcher {
                 follows: *last_sent,
                 batches: Vec::new(),
             };
-            let (mut bytes, mut too_large) = (0, None);
+            let mut bytes = 0;
+            let mut too_large = None;
             while bytes < READ_BYTES
                 && let Some(frame) = frames.next()
             {
@@ -507,7 +506,8 @@ impl Watcher {
         if frame.bytes() <= INLINE_BYTES {
             return Ok(work(frame, &self.filter));
         }
-        let (frame, filter) = (frame.clone(), self.filter.clone());
+        let frame = frame.clone();
+        let filter = self.filter.clone();
         self.blocking(move |_| work(&frame, &filter)).await
     }
 

@@ -100,7 +100,8 @@ impl SharedTip {
             turned: Notify::new(),
             closer: Mutex::new(tail.closer()),
         });
-        let (engine, weak) = (engine.clone(), Arc::downgrade(&tip));
+        let engine = engine.clone();
+        let weak = Arc::downgrade(&tip);
         std::thread::Builder::new()
             .name("watch-tip".to_owned())
             .spawn(move || follow(&engine, tail, &weak))?;

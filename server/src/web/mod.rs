@@ -96,7 +96,8 @@ where
         {
             etcd.answer(request).map(Ok).boxed()
         } else if !is_web {
-            let (monitor, request) = (self.monitor.clone(), request.map(drop));
+            let monitor = self.monitor.clone();
+            let request = request.map(drop);
             async move { Ok(pages::on_own_port(&monitor, &request).await.map(full)) }.boxed()
         } else if self.is_called_by_own_name(&request) {
             GrpcWebLayer::new()

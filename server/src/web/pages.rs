@@ -54,7 +54,8 @@ pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page 
 
 /// With TLS, the metrics need the same right as the status.
 async fn permitted(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
-    let (origin, path) = (origin_of(request).1, request.uri().path());
+    let origin = origin_of(request).1;
+    let path = request.uri().path();
     if path == "/metrics"
         && let Err(refusal) = Caller::admit(
             &monitor.access,

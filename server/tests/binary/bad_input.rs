@@ -261,7 +261,8 @@ fn unreachable_endpoints() {
 #[test]
 fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, other) = (temp.path().join("n1"), temp.path().join("other"));
+    let dir = temp.path().join("n1");
+    let other = temp.path().join("other");
     let mut node = Node::start(
         &dir,
         &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"],

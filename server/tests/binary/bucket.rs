@@ -147,7 +147,8 @@ fn a_bucket_and_a_directory_keep_the_same_contract() {
 #[test]
 fn prefixes_of_a_bucket_do_not_see_each_other() {
     let server = S3Server::start(0);
-    let (one, other) = (bucket(&server, "one"), bucket(&server, "one-more"));
+    let one = bucket(&server, "one");
+    let other = bucket(&server, "one-more");
     one.put("a/manifest", b"1").unwrap();
     other.put("b/manifest", b"22").unwrap();
     assert_eq!(names(&one, ""), [("a/manifest".to_owned(), 1)]);

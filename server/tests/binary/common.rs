@@ -300,10 +300,8 @@ impl BackupBed {
     /// The target is the subdirectory `backups`. `schedule` is the rest of its configuration.
     pub fn new(schedule: &str) -> BackupBed {
         let temp = tempfile::tempdir().unwrap();
-        let (place, config) = (
-            format!("file://{}/backups", text(temp.path())),
-            temp.path().join("node.toml"),
-        );
+        let place = format!("file://{}/backups", text(temp.path()));
+        let config = temp.path().join("node.toml");
         let bed = BackupBed {
             temp,
             config,

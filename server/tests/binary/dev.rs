@@ -114,7 +114,9 @@ async fn put(address: &str, key: &str) {
     let until = std::time::Instant::now() + LIMIT;
     while std::time::Instant::now() < until {
         if let Ok(mut client) = KvClient::connect(format!("http://{address}")).await {
-            let (tree, key, value) = ("t".to_owned(), key.to_owned().into(), vec![5; 2000].into());
+            let tree = "t".to_owned();
+            let key = key.to_owned().into();
+            let value = vec![5; 2000].into();
             let put = Kind::Put(Put {
                 tree,
                 key,

@@ -13,10 +13,8 @@ fn an_interrupted_drill_resumes_a_frozen_node() {
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
     let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
     voters(&n1.address, 2);
-    let (endpoints, pid_file) = (
-        format!("{},{}", n1.address, n2.address),
-        temp.path().join("n2/pid"),
-    );
+    let endpoints = format!("{},{}", n1.address, n2.address);
+    let pid_file = temp.path().join("n2/pid");
     let refused = run(&["drill", "--endpoints", &endpoints]);
     assert_eq!(
         refused.status.code(),

@@ -128,12 +128,11 @@ async fn it_is_off_unless_asked_for() {
 
 #[tokio::test]
 async fn its_own_port_is_published_and_serves_nothing_else() {
-    let (temp, port) = (tempfile::tempdir().unwrap(), free_address());
+    let temp = tempfile::tempdir().unwrap();
+    let port = free_address();
     let node = start(&temp, &["--etcd-listen", &port]);
-    let (mut members, wait) = (
-        ClusterClient::new(channel(&node.address)),
-        Wait::until("the URL is published"),
-    );
+    let mut members = ClusterClient::new(channel(&node.address));
+    let wait = Wait::until("the URL is published");
     while members
         .member_list(MemberListRequest::default())
         .await
@@ -166,7 +165,8 @@ async fn its_own_port_is_published_and_serves_nothing_else() {
 async fn json_and_the_own_api_see_the_same_keys() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd-v2"]);
-    let (at, pair) = (&node.address, r#"{"key": "aw==", "value": "d3Jlbg=="}"#);
+    let at = &node.address;
+    let pair = r#"{"key": "aw==", "value": "d3Jlbg=="}"#;
     assert!(
         http(
             at,
@@ -293,11 +293,10 @@ async fn retention_compacts_and_releases_the_history() {
 async fn slow_watchers_and_large_revisions_lose_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);
-    let (writer, reader) = (channel(&node.address), channel(&node.address));
-    let (mut slow, mut other) = (
-        watch(&reader, watch_request("k", "l", 0)).await,
-        watch(&writer, watch_request("z", "", 0)).await,
-    );
+    let writer = channel(&node.address);
+    let reader = channel(&node.address);
+    let mut slow = watch(&reader, watch_request("k", "l", 0)).await;
+    let mut other = watch(&writer, watch_request("z", "", 0)).await;
     for round in 0..13 {
         let one = |number| {
             Some(request_op::Request::RequestPut(put_request(
@@ -476,7 +475,8 @@ async fn a_watcher_with_too_long_a_range_is_refused() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);
     for (end_bytes, reason) in [(2048, ""), (2049, "request is too large")] {
-        let (key, range_end) = (vec![1; 2048].into(), vec![2; end_bytes].into());
+        let key = vec![1; 2048].into();
+        let range_end = vec![2; end_bytes].into();
         let create = RequestUnion::CreateRequest(WatchCreateRequest {
             key,
             range_end,
@@ -525,10 +525,8 @@ async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_a
         })
     };
     let owner = lock(1).await.unwrap();
-    let (mut queue, mut waiting) = (
-        watch(&channel, watch_request("m/", "m0", 0)).await,
-        Vec::new(),
-    );
+    let mut queue = watch(&channel, watch_request("m/", "m0", 0)).await;
+    let mut waiting = Vec::new();
     for lease in [2, 2, 3] {
         waiting.push(lock(lease));
         next(&mut queue).await;

@@ -99,7 +99,8 @@ fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
 #[test]
 fn a_node_restarts_itself_when_its_disk_recovers() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
+    let dir = temp.path().join("n1");
+    let control = temp.path().join("control");
     let mut node = node_on_a_controlled_disk(&dir, &control);
     node.put("before", "v");
     let before = pid(&dir);
@@ -215,7 +216,8 @@ fn a_leader_that_can_accept_no_connection_hands_over() {
 #[test]
 fn a_node_whose_disk_hangs_does_not_count_as_working() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, control) = (temp.path().join("n1"), temp.path().join("control"));
+    let dir = temp.path().join("n1");
+    let control = temp.path().join("control");
     let node = node_on_a_controlled_disk(&dir, &control);
     std::fs::write(&control, "hang_syncs\n").unwrap();
     let said = wait_for("the status reports the hung disk", || {

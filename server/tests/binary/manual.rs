@@ -114,7 +114,9 @@ impl Help {
 
 #[test]
 fn every_command_and_flag_in_the_manual_exists() {
-    let (mut help, mut wrong, mut looked_up) = (Help::default(), String::new(), 0);
+    let mut help = Help::default();
+    let mut wrong = String::new();
+    let mut looked_up = 0;
     for (path, text) in pages() {
         for (_, lines) in blocks(&text) {
             let joined = lines.join("\n").replace("\\\n", " ");
@@ -145,7 +147,8 @@ struct Sandbox {
 
 impl Sandbox {
     fn new(temp: &Path) -> Sandbox {
-        let (bin, folder) = (temp.join("bin"), temp.join("folder"));
+        let bin = temp.join("bin");
+        let folder = temp.join("folder");
         std::fs::create_dir(&bin).unwrap();
         std::fs::create_dir_all(folder.join("tests")).unwrap();
         symlink(BINARY, bin.join("calamus")).unwrap();
@@ -244,7 +247,8 @@ fn shape(text: &str) -> String {
 
 #[test]
 fn the_manual_examples_run_and_print_the_documented_output() {
-    let (temp, mut ran) = (tempfile::tempdir().unwrap(), 0);
+    let temp = tempfile::tempdir().unwrap();
+    let mut ran = 0;
     let place = Sandbox::new(temp.path());
     for (path, text) in pages() {
         for (_, lines) in blocks(&text)
@@ -280,7 +284,9 @@ fn the_readme_quick_start_works_as_written() {
         .nth(2)
         .expect("three nodes")
         .to_owned();
-    let (mut served, mut ended, mut ran) = (None, false, Vec::new());
+    let mut served = None;
+    let mut ended = false;
+    let mut ran = Vec::new();
     for line in blocks(start).into_iter().flat_map(|(_, lines)| lines) {
         let typed = line.split(" #").next().expect("not empty").trim();
         if typed.is_empty()

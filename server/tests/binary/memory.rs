@@ -46,7 +46,8 @@ struct Bed {
 impl Bed {
     fn start() -> Bed {
         let temp = tempfile::tempdir().unwrap();
-        let (address, budget) = (free_address(), BUDGET_MIB.to_string());
+        let address = free_address();
+        let budget = BUDGET_MIB.to_string();
         let flags = [
             "--bootstrap",
             "--name",
@@ -480,7 +481,8 @@ fn the_command_txn_needs_little_memory_for_each_operation() {
             .unwrap();
         kib.parse::<usize>().unwrap() << 10
     };
-    let (few, many) = (peak_bytes(2000), peak_bytes(OPERATIONS));
+    let few = peak_bytes(2000);
+    let many = peak_bytes(OPERATIONS);
     let per_operation = many.saturating_sub(few) / OPERATIONS;
     assert!(
         per_operation < 1500,

@@ -216,7 +216,8 @@ fn entries(dir: &Path) -> Vec<(String, Vec<u8>, Vec<u8>)> {
 #[test]
 fn salvage_copies_readable_data_and_lists_the_losses() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, to) = (temp.path().join("db"), temp.path().join("saved"));
+    let dir = temp.path().join("db");
+    let to = temp.path().join("saved");
     let database = create_database(&dir);
     database.engine().checkpoint().expect("the disk works");
     drop(database);

@@ -81,11 +81,9 @@ impl S3Server {
             builder.build()
         };
         let chance = parking_lot::Mutex::new(StdRng::seed_from_u64(seed));
-        let (percent, requests, wrong) = (
-            AtomicU64::new(0),
-            AtomicU64::new(0),
-            parking_lot::Mutex::default(),
-        );
+        let percent = AtomicU64::new(0);
+        let requests = AtomicU64::new(0);
+        let wrong = parking_lot::Mutex::default();
         let proxy = Arc::new(Proxy {
             service,
             percent,

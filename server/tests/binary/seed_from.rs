@@ -93,7 +93,8 @@ impl Bed {
     /// Waits until a node is a voter and has caught up with n1. Returns its status.
     fn is_member(&self, name: &str) -> Value {
         wait_for(&format!("{name} is a voter and has caught up"), || {
-            let (first, found) = (self.status("n1")?, self.status(name)?);
+            let first = self.status("n1")?;
+            let found = self.status(name)?;
             let same = found["digest"] == first["digest"] && found["applied"] == first["applied"];
             (found["voter"] == true && same).then_some(found)
         })

@@ -96,7 +96,8 @@ async fn streamed_pages_and_frames_match_the_files() {
             && whole.frames[0].follows(CHAIN_START)
             && is_a_chain(&whole.frames)
     );
-    let (last, end) = (whole.frames.last().unwrap(), whole.end.unwrap());
+    let last = whole.frames.last().unwrap();
+    let end = whole.end.unwrap();
     assert_eq!(end.last.map(|at| at.index), Some(last.log_id().index.0));
     assert_eq!(end.chain, format!("{:016x}", last.chain()));
     // A clean shutdown checkpoints all writes to the data file. Later frames change no page.

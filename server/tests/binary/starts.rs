@@ -100,7 +100,8 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
         .iter()
         .position(|node| node["role"] == "follower")
         .expect("two nodes follow");
-    let (name, staying) = (known[moving]["name"].clone(), (moving + 1) % 3);
+    let name = known[moving]["name"].clone();
+    let staying = (moving + 1) % 3;
     nodes[moving].process.stop(Signal::TERM);
     nodes[staying].put("while it is away", "v");
     let old = nodes[moving].address.clone();

@@ -27,7 +27,8 @@ fn values_and_previous_values_as_json() {
     let json_of =
         |words: &[&str]| serde_json::from_str::<Value>(&run_ok(&[words, &flags].concat())).unwrap();
     let done = json_of(&["txn", text(&file)]);
-    let (results, id) = (&done["results"], &done["txn_id"]);
+    let results = &done["results"];
+    let id = &done["txn_id"];
     assert_eq!(results[3], json!({"values_changed": {"count": 1}}));
     let read = json!({"values": [{"value": "2", "value_hex": "32"}], "more": true, "count": 2, "version": id});
     assert_eq!(results[4]["get_values"], read);

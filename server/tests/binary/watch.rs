@@ -75,7 +75,8 @@ async fn next(stream: &mut Streaming<WatchResponse>) -> Event {
 #[test]
 fn a_watch_resumes_from_its_position_file_after_the_node_is_killed() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, position) = (temp.path().join("n1"), temp.path().join("position"));
+    let dir = temp.path().join("n1");
+    let position = temp.path().join("position");
     let position = position.to_str().unwrap();
     let node = Node::bootstrap(&dir, "n1");
     for number in 1..=5 {
@@ -351,7 +352,8 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
             "the journal is never recycled"
         );
     }
-    let (mut received, mut reached) = (0, 0);
+    let mut received = 0;
+    let mut reached = 0;
     let oldest = loop {
         match next(&mut stream).await {
             Event::Transaction(txn) => {

@@ -87,12 +87,10 @@ fn value_of(operation: &OperationView, bytes: &[u8]) -> Result<Option<Vec<u8>>, 
             )
         }
         ValueAt::Run(offset, length) => {
-            let (rest, length) = (
-                bytes
-                    .get(*offset as usize..)
-                    .ok_or("a run beyond the record")?,
-                *length as usize,
-            );
+            let rest = bytes
+                .get(*offset as usize..)
+                .ok_or("a run beyond the record")?;
+            let length = *length as usize;
             let pages = rest
                 .chunks_exact(PAGE_BYTES)
                 .take(length.div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));

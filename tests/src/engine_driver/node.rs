@@ -158,7 +158,8 @@ impl Node {
     ) -> Result<bool, Failure> {
         self.stage(&mut |batch, state| {
             (0..random.random_range(1..=4)).try_for_each(|_| {
-                let (steps, commit) = (random.random_range(1..=6), random.random_ratio(7, 8));
+                let steps = random.random_range(1..=6);
+                let commit = random.random_ratio(7, 8);
                 let mut generator = Generator {
                     choose: &mut |limit| random.random_range(0..limit),
                     max_value_bytes,
@@ -330,7 +331,8 @@ impl Node {
         start: impl FnOnce(Done) -> Result<(), StorageError>,
         on_durable: impl FnOnce(&mut Promise) + Send + 'static,
     ) -> Result<(), Failure> {
-        let (promise, (sender, receiver)) = (self.promise.clone(), mpsc::channel());
+        let promise = self.promise.clone();
+        let (sender, receiver) = mpsc::channel();
         // The receiver is gone only if `start` has failed.
         let done: Done = Box::new(move |result| {
             drop(sender.send(result.map(|()| on_durable(&mut promise.lock()))))
@@ -434,10 +436,8 @@ impl Node {
 
     /// Checks that every reader still sees its snapshot. Only a reader that blocks checkpoints may have expired.
     pub fn check_readers(&mut self) -> Result<(), Failure> {
-        let (checkpointed, applied) = (
-            self.engine().checkpointed().txn_id,
-            self.engine().applied().txn_id,
-        );
+        let checkpointed = self.engine().checkpointed().txn_id;
+        let applied = self.engine().applied().txn_id;
         for (read, state) in &self.readers {
             let blocks_checkpoints = read.txn_id() <= checkpointed && read.txn_id() < applied;
             match state.compare(read) {

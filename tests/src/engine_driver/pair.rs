@@ -70,7 +70,8 @@ impl Pair {
 
     /// Appends the staged batches on the leader: together, or one by one.
     pub fn send(&mut self, together: bool) -> Result<(), Failure> {
-        let (term, committed) = (self.term, self.committed_log.len());
+        let term = self.term;
+        let committed = self.committed_log.len();
         let entries = self.leader().frames(term, committed);
         if together && !entries.is_empty() {
             return self.leader().append(&entries);
@@ -83,7 +84,8 @@ impl Pair {
     /// Appends a blank or membership entry on the leader, after the unsent batches.
     pub fn send_other(&mut self, kind: FrameKind, bytes: Vec<u8>) -> Result<(), Failure> {
         self.send(true)?;
-        let (term, committed) = (self.term, self.committed_log.len());
+        let term = self.term;
+        let committed = self.committed_log.len();
         let entry = self.leader().other_frame(kind, term, committed, bytes);
         self.leader().append(&[entry])
     }
@@ -91,7 +93,8 @@ impl Pair {
     /// Sends up to `most` entries to the follower, which first truncates conflicting entries.
     pub fn replicate(&mut self, most: usize) -> Result<(), Failure> {
         let leader = self.leader;
-        let (log, follower_log) = (&self.nodes[leader].log, &self.nodes[1 - leader].log);
+        let log = &self.nodes[leader].log;
+        let follower_log = &self.nodes[1 - leader].log;
         let shared = common(log, follower_log);
         let wanted = log[shared..log.len().min(shared.saturating_add(most))].to_vec();
         let conflict = follower_log.len() > shared && !wanted.is_empty();

@@ -91,7 +91,9 @@ impl Promise {
     /// Records that an append or a truncation was acknowledged.
     pub fn log_is(&mut self, log: Vec<Arc<Entry>>) {
         let last = self.permitted.last().expect("never empty");
-        let (at_least, checkpointed, applied) = (log.len(), last.checkpointed, last.applied);
+        let at_least = log.len();
+        let checkpointed = last.checkpointed;
+        let applied = last.applied;
         self.permitted = vec![PermittedLog {
             log,
             at_least,

@@ -120,11 +120,9 @@ impl Generator<'_> {
     }
 
     fn on_multi_tree(&mut self) -> Vec<Operation> {
-        let (tree, key, first) = (
-            self.pick(&MULTI_TREES),
-            multi_key(self.below(6)),
-            self.number(140, 1 << 16),
-        );
+        let tree = self.pick(&MULTI_TREES);
+        let key = multi_key(self.below(6));
+        let first = self.number(140, 1 << 16);
         let count = if self.one_in(4) {
             1 + self.below(64)
         } else {

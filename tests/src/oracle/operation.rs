@@ -318,7 +318,8 @@ fn walk_values(
         "whether the value exists in {tree}"
     );
     let mut cursor = batch.values(tree, key)?;
-    let (mut found, mut expected) = (cursor.seek(from)?, values.range::<Bytes, _>(from..).next());
+    let mut found = cursor.seek(from)?;
+    let mut expected = values.range::<Bytes, _>(from..).next();
     for turn in 0..8 {
         assert_eq!(found, expected.is_some(), "step {turn} in {tree}");
         let Some(value) = expected else { break };

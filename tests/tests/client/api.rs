@@ -22,7 +22,8 @@ async fn keys(scan: Scan) -> Vec<Vec<u8>> {
 async fn ranges_select_the_same_keys_as_in_rust() {
     let cluster = super::start().await;
     let tree = cluster.client().await.tree("t");
-    let (long, last) = ([b'a'; MAX_KEY_BYTES], [0xff; MAX_KEY_BYTES]);
+    let long = [b'a'; MAX_KEY_BYTES];
+    let last = [0xff; MAX_KEY_BYTES];
     let stored = [&b"\0"[..], b"a", b"a\0", &long[1..], &long, &last].map(<[u8]>::to_vec);
     for key in &stored {
         tree.put(key, "v").await.unwrap();
@@ -109,12 +110,10 @@ async fn operations_have_results_and_changes() {
         key,
         value: "".into(),
     };
-    let (delete, rename) = (
-        Change::Delete { key: "k".into() },
-        Change::TreeRenamed {
-            new_name: "u".into(),
-        },
-    );
+    let delete = Change::Delete { key: "k".into() };
+    let rename = Change::TreeRenamed {
+        new_name: "u".into(),
+    };
     assert_eq!(
         changes,
         [

@@ -31,7 +31,8 @@ async fn until_keys(tree: &Tree, count: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() {
     let mut cluster = super::start().await;
-    let (client, ttl) = (cluster.client().await, Duration::from_secs(6));
+    let client = cluster.client().await;
+    let ttl = Duration::from_secs(6);
     let kept = client.lease(ttl).await.unwrap();
     client
         .txn(Txn::new().put_leased("kept", "k", "v", &kept))
@@ -96,7 +97,8 @@ async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_cannot_be_renewed_is_lost_within_its_time() {
     let mut cluster = super::start().await;
-    let (client, ttl) = (cluster.client().await, Duration::from_secs(2));
+    let client = cluster.client().await;
+    let ttl = Duration::from_secs(2);
     assert_eq!(
         client
             .lease(Duration::from_millis(999))
@@ -144,11 +146,9 @@ async fn contend(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_excludes_and_its_fences_rise_through_leader_kills() {
     let mut cluster = super::start().await;
-    let (held, fences, stop) = (
-        Arc::default(),
-        Arc::<Mutex<Vec<u64>>>::default(),
-        Arc::<AtomicBool>::default(),
-    );
+    let held = Arc::default();
+    let fences = Arc::<Mutex<Vec<u64>>>::default();
+    let stop = Arc::<AtomicBool>::default();
     let mut contenders = Vec::new();
     for _ in 0..4 {
         contenders.push(tokio::spawn(contend(

@@ -45,7 +45,8 @@ fn declarations(proto: &str) -> BTreeSet<String> {
         .lines()
         .flat_map(|line| line.split("//").next().unwrap().split_whitespace());
     let code = words.collect::<Vec<_>>().join(" ");
-    let (mut scope, mut found) = (Vec::new(), BTreeSet::new());
+    let mut scope = Vec::new();
+    let mut found = BTreeSet::new();
     for statement in code.split_inclusive(['{', '}', ';']).map(str::trim) {
         if statement.starts_with("package ") {
             scope = vec![statement];

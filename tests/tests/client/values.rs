@@ -30,7 +30,8 @@ async fn listed(mut pages: ValuePages) -> String {
 async fn values_are_added_guarded_read_watched_and_removed() {
     let cluster = super::start().await;
     let client = cluster.client().await;
-    let (tree, two) = (client.tree("m"), NonZeroU32::new(2));
+    let tree = client.tree("m");
+    let two = NonZeroU32::new(2);
     let pairs = [
         ("a", "3"),
         ("a", "1"),

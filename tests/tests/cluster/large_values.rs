@@ -17,7 +17,8 @@ async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
     let mut ledger = Ledger::default();
     // Write once through each node. Followers forward the request.
     for node in 0..cluster.len() {
-        let (key, large) = (format!("large-{node}"), value(node as u64, MAX_VALUE_BYTES));
+        let key = format!("large-{node}");
+        let large = value(node as u64, MAX_VALUE_BYTES);
         let txn_id = cluster
             .put_to(node, DOCUMENTS, &key, large.clone())
             .await

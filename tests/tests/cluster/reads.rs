@@ -30,7 +30,8 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     let followers = cluster.others(shut);
     let mut ledger = Ledger::default();
     for number in 0..50_u32 {
-        let (key, value) = (format!("key-{number}"), number.to_string());
+        let key = format!("key-{number}");
+        let value = number.to_string();
         let via = followers[number as usize % 2];
         let txn_id = cluster
             .put_to(via, DOCUMENTS, &key, value.clone().into())
@@ -77,7 +78,8 @@ async fn local_reads_see_the_clients_own_writes() {
     }
     let mut ledger = Ledger::default();
     for number in 0..60 {
-        let (key, value) = (format!("key {number}"), format!("value {number}"));
+        let key = format!("key {number}");
+        let value = format!("value {number}");
         let done = writer
             .put(DOCUMENTS, key.clone(), value.clone())
             .await

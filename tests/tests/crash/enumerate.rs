@@ -88,7 +88,9 @@ pub fn options(fail_points: FailPoints) -> EngineOptions {
 impl Watched {
     /// Returns `node` with a hook that injects a crash before every operation.
     pub fn attach(node: Node, plan: CrashPlan) -> (Arc<Self>, Node) {
-        let (sim, promise, options) = (node.sim.clone(), node.promise.clone(), node.options);
+        let sim = node.sim.clone();
+        let promise = node.promise.clone();
+        let options = node.options;
         let steps = Mutex::new((Steps::default(), "start"));
         let watched = Arc::new(Self {
             sim,
@@ -137,7 +139,8 @@ impl Watched {
             let next = steps.0.next(operation, path, promise.activity);
             std::mem::replace(&mut steps.1, next)
         };
-        let (tally, promised) = (&self.plan.tally, promise.hash());
+        let tally = &self.plan.tally;
+        let promised = promise.hash();
         if tally.tried() >= self.plan.max_images {
             return;
         }
@@ -154,7 +157,8 @@ impl Watched {
                     .check_still_works(boundary.is_multiple_of(2))
             });
             let place = path.display();
-            let (unit, count) = (self.plan.unit_bytes, pending.len());
+            let unit = self.plan.unit_bytes;
+            let count = pending.len();
             let what = format!(
                 "power cut before operation {boundary} ({operation} of {place}), in {step}, units of {unit}: \
                  kept {kept:?} of {count} pending operations"

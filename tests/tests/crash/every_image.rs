@@ -53,7 +53,9 @@ fn jobs() -> Vec<Job> {
 
 /// Runs all jobs once, on all processors. Returns the first failure.
 fn round(plan: &CrashPlan) -> Option<String> {
-    let (jobs, next, failure) = (jobs(), AtomicUsize::new(0), Mutex::new(None));
+    let jobs = jobs();
+    let next = AtomicUsize::new(0);
+    let failure = Mutex::new(None);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -80,10 +82,8 @@ fn round(plan: &CrashPlan) -> Option<String> {
 #[test]
 fn every_image_recovers_all_acknowledged_writes() {
     let started = std::time::Instant::now();
-    let (wanted, first) = (
-        env_number("CALAMUS_CRASH_IMAGES"),
-        env_number("CALAMUS_CRASH_SEED").unwrap_or(0),
-    );
+    let wanted = env_number("CALAMUS_CRASH_IMAGES");
+    let first = env_number("CALAMUS_CRASH_SEED").unwrap_or(0);
     let bounds = if wanted.is_some() {
         Bounds::FULL
     } else {

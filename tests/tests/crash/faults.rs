@@ -28,7 +28,8 @@ struct Life {
 
 fn live(workload: Workload, node: usize, sim: SimDisk) -> Life {
     let tested = Node::new(&sim, options(FailPoints::default()));
-    let (promise, mut pair) = (tested.promise.clone(), None);
+    let promise = tested.promise.clone();
+    let mut pair = None;
     let ended = Pair::around(tested, node)
         .and_then(|created| workload(pair.insert(created), &mut Sizes::new(0)));
     Life {
@@ -110,7 +111,8 @@ fn inject(
         Fault::FailWrite | Fault::NoSpace => 13,
         _ => 4,
     };
-    let (mut lived, mut ended) = (0, 0);
+    let mut lived = 0;
+    let mut ended = 0;
     for turn in 0..LIVES {
         let sim = SimDisk::with_unit(turn + 1, unit_bytes);
         sim.plan(Trouble::new(fault).of(part).after(turn * stride));
@@ -157,7 +159,8 @@ fn a_failed_call_names_its_file_and_loses_no_acknowledged_write() {
         .into_iter()
         .flat_map(|fault| ["journal", "data", "node.meta", "vote"].map(|part| (fault, part)));
     let places = places.chain([(Fault::FailSyncDirectory, "db")]);
-    let (mut lived, mut ended) = (0, 0);
+    let mut lived = 0;
+    let mut ended = 0;
     for (turn, (fault, part)) in places.enumerate() {
         let unit_bytes = [SECTOR_BYTES, LARGE_SECTOR_BYTES][turn % 2];
         let (workload, node) =
@@ -224,10 +227,8 @@ fn short_reads_and_writes_change_nothing() {
             (workloads::follower, 1),
             (workloads::seeded, 1),
         ] {
-            let (short, whole) = (
-                SimDisk::with_unit(1, unit_bytes),
-                SimDisk::with_unit(1, unit_bytes),
-            );
+            let short = SimDisk::with_unit(1, unit_bytes);
+            let whole = SimDisk::with_unit(1, unit_bytes);
             short.set_short_io(true);
             let images = [short, whole].map(|sim| {
                 let life = live(workload, node, sim);

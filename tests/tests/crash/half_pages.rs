@@ -60,7 +60,8 @@ fn a_half_written_leaf_survives_power_cuts_kills_and_failed_syncs() {
 
 #[test]
 fn a_second_block_that_a_failed_sync_left_in_the_cache_is_written_again() {
-    let (sim, options) = (SimDisk::new(1), options(FailPoints::default()));
+    let sim = SimDisk::new(1);
+    let options = options(FailPoints::default());
     let mut pair = Pair::around(Node::new(&sim, options), 0).unwrap();
     change_first_block(&mut pair).unwrap();
     // The oldest cell is in the second block.

@@ -19,7 +19,10 @@ fn torn_disks(plan: &CrashPlan) -> Vec<(SimDisk, Promise)> {
     let sim = SimDisk::with_unit(3 + plan.seed, plan.unit_bytes);
     let node = Node::new(&sim, options(FailPoints::default()));
     let torn: Arc<Mutex<Vec<(SimDisk, Promise)>>> = Arc::default();
-    let (at, from, to, promised) = (Mutex::new(0), sim, torn.clone(), node.promise.clone());
+    let at = Mutex::new(0);
+    let from = sim;
+    let to = torn.clone();
+    let promised = node.promise.clone();
     let hook = move |_: &'static str, path: &Path| {
         let mut at = at.lock();
         *at += u64::from(path.ends_with("data") && promised.lock().created);

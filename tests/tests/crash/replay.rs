@@ -58,7 +58,9 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
     let sim = SimDisk::new(2);
     let taken: Arc<Mutex<Option<SimDisk>>> = Arc::default();
     let armed = Arc::new(Mutex::new(false));
-    let (from, to, when) = (sim.clone(), taken.clone(), armed.clone());
+    let from = sim.clone();
+    let to = taken.clone();
+    let when = armed.clone();
     let hook = move |_: &'static str, path: &Path| {
         if path == Path::new(DATA) && *when.lock() {
             to.lock()
@@ -89,7 +91,8 @@ fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) ->
         SECTOR_BYTES
     };
     let lengths = versions.iter().map(|file| file.len() / 8192);
-    let (shortest, longest) = (lengths.clone().min().unwrap(), lengths.max().unwrap());
+    let shortest = lengths.clone().min().unwrap();
+    let longest = lengths.max().unwrap();
     let mut mixed = vec![0; 8192 * random.random_range(shortest..=longest)];
     for (place, part) in mixed.chunks_mut(unit).enumerate() {
         let version = &versions[random.random_range(0..versions.len())];
@@ -119,7 +122,9 @@ fn recovered(begun: &SimDisk, data: &[u8]) -> Result<Vec<u8>, Failure> {
 
 #[test]
 fn any_mixture_up_to_the_target_ends_in_the_same_bytes_and_stopping_earlier_does_not() {
-    let (mut mixtures, mut stopped, mut differed) = (0, 0, 0);
+    let mut mixtures = 0;
+    let mut stopped = 0;
+    let mut differed = 0;
     for seed in 0..6 {
         let mut random = StdRng::seed_from_u64(seed);
         let history = history(&mut random, 12).expect("the power stays on");

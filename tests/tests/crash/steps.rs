@@ -76,7 +76,8 @@ fn steps_have_names() {
     let mut steps = Steps::default();
     let mut name =
         |operation, path: &str, activity| steps.next(operation, Path::new(path), activity);
-    let (meta, data) = ("/db/node.meta", "/db/g1/data");
+    let meta = "/db/node.meta";
+    let data = "/db/g1/data";
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-target");
     assert_eq!(name("sync", meta, "checkpoint"), "checkpoint-target");
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-target");
@@ -84,10 +85,8 @@ fn steps_have_names() {
     assert_eq!(name("extend", data, "checkpoint"), "file-grow");
     assert_eq!(name("sync", data, "checkpoint"), "checkpoint-sync");
     assert_eq!(name("write", meta, "checkpoint"), "checkpoint-finish");
-    let (segment, spare) = (
-        "/db/g1/journal/00000000000000000001.seg",
-        "/db/g1/journal/spare-1",
-    );
+    let segment = "/db/g1/journal/00000000000000000001.seg";
+    let spare = "/db/g1/journal/spare-1";
     assert_eq!(name("rename", segment, "checkpoint"), "purge");
     assert_eq!(
         name("sync directory", "/db/g1/journal", "checkpoint"),

@@ -68,7 +68,8 @@ impl Base {
 
     fn of(name: &'static str, disk: SimDisk, earlier: &SimDisk) -> Self {
         let engine = open(&disk.crash(CrashChoice::KeepAll)).expect("undamaged");
-        let (contents, vote) = (contents(&engine.read()).expect("undamaged"), engine.vote());
+        let contents = contents(&engine.read()).expect("undamaged");
+        let vote = engine.vote();
         let (files, earlier) = (files(&disk), files(earlier));
         Self {
             name,
@@ -177,7 +178,8 @@ impl Builder {
             .last
             .map_or(0, |last| last.index.0 + 1);
         let commit = self.engine.applied().log_id.map(|log_id| log_id.index);
-        let (log_id, chain) = (LogId::new(self.term, index), self.engine.last_chain());
+        let log_id = LogId::new(self.term, index);
+        let chain = self.engine.last_chain();
         let frame = Frame::encode(kind, log_id, commit, chain, Payload::new(payload));
         let (done, synced) = mpsc::channel();
         let acknowledged = move |result| done.send(result).expect("waited for");

@@ -32,16 +32,12 @@ fn run(bases: &[Base], seed: u64, tally: &Mutex<Tally>) -> Result<(), String> {
 #[test]
 fn every_damage_is_found_or_harmless() {
     let started = Instant::now();
-    let (count, first) = (
-        env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES),
-        env_number("CALAMUS_DAMAGE_SEED").unwrap_or(0),
-    );
+    let count = env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES);
+    let first = env_number("CALAMUS_DAMAGE_SEED").unwrap_or(0);
     let bases = Base::all();
-    let (next, tally, failures) = (
-        AtomicU64::new(first),
-        Mutex::new(Tally::default()),
-        Mutex::new(Vec::new()),
-    );
+    let next = AtomicU64::new(first);
+    let tally = Mutex::new(Tally::default());
+    let failures = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -58,7 +54,8 @@ fn every_damage_is_found_or_harmless() {
             });
         }
     });
-    let (tally, failures) = (tally.into_inner(), failures.into_inner());
+    let tally = tally.into_inner();
+    let failures = failures.into_inner();
     println!(
         "{}damage: {count} from seed {first}, in {:.1?}",
         tally.table(),

@@ -82,7 +82,8 @@ struct Late {
 impl Worker {
     fn new(number: usize, home: &std::path::Path) -> Self {
         let state = home.join(format!("worker-{number}"));
-        let (committed, counted) = (BTreeSet::new(), BTreeSet::new());
+        let committed = BTreeSet::new();
+        let counted = BTreeSet::new();
         Self {
             number,
             state,
@@ -259,10 +260,8 @@ impl ForwardRoute {
     /// The route to the current leader in its term.
     async fn to_leader(cluster: &Cluster) -> Self {
         let leader = cluster.leader().await;
-        let (status, from) = (
-            cluster.status_now(leader).await,
-            cluster.status_now(cluster.others(leader)[0]).await,
-        );
+        let status = cluster.status_now(leader).await;
+        let from = cluster.status_now(cluster.others(leader)[0]).await;
         let id = u128::from_str_radix(&status.cluster_id, 16).expect("a cluster id is hex digits");
         Self {
             address: cluster.address(leader).to_owned(),
@@ -390,7 +389,8 @@ async fn round(
     let before = ForwardRoute::to_leader(cluster).await;
     let seeds: Vec<u64> = workers.iter().map(|_| rng.random()).collect();
     let sends = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
-        let (addresses, mut rng) = (&addresses, StdRng::seed_from_u64(*seed));
+        let addresses = &addresses;
+        let mut rng = StdRng::seed_from_u64(*seed);
         async move { worker.send(addresses, &mut rng).await }
     });
     let late: Vec<Late> = join_all(sends).await.into_iter().flatten().collect();
@@ -413,7 +413,8 @@ async fn round(
         delivered.spawn(route.deliver(copies));
     }
     let asks = workers.iter_mut().zip(&seeds).map(|(worker, seed)| {
-        let (addresses, mut rng) = (&addresses, StdRng::seed_from_u64(seed ^ 1));
+        let addresses = &addresses;
+        let mut rng = StdRng::seed_from_u64(seed ^ 1);
         async move { worker.ask(addresses, &mut rng).await }
     });
     join_all(asks).await;
@@ -469,7 +470,8 @@ async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retries_after_lost_responses_apply_exactly_once() {
-    let (seed, retries) = (seed(), retries());
+    let seed = seed();
+    let retries = retries();
     eprintln!("CALAMUS_SEED={seed} CALAMUS_RETRIES={retries}");
     let mut rng = StdRng::seed_from_u64(seed);
     let home = tempfile::tempdir().expect("a temporary directory");
@@ -481,7 +483,9 @@ async fn retries_after_lost_responses_apply_exactly_once() {
     let mut workers: Vec<Worker> = (0..WORKERS)
         .map(|number| Worker::new(number, home.path()))
         .collect();
-    let (mut asked, mut refused, mut rounds) = (0, 0, [0; DISTURBANCES.len()]);
+    let mut asked = 0;
+    let mut refused = 0;
+    let mut rounds = [0; DISTURBANCES.len()];
     for number in (0..DISTURBANCES.len()).cycle() {
         if asked >= retries {
             break;
@@ -528,8 +532,9 @@ async fn the_same_command_run_again_runs_once() {
     .expect("the file is writable");
     let mut cluster = Cluster::start(setup()).await;
     let command = |timeout: &str| {
-        let (txn, session, endpoints) =
-            (path("txn"), path("session"), cluster.addresses().join(","));
+        let txn = path("txn");
+        let session = path("session");
+        let endpoints = cluster.addresses().join(",");
         [
             "txn",
             &txn,
@@ -543,7 +548,8 @@ async fn the_same_command_run_again_runs_once() {
         ]
         .map(str::to_owned)
     };
-    let (brief, patient) = (command("4"), command("60"));
+    let brief = command("4");
+    let patient = command("60");
     let binary = std::path::Path::new(env!("CARGO_BIN_EXE_calamus-fault"));
     let run = async |arguments: &[String], log: &str| {
         let log = home.path().join(log);

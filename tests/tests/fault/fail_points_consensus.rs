@@ -63,7 +63,8 @@ async fn is_good(name: &str) {
 /// Isolates the leader from its peers, but not from clients, and commits a new value on the peers. Returns the result
 /// of a linearizable read on the old leader, or `None` if it fails.
 async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
-    let (tree, key) = ("planted", "key");
+    let tree = "planted";
+    let key = "key";
     let mut cluster = Cluster::start(Plan {
         proxied: true,
         ..plan(mutants)

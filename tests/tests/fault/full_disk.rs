@@ -108,7 +108,8 @@ async fn a_follower() {
     until("the follower lags", LIMIT, async || {
         load.progress(10, LOAD_LIMIT).await;
         let leader = cluster.leader_other_than(full).await;
-        let (ahead, lagging) = (cluster.status(leader).await?, cluster.status(full).await?);
+        let ahead = cluster.status(leader).await?;
+        let lagging = cluster.status(full).await?;
         (index(ahead.last_log) > index(lagging.last_log) + 50).then_some(())
     })
     .await;
@@ -185,7 +186,8 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
 async fn all_three() {
     let mut cluster = begin(96, 16, 32).await;
     let client = cluster.client().await;
-    let (mut ledger, mut next) = (Ledger::default(), 0);
+    let mut ledger = Ledger::default();
+    let mut next = 0;
     for key in 0..20_u64 {
         client
             .txn(Txn::new().put(SCRATCH, key.to_string(), value(key, VALUE_BYTES)))

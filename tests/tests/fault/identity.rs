@@ -17,7 +17,8 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     let kept = if keeps_its_raft_id { "kept" } else { "no" };
     let mut cluster = Cluster::start(setup().environment("CALAMUS_PLANTED_RAFT_ID", kept)).await;
     let leader = cluster.leader().await;
-    let (wiped, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let wiped = cluster.others(leader)[0];
+    let lagging = cluster.others(leader)[1];
     let old = cluster.status_now(wiped).await.raft_id;
     cluster
         .process(lagging)
@@ -26,7 +27,8 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
         .expect("the node freezes");
     let mut ledger = Ledger::default();
     for number in 0..WRITES {
-        let (key, value) = (format!("key {number}"), format!("value {number}"));
+        let key = format!("key {number}");
+        let value = format!("value {number}");
         let put = cluster
             .put_to(leader, DOCUMENTS, &key, value.clone().into())
             .await;

@@ -39,7 +39,8 @@ async fn put(cluster: &Cluster, node: usize, key: &str) -> u64 {
 async fn the_only_survivor_forms_a_new_cluster() {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;
-    let (second, left) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let second = cluster.others(leader)[0];
+    let left = cluster.others(leader)[1];
     let mut ledger = Ledger::default();
     let mut last = 0;
     for number in 0..40 {

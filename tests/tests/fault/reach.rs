@@ -62,7 +62,8 @@ async fn all_peer_traffic_uses_the_reach_addresses() {
     };
     let mut cluster = Cluster::start_with(setup, hide).await;
     let mut ledger = Ledger::default();
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
 
     put(&cluster, follower, &mut ledger, "forwarded".to_owned()).await;
     let read = cluster

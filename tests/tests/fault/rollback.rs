@@ -49,7 +49,8 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
 async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;
-    let (node, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let node = cluster.others(leader)[0];
+    let lagging = cluster.others(leader)[1];
     let mut ledger = Ledger::default();
     for number in 0..20 {
         put(&cluster, leader, &mut ledger, format!("before {number}")).await;

@@ -30,7 +30,9 @@ impl MemorySampler {
             Arc::new((0..nodes).map(|_| AtomicU32::new(0)).collect());
         let stop = Arc::new(AtomicBool::new(false));
         let run = {
-            let (highest, processes, stop) = (highest.clone(), processes.clone(), stop.clone());
+            let highest = highest.clone();
+            let processes = processes.clone();
+            let stop = stop.clone();
             move || {
                 while !stop.load(Ordering::Relaxed) {
                     for (process, highest) in processes.iter().zip(highest.iter()) {

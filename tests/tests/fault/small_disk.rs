@@ -31,7 +31,8 @@ async fn write_all(client: &Client, ledger: &mut Ledger, round: u64) {
 async fn data_is_rewritten_and_a_follower_that_missed_it_returns() {
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault")).losing();
     let mut cluster = Cluster::start(setup.environment(SPACE_LIMIT, &DISK_BYTES.to_string())).await;
-    let (client, mut ledger) = (cluster.client().await, Ledger::default());
+    let client = cluster.client().await;
+    let mut ledger = Ledger::default();
     write_all(&client, &mut ledger, 0).await;
     write_all(&client, &mut ledger, 1).await;
 

@@ -186,7 +186,8 @@ async fn a_bad_call_fails_alone_and_a_message_past_a_limit_ends_the_stream() {
 #[tokio::test]
 async fn a_client_that_does_not_read_stops_only_its_own_stream() {
     let cluster = Cluster::start(setup()).await;
-    let (client, leader) = (cluster.client().await, cluster.leader().await);
+    let client = cluster.client().await;
+    let leader = cluster.leader().await;
     client
         .txn(
             Txn::new()
@@ -279,8 +280,10 @@ async fn calls_of_a_session_run_once_when_a_cut_stream_is_repeated() {
 #[tokio::test]
 async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(setup()).await;
-    let (client, leader) = (cluster.client().await.streaming(), cluster.leader().await);
-    let (mut pending, mut calls) = (Vec::new(), Vec::new());
+    let client = cluster.client().await.streaming();
+    let leader = cluster.leader().await;
+    let mut pending = Vec::new();
+    let mut calls = Vec::new();
     for _ in 0..5 {
         let session = client.session().await.unwrap();
         for _ in 0..250 {
@@ -298,7 +301,8 @@ async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() 
         }
     }
     // The client may fall back to single calls, so the first attempts of 1,000 transactions use a raw stream.
-    let (streamed, calls) = (pending.split_off(250), calls.split_off(250));
+    let streamed = pending.split_off(250);
+    let calls = calls.split_off(250);
     let mut stream = RawStream::open(cluster.address(leader)).await;
 
     // The frozen followers let nothing commit. They find the first batches in their sockets when they wake.
@@ -378,7 +382,8 @@ async fn a_stopping_node_answers_the_accepted_calls_and_ends_an_open_stream() {
     assert_eq!(results.len(), 100, "every accepted call is answered");
 
     // On a slow machine the shutdown stops waiting for the quorum. Its answers must still be true.
-    let (mut committed, mut unknown) = (0, 0);
+    let mut committed = 0;
+    let mut unknown = 0;
     for result in results {
         match result {
             CallResult::Error(error) => {

@@ -21,7 +21,8 @@ async fn costs_the_leader(mutants: &str) -> bool {
         .await
         .expect("the node freezes");
     for number in 0..300 {
-        let (key, value) = (format!("key {number}"), format!("value {number}"));
+        let key = format!("key {number}");
+        let value = format!("value {number}");
         let txn_id = cluster
             .put_to(leader, DOCUMENTS, &key, value.clone().into())
             .await
@@ -39,7 +40,8 @@ async fn costs_the_leader(mutants: &str) -> bool {
         .await;
     let refused = answer.is_err_and(|status| status.code() == Code::FailedPrecondition);
     if refused {
-        let (key, value) = ("after", "the transfer");
+        let key = "after";
+        let value = "the transfer";
         let txn_id = cluster
             .put_to(leader, DOCUMENTS, key, value.into())
             .await

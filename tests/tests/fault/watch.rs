@@ -204,7 +204,8 @@ async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes()
         cluster.ready(leader).await;
     }
     // Reseed a follower, which may be serving a watch.
-    let (follower, host) = (cluster.follower().await, cluster.leader().await);
+    let follower = cluster.follower().await;
+    let host = cluster.leader().await;
     cluster.wipe(follower);
     until(
         "the journal's beginning is purged",

@@ -231,7 +231,8 @@ fn frames_queued_during_a_sync_share_the_next_one() {
     let gate = Arc::new(Gate::default());
     let gated = BoundaryDisk::new(Arc::new(RealDisk::new()), gate.at_journal_syncs());
     let disk = CountingDisk::new(Arc::new(gated));
-    let (shared, options) = (Arc::new(disk.clone()), options(JournalMode::Threaded));
+    let shared = Arc::new(disk.clone());
+    let options = options(JournalMode::Threaded);
     let engine = Engine::create(shared, home.path(), &identity(1), DATABASE, options).unwrap();
     let frames = frames(40);
     let before = (disk.snapshot(), engine.status().journal_groups);
@@ -240,7 +241,8 @@ fn frames_queued_during_a_sync_share_the_next_one() {
     let count = frames.len();
     let mut waiting = 0;
     for frame in frames {
-        let (done, bytes) = (done.clone(), frame.frame_bytes());
+        let done = done.clone();
+        let bytes = frame.frame_bytes();
         engine
             .append(
                 vec![frame],
@@ -255,10 +257,8 @@ fn frames_queued_during_a_sync_share_the_next_one() {
     );
     drop(closed);
     (0..count).for_each(|_| acknowledged.recv().expect("called").expect("synced"));
-    let (counts, groups) = (
-        disk.snapshot() - before.0,
-        engine.status().journal_groups - before.1,
-    );
+    let counts = disk.snapshot() - before.0;
+    let groups = engine.status().journal_groups - before.1;
     assert_eq!(counts.journal.syncs, groups, "one sync per group");
     // The first group holds the frames queued before the journal thread woke up. The others are full.
     let full = waiting / options.journal.max_group_bytes + 1;
@@ -305,7 +305,8 @@ fn transactions_that_wait_while_a_sync_runs_share_the_next_one() {
         gate.wait_for_arrival();
         let waiting: Vec<_> = (0..WAITING)
             .map(|number| {
-                let (database, ran) = (&database, ran.clone());
+                let database = &database;
+                let ran = ran.clone();
                 scope.spawn(move || {
                     let put = |txn: &mut Batch| txn.put("t", &number.to_be_bytes(), b"");
                     let put =

@@ -27,7 +27,8 @@ fn lives_on_real_files_agree_with_the_model() {
 fn run_lives(test: &str, default_cases: u64, real_files: bool) {
     let first = env_number("CALAMUS_SEED").unwrap_or(1);
     let cases = env_number("CALAMUS_CASES").unwrap_or(default_cases);
-    let (started, mut tally) = (std::time::Instant::now(), Tally::new());
+    let started = std::time::Instant::now();
+    let mut tally = Tally::new();
     for seed in first..first + cases {
         let home = real_files.then(|| tempfile::tempdir().expect("a temporary directory"));
         let mut trace = Vec::new();
@@ -103,7 +104,8 @@ impl<'a> Life<'a> {
             }
             node.create(raft_id)
         };
-        let (pair, real_files) = (Pair::new([create(1)?, create(2)?]), home.is_some());
+        let pair = Pair::new([create(1)?, create(2)?]);
+        let real_files = home.is_some();
         let max_value_bytes = if random.random_ratio(1, 4) {
             150_000
         } else {

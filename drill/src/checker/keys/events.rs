@@ -85,13 +85,15 @@ impl EventList {
     }
 
     fn unlink(&mut self, node: u32) {
-        let (before, after) = (self.previous[node as usize], self.next[node as usize]);
+        let before = self.previous[node as usize];
+        let after = self.next[node as usize];
         self.next[before as usize] = after;
         self.previous[after as usize] = before;
     }
 
     fn link(&mut self, node: u32) {
-        let (before, after) = (self.previous[node as usize], self.next[node as usize]);
+        let before = self.previous[node as usize];
+        let after = self.next[node as usize];
         self.next[before as usize] = node;
         self.previous[after as usize] = node;
     }

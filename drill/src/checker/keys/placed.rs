@@ -31,7 +31,8 @@ pub(super) struct Placed {
 impl Placed {
     /// Creates the empty set.
     pub(super) fn none(entries: &[Entry]) -> Placed {
-        let (mut definite, mut unknown) = (0usize, 0usize);
+        let mut definite = 0usize;
+        let mut unknown = 0usize;
         let bit = |entry: &Entry| {
             let count = if entry.ended.is_some() {
                 &mut definite

@@ -149,7 +149,8 @@ fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
 /// Adds the edges to unseen writers. An edge into the end node precedes all of them, so it must not start at one of
 /// them.
 fn add_unseen(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
-    let (key, unseen) = (of_key.key, &of_key.unseen);
+    let key = of_key.key;
+    let unseen = &of_key.unseen;
     if unseen.is_empty() {
         return;
     }

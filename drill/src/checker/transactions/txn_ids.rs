@@ -49,10 +49,8 @@ impl Ids<'_> {
             .filter(|number| self.appends(*number))
         {
             if let Some(other) = self.of(number).and_then(|id| owners.insert(id, number)) {
-                let (one, other) = (
-                    self.facts.transaction(other),
-                    self.facts.transaction(number),
-                );
+                let one = self.facts.transaction(other);
+                let other = self.facts.transaction(number);
                 return Err(Anomaly::SameTxnId { one, other });
             }
         }
@@ -116,10 +114,8 @@ impl Ids<'_> {
         if first < second || (first == second && !self.appends(after)) {
             return Ok(());
         }
-        let (before, after) = (
-            self.facts.transaction(before),
-            self.facts.transaction(after),
-        );
+        let before = self.facts.transaction(before);
+        let after = self.facts.transaction(after);
         Err(Anomaly::TxnIdsAgainstOrder {
             before,
             after,

@@ -108,7 +108,8 @@ fn the_ids_of_a_correct_database_pass_and_swapped_ids_are_found() {
             .filter(|place| matches!(operations[*place].outcome, Outcome::Ok(_)))
             .collect();
         // The simulation orders transactions by their end, so the first ended before the last began.
-        let (first, last) = (appended[0], appended[appended.len() - 1]);
+        let first = appended[0];
+        let last = appended[appended.len() - 1];
         assert!(
             operations[first].ended.expect("it committed") < operations[last].invoked,
             "seed {seed}"

@@ -82,7 +82,8 @@ fn writers(
     let mut seen = HashSet::with_capacity(read.list.len());
     let mut writers = Vec::with_capacity(read.list.len());
     for element in read.list {
-        let (element, reader) = (*element, || facts.transaction(read.reader));
+        let element = *element;
+        let reader = || facts.transaction(read.reader);
         if !seen.insert(element) {
             return Err(Anomaly::DoubledAppend {
                 key,
@@ -122,10 +123,8 @@ fn check_prefixes(
         if !longest.list.starts_with(read.list) {
             // An anomaly within this one list is more informative, so report it first.
             writers(facts, key, of_key, read)?;
-            let (one, other) = (
-                facts.transaction(read.reader),
-                facts.transaction(longest.reader),
-            );
+            let one = facts.transaction(read.reader);
+            let other = facts.transaction(longest.reader);
             return Err(Anomaly::DifferentOrders { key, one, other });
         }
     }
@@ -206,10 +205,8 @@ fn unseen(
         let begun = facts.operations[last_begun.reader as usize].invoked;
         if acknowledged && operation.ended.is_some_and(|ended| ended < begun) {
             let element = of_key.appended[writer][0];
-            let (writer, reader) = (
-                facts.transaction(*writer),
-                facts.transaction(last_begun.reader),
-            );
+            let writer = facts.transaction(*writer);
+            let reader = facts.transaction(last_begun.reader);
             return Err(Anomaly::LostAppend {
                 key,
                 element,

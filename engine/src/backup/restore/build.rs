@@ -158,7 +158,8 @@ impl<'d> Destination<'d> {
         expected: &StateTracker,
         meter: &mut Meter<'_>,
     ) -> Result<(), RestoreError> {
-        let (txn_id, digest) = (expected.state.txn_id, expected.state.digest);
+        let txn_id = expected.state.txn_id;
+        let digest = expected.state.digest;
         if superblock.timeline != expected.timeline {
             return Err(differs(
                 "page 0 belongs to a different timeline than the frames",

@@ -111,7 +111,8 @@ pub(super) fn fork(
         (state.log_id, state.chain) = (Some(frame.log_id()), frame.chain());
         state.membership = Some((frame.log_id(), membership));
     }
-    let (start, segment_bytes) = (state.log_end(), options.journal.segment_bytes);
+    let start = state.log_end();
+    let segment_bytes = options.journal.segment_bytes;
     Journal::create(
         disk.clone(),
         &Paths::journal(&destination.home),

@@ -387,7 +387,8 @@ impl Backups {
         let (catalog, _lock) = self.list_locked(newest_chain)?;
         let chain = plan::select(&catalog, None, None)?;
         let full = &chain[0].manifest;
-        let (database, cluster) = (full.database_id(), full.cluster_id());
+        let database = full.database_id();
+        let cluster = full.cluster_id();
         if database != database_id || cluster != cluster_id {
             return Err(RestoreError::Foreign {
                 database,
@@ -421,7 +422,8 @@ impl Backups {
         on_piece: OnPiece<'_>,
     ) -> Result<(), RestoreError> {
         let full = &chain[0].manifest;
-        let (target, next_page) = (full.end.log_id(), received.next_page.0);
+        let target = full.end.log_id();
+        let next_page = received.next_page.0;
         let pages_done = |pages_sent| SeedChunk::PagesDone {
             target,
             target_txn: TxnId(full.end.txn_id),
@@ -442,8 +444,8 @@ impl Backups {
                         for (first, bytes) in runs {
                             let skip = next_page.saturating_sub(first.0) as usize * PAGE_BYTES;
                             if skip < bytes.len() {
-                                let (first, bytes) =
-                                    (PageNumber(first.0.max(next_page)), bytes.slice(skip..));
+                                let first = PageNumber(first.0.max(next_page));
+                                let bytes = bytes.slice(skip..);
                                 pages_sent += (bytes.len() / PAGE_BYTES) as u64;
                                 chunks.push(SeedChunk::Pages {
                                     first,

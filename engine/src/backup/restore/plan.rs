@@ -121,7 +121,8 @@ fn holds(chain: &[Backup], txn_id: u64) -> bool {
 fn covered_ranges<'c>(chains: &[&'c [Backup]]) -> Vec<(&'c Manifest, &'c Manifest)> {
     let mut found: Vec<(&Manifest, &Manifest)> = Vec::new();
     for chain in chains {
-        let (first, last) = (&chain[0].manifest, &chain[chain.len() - 1].manifest);
+        let first = &chain[0].manifest;
+        let last = &chain[chain.len() - 1].manifest;
         match found
             .last_mut()
             .filter(|(_, end)| first.end.txn_id <= end.end.txn_id)
@@ -176,10 +177,8 @@ pub(super) fn txn_at(
         .flat_map(|chain| &chain[1..])
         .map(|backup| &backup.manifest)
     {
-        let (from, to) = (
-            manifest.start.wall_time_micros,
-            manifest.end.wall_time_micros,
-        );
+        let from = manifest.start.wall_time_micros;
+        let to = manifest.end.wall_time_micros;
         if (from..to).contains(&micros) || to < from {
             let known = search.crossings.len();
             meter.add_total(manifest.stored_bytes);
@@ -293,7 +292,8 @@ impl TimeSearch {
             self.crossings.push((begin - self.micros, None));
         }
         for (number, (_, last)) in ranges.iter().enumerate() {
-            let (end, until) = (last.end.wall_time_micros, complete_until(last));
+            let end = last.end.wall_time_micros;
+            let until = complete_until(last);
             if (end..=until).contains(&self.micros) {
                 self.crossings
                     .push((until - end, Some(TxnId(last.end.txn_id))));

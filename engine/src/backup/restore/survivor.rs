@@ -232,10 +232,8 @@ pub fn recover(
 
 /// Copies a data file, leaving holes where it is all zeros.
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), RestoreError> {
-    let (from, to) = (
-        disk.open(from, OpenMode::Read)?,
-        disk.open(to, OpenMode::CreateNew)?,
-    );
+    let from = disk.open(from, OpenMode::Read)?;
+    let to = disk.open(to, OpenMode::CreateNew)?;
     let length = from.len()?;
     to.set_len(length)?;
     let mut piece = vec![0; COPY_BYTES];

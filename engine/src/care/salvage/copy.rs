@@ -93,7 +93,8 @@ impl Copier {
             || kind == TreeKind::Multi && check_value(value).is_err()
         {
             let reason = "a key or a value has an invalid length".to_owned();
-            let (tree, from) = (Some(tree.to_owned()), Some(key.to_vec()));
+            let tree = Some(tree.to_owned());
+            let from = Some(key.to_vec());
             self.invalid.push(Lost {
                 tree,
                 key: None,

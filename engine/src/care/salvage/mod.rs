@@ -159,7 +159,8 @@ impl SalvageReport {
     }
 
     fn lose(&mut self, tree: Option<&str>, page: Option<PageNumber>, reason: impl Into<String>) {
-        let (tree, reason) = (tree.map(str::to_owned), reason.into());
+        let tree = tree.map(str::to_owned);
+        let reason = reason.into();
         self.lost.push(Lost {
             tree,
             key: None,

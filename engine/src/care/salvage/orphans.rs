@@ -127,7 +127,8 @@ fn put_back<S: PageSource + ?Sized>(
                 format!("one of: {}", candidates.join("; "))
             };
             let reason = format!("{what} {of}; what can be read is in tree {name:?}");
-            let (from, page) = (Some(top.key.clone()), Some(top.number));
+            let from = Some(top.key.clone());
+            let page = Some(top.number);
             report.lost.push(Lost {
                 tree: None,
                 key: None,
@@ -255,7 +256,8 @@ fn describe_top<S: PageSource + ?Sized>(source: &S, number: PageNumber) -> Optio
 
 /// The smallest key in a subtree.
 fn first_key<S: PageSource + ?Sized>(source: &S, top: PageNumber) -> Option<Vec<u8>> {
-    let (mut number, mut separator) = (top, None);
+    let mut number = top;
+    let mut separator = None;
     for _ in 0..MAX_HEIGHT {
         let Ok(Ok(page)) = read(source, number) else {
             // The first child is damaged. The separator before the second child is a close estimate.

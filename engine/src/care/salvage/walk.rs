@@ -73,7 +73,8 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
         trees: &TreeState,
         report: &mut SalvageReport,
     ) -> Result<Vec<(String, TreeState)>, SalvageError> {
-        let (mut valid, mut invalid) = (Vec::new(), Vec::new());
+        let mut valid = Vec::new();
+        let mut invalid = Vec::new();
         let sink = &mut |found: FoundItem<'_>| {
             let FoundItem::Entry(page, name, state) = found else {
                 unreachable!("the tree of trees is a plain tree")
@@ -386,7 +387,8 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         first: PageNumber,
         length: usize,
     ) -> Result<Result<Vec<u8>, (PageNumber, String)>, SalvageError> {
-        let (mut value, mut lost) = (Vec::with_capacity(length), None);
+        let mut value = Vec::with_capacity(length);
+        let mut lost = None;
         for index in 0..run_pages(length) {
             let number = PageNumber(first.0.saturating_add(index));
             self.walk.reach(number);

@@ -75,10 +75,8 @@ mod tests {
     #[test]
     fn a_hanging_checkpoint_only_delays_batches() {
         let began = Instant::now();
-        let (mut brake, later) = (
-            Brake::new(1_000, 2_000, began).unwrap(),
-            began + LONGEST_DELAY,
-        );
+        let mut brake = Brake::new(1_000, 2_000, began).unwrap();
+        let later = began + LONGEST_DELAY;
         assert!(brake.holds(1_900, began) && !brake.holds(1_900, later));
         brake.note_batch(later);
         assert!(brake.holds(1_900, later));

@@ -160,7 +160,8 @@ impl Core {
     }
 
     fn run_protocol(&self, store: &Store, speed: Speed) -> Result<CheckpointReport, Unfinished> {
-        let (started, fail_points) = (Instant::now(), &self.options.fail_points);
+        let started = Instant::now();
+        let fail_points = &self.options.fail_points;
         let checkpointed = self.meta.checkpoint_id();
 
         // Step 1: choose the target.
@@ -285,7 +286,8 @@ pub(crate) fn write_pages(
     let images = store.versions.collect_at(snapshot);
     // Truncation removes the pages beyond the new end.
     let within = &images[..images.partition_point(|(number, _)| number.0 < page_count)];
-    let (written, all) = (Cell::new(0), within.len());
+    let written = Cell::new(0);
+    let all = within.len();
     let wrote = |pages: usize| {
         written.set(written.get() + pages);
         pause(PagesWritten {

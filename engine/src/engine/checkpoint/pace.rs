@@ -119,7 +119,8 @@ impl Pacer {
         if sample.urgent || sample.time.saturating_sub(self.grown.time) >= IDLE_AFTER {
             return None;
         }
-        let (due, done) = (self.due(sample), written as u64 * 1000 / all.max(1) as u64);
+        let due = self.due(sample);
+        let done = written as u64 * 1000 / all.max(1) as u64;
         let slow = sample.sync > self.start.sync * SLOW_PERCENT / 100;
         let ahead = done >= due;
         let may_lag = due < 1000 && due - done.min(due) < LAG_PERMILLE;

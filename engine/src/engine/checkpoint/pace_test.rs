@@ -43,7 +43,8 @@ impl SimulatedLoad {
     /// Simulates a checkpoint. Returns the start time of each piece, and the final sample.
     fn run(&self) -> (Vec<Duration>, PaceSample) {
         let mut pacer = Pacer::new(LIMITS, START);
-        let (mut time, mut begun) = (Duration::ZERO, Vec::new());
+        let mut time = Duration::ZERO;
+        let mut begun = Vec::new();
         while begun.len() < PIECES {
             match pacer.pause(begun.len(), PIECES, &self.sample(time)) {
                 Some(wait) => time += wait,

@@ -179,10 +179,8 @@ fn without_a_page_count_a_freed_run_needs_memory_only_for_existing_pages() {
     )
     .unwrap();
     let data = DataFile::open(&sim, path, OpenMode::Write, 1 << 30).unwrap();
-    let (inside, beyond) = (
-        PageNumber(INVALID_RUN.0 + 7),
-        PageNumber(INVALID_RUN.0 + INVALID_RUN.1),
-    );
+    let inside = PageNumber(INVALID_RUN.0 + 7);
+    let beyond = PageNumber(INVALID_RUN.0 + INVALID_RUN.1);
     let mut images: BTreeMap<PageNumber, Image> = [inside, beyond]
         .into_iter()
         .map(|number| (number, Image::Page(Arc::from(Page::zeroed()))))

@@ -79,7 +79,8 @@ fn a_checkpoint_around_any_read_causes_no_false_alarm() {
     let engine = create(&disk, directory(), 1);
     put(&engine, 0, 2_000);
     engine.checkpoint().unwrap();
-    let (worker, mut round) = (engine.clone(), 0_u8);
+    let worker = engine.clone();
+    let mut round = 0_u8;
     let work = move || {
         // The digest check at the end of a pass blocks checkpoints.
         if worker.core.maintenance.is_locked() {
@@ -89,10 +90,12 @@ fn a_checkpoint_around_any_read_causes_no_false_alarm() {
         // Like a background checkpoint, this one does not wait for the scrub.
         worker.core.checkpoint_at(Speed::Full).unwrap();
         if round % 3 == 0 {
-            let (from, to) = (u16::from(round) * 7, u16::from(round) * 7 + 300);
+            let from = u16::from(round) * 7;
+            let to = u16::from(round) * 7 + 300;
             commit(&worker, |batch| {
                 let bound = |key: u16| std::ops::Bound::Included(key.to_be_bytes());
-                let (from, to) = (bound(from), bound(to));
+                let from = bound(from);
+                let to = bound(to);
                 batch
                     .delete_range(
                         "t",

@@ -151,7 +151,10 @@ fn blocks_and_headers_are_rebuilt() {
     };
     let before = bytes();
     // The segment header, the cut block that opening wrote, and the blocks of the first two groups.
-    let (header, cut, one, two) = (10, first - 100, first - 60, second - 10);
+    let header = 10;
+    let cut = first - 100;
+    let one = first - 60;
+    let two = second - 10;
     for flips in [
         vec![header],
         vec![cut],

@@ -183,7 +183,8 @@ impl Scrub {
         self.update(|state| state.awaiting += 1);
         let result = loop {
             let store = core.store();
-            let (total, done) = (pass::total_bytes(&store), Cell::new(0));
+            let total = pass::total_bytes(&store);
+            let done = Cell::new(0);
             let count = |bytes: u64| {
                 done.set(done.get() + bytes);
                 self.progress(Some((done.get(), total)));
@@ -221,7 +222,8 @@ impl Scrub {
 
     fn background_pass(&self, core: &Core) -> Result<ScrubReport, PassError> {
         let store = core.store();
-        let (started, done) = (Instant::now(), Cell::new(0));
+        let started = Instant::now();
+        let done = Cell::new(0);
         let total = pass::total_bytes(&store);
         let passes = self.state.lock().status.passes;
         let target = pace::target_after(passes, core.options.scrub_pass);
@@ -296,7 +298,8 @@ impl Engine {
     /// The progress of the scrub.
     #[must_use]
     pub fn scrub_status(&self) -> ScrubStatus {
-        let (options, total) = (&self.core.options, pass::total_bytes(&self.core.store()));
+        let options = &self.core.options;
+        let total = pass::total_bytes(&self.core.store());
         let pace = ScrubPace::new(total, options.scrub_pass, options.scrub_bytes_per_second);
         let enabled = options.background && options.scrub_bytes_per_second > 0;
         ScrubStatus {

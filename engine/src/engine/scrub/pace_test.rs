@@ -14,7 +14,8 @@ fn sample(seconds: u64) -> ScrubSample {
 
 /// Simulates a pass in pieces of 1 MiB. Only its pauses take time.
 fn simulate(pace: ScrubPace, total: u64, busy: bool) -> Duration {
-    let (mut done, mut time) = (0, Duration::ZERO);
+    let mut done = 0;
+    let mut time = Duration::ZERO;
     while done < total {
         done += MIB.min(total - done);
         while let Some(wait) = pace.wait(

@@ -125,7 +125,8 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
 
 /// Reads and verifies a single page. A page that the disk cannot read counts as damaged.
 fn verify_single_page(store: &Store, number: PageNumber) {
-    let (mut page, began) = (Page::zeroed(), Instant::now());
+    let mut page = Page::zeroed();
+    let began = Instant::now();
     match store.data.read_from_disk(number, page.bytes_mut()) {
         Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
         Err(error) => store

@@ -92,7 +92,8 @@ fn only_the_expected_page_is_accepted() {
 #[test]
 fn copies_of_unread_pages_are_verified_by_the_digest() {
     let (sim, engine) = filled();
-    let (one, other) = (leaf_of(&engine), leaf_of(&engine) + 1);
+    let one = leaf_of(&engine);
+    let other = leaf_of(&engine) + 1;
     drop(engine);
     let right = [page_in(&sim, one), page_in(&sim, other)];
     // Damage the stored checksum of one page, and the body of the other.
@@ -149,7 +150,8 @@ fn a_power_cut_during_a_repair_leaves_the_page_correct_or_rejected() {
     for at in 0..PAGE_BYTES as u64 {
         sim.flip_bit(&data(), byte_of(leaf) + at, 2);
     }
-    let (mut whole, mut rejected) = (0, 0);
+    let mut whole = 0;
+    let mut rejected = 0;
     for boundary in 0..=3 {
         let disk = sim.kill();
         let engine = reopened(&disk);
@@ -290,7 +292,8 @@ fn a_power_cut_in_the_repair_of_a_frame_loses_no_other() {
         .read_frames(LogIndex(0), LogIndex(3), 1 << 30)
         .expect("kept");
     let (file, offset) = location_of(&engine, LogIndex(1));
-    let (mut whole, mut rejected) = (0, 0);
+    let mut whole = 0;
+    let mut rejected = 0;
     drop(engine);
     for boundary in 0..=3 {
         let disk = sim.kill();

@@ -121,7 +121,8 @@ fn any_page_that_is_unreadable_or_erased_is_registered_and_repaired() {
     for (number, erased) in
         (0..pages).flat_map(|number| [(PageNumber(number), false), (PageNumber(number), true)])
     {
-        let (engine, mut right) = (disk.engine(), [0; PAGE_BYTES]);
+        let engine = disk.engine();
+        let mut right = [0; PAGE_BYTES];
         file.read_exact_at(&mut right, byte_of(number.0)).unwrap();
         if erased && right != [0; PAGE_BYTES] {
             file.write_zeros(byte_of(number.0), PAGE_BYTES as u64)

@@ -187,7 +187,8 @@ impl FrameChanges {
             let txn = TxnId(header.first_txn.0 + u64::from(operation.txn));
             let in_order =
                 changes.last().is_none_or(|last| last.txn <= txn) && txn <= header.last_txn;
-            let (tree, kind) = (operation.tree, kind_of(operation, payload));
+            let tree = operation.tree;
+            let kind = kind_of(operation, payload);
             match kind.filter(|_| in_order) {
                 Some(kind) => changes.push(Change { txn, tree, kind }),
                 None => {
@@ -282,7 +283,8 @@ fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
         },
         OperationKind::RemoveValues => {
             let bounds = value_of(value, payload)?.to_bytes();
-            let (bits, length) = (*bounds.first()?, u16_at(bounds.get(1..3)?, 0));
+            let bits = *bounds.first()?;
+            let length = u16_at(bounds.get(1..3)?, 0);
             let end = 3 + usize::from(length);
             if end > bounds.len() {
                 return None;

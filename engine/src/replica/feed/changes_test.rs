@@ -171,10 +171,8 @@ fn tree_operations_report_the_tree_name() {
     let renamed = ChangeKind::RenameTree {
         new_name: "u".into(),
     };
-    let (plain, multi) = (
-        ChangeKind::CreateTree { multi: false },
-        ChangeKind::CreateTree { multi: true },
-    );
+    let plain = ChangeKind::CreateTree { multi: false };
+    let multi = ChangeKind::CreateTree { multi: true };
     let expected = [
         ("t", &renamed),
         ("t", &plain),
@@ -208,7 +206,8 @@ fn malformed_records_are_rejected_without_a_panic() {
         ))
     };
     // Set each byte of the header and of the operations, which are at the end, to extreme values.
-    let (mut rejected, from) = (0, bytes.len() - 400);
+    let mut rejected = 0;
+    let from = bytes.len() - 400;
     for at in (0..104).chain(from..bytes.len()) {
         for to in [0, 1, 0x7f, 0xff] {
             let mut bad = bytes.clone();

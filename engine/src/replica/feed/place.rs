@@ -175,7 +175,8 @@ impl Engine {
         max_bytes: usize,
     ) -> Result<Vec<Frame>, FeedError> {
         let mut tail = self.tail(place.next());
-        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
         while bytes < max_bytes {
             match tail.next_within(std::time::Duration::ZERO) {
                 Ok(TailNext::Frame(frame)) => {

@@ -162,7 +162,8 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
         batch.seal(wall).unwrap().expect("it changes something")
     };
     // The first batch is lost, so the second batch has no base and is void.
-    let (_lost, void) = (stage(b"lost", 2), stage(b"void", 3));
+    let _lost = stage(b"lost", 2);
+    let void = stage(b"void", 3);
     let frame = frame_of(&engine, &void);
     append(&engine, vec![frame.clone()]);
     engine.drop_staged();
@@ -279,7 +280,8 @@ fn a_reader_interrupted_at_random_agrees_with_a_scan() {
         );
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
         let mut engine = new(&disk, 1 << 20);
-        let (mut through, mut model) = (TxnId(0), FeedModel::new());
+        let mut through = TxnId(0);
+        let mut model = FeedModel::new();
         for _ in 0..120 {
             match random.random_range(0..10) {
                 0..6 => write(&engine, &mut random),

@@ -42,7 +42,8 @@ pub(super) fn add_earlier_mark(
     };
     // A missing log end means that the frame was purged.
     let Some(end) = end else { return Ok(()) };
-    let (mut txn_id, mut digest) = (oldest.txn_id, oldest.digest);
+    let mut txn_id = oldest.txn_id;
+    let mut digest = oldest.digest;
     for header in headers.iter().rev() {
         if (header.last_txn, header.digest) == (txn_id, digest) {
             (txn_id, digest) = (header.builds_on, header.base_digest);

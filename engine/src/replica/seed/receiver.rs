@@ -264,7 +264,8 @@ impl SeedReceiver {
             checkpoint,
         } = SeedManifest::decode(manifest)?;
         if database_id != self.core.database_id {
-            let (expected, found) = (self.core.database_id.to_string(), database_id.to_string());
+            let expected = self.core.database_id.to_string();
+            let found = database_id.to_string();
             return Err(SeedError::OtherDatabase { expected, found });
         }
         self.check_space(page_count)?;
@@ -375,7 +376,8 @@ impl SeedReceiver {
         target: &AppliedState,
         current: NodeMeta,
     ) -> NodeMeta {
-        let (checkpoint, target) = (checkpoint.clone(), target.clone());
+        let checkpoint = checkpoint.clone();
+        let target = target.clone();
         NodeMeta {
             generation: self.generation,
             checkpoint,
@@ -446,10 +448,8 @@ impl SeedReceiver {
             None => old.journal.first_kept().previous.is_none(),
         };
         if same_history {
-            let (next, end) = (
-                applied.log_end().next_index(),
-                end_of(&old.journal).next_index(),
-            );
+            let next = applied.log_end().next_index();
+            let end = end_of(&old.journal).next_index();
             for_each_frame(&old.journal, next.0, end.0, |frame| {
                 append_checked(&store.journal, vec![frame.clone()])
             })?;

@@ -142,12 +142,14 @@ fn begin(engine: &Engine) -> SeedSource {
 /// no journal reaches back to the start of the stream.
 #[test]
 fn a_stream_interrupted_anywhere_resumes_from_another_replica() {
-    let (mut cuts, mut purged_meanwhile) = (0, 0);
+    let mut cuts = 0;
+    let mut purged_meanwhile = 0;
     for cut in 1.. {
         let mut pair = ReplicaPair::new();
         let target = replica(Path::new("/t"), 3);
         let mut receiver = target.seed_receiver().unwrap();
-        let (a, b) = (pair.a.clone(), pair.b.clone());
+        let a = pair.a.clone();
+        let b = pair.b.clone();
         let mut source = begin(&a);
         let first_page_count = source.page_count();
         if pair.pump(&mut source, &mut receiver, cut) {

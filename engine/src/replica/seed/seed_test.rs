@@ -86,10 +86,8 @@ pub(super) fn catch_up(from: &Engine, to: &Engine) {
 }
 
 fn files_equal(a: &Path, b: &Path) {
-    let (a, b) = (
-        std::fs::read(a).expect("a data file"),
-        std::fs::read(b).expect("a data file"),
-    );
+    let a = std::fs::read(a).expect("a data file");
+    let b = std::fs::read(b).expect("a data file");
     assert!(a == b, "the data files differ");
 }
 
@@ -319,10 +317,8 @@ fn a_slow_stream_fails_and_releases_the_journal() {
     put(&source, 0, 700);
     purge();
     const HOLD_BYTES: u64 = 256 << 10;
-    let (mut slow, mut generous) = (
-        source.seed_source(HOLD_BYTES).expect("a source"),
-        source.seed_source(64 << 20).expect("a source"),
-    );
+    let mut slow = source.seed_source(HOLD_BYTES).expect("a source");
+    let mut generous = source.seed_source(64 << 20).expect("a source");
     for stream in [&mut slow, &mut generous] {
         assert!(matches!(
             stream.next(1 << 20),
@@ -361,10 +357,8 @@ fn a_slow_stream_fails_and_releases_the_journal() {
 #[test]
 fn no_frame_appended_during_a_switch_is_lost() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let (source, target) = (
-        create(&disk(), &home.path().join("a"), 1),
-        create(&disk(), &home.path().join("b"), 2),
-    );
+    let source = create(&disk(), &home.path().join("a"), 1);
+    let target = create(&disk(), &home.path().join("b"), 2);
     put(&source, 0, 700);
     catch_up(&source, &target);
     for _ in 0..20 {
@@ -406,10 +400,8 @@ fn no_frame_appended_during_a_switch_is_lost() {
 #[test]
 fn a_source_that_is_itself_seeded_fails() {
     let home = tempfile::tempdir().expect("a temporary directory");
-    let (other, source) = (
-        create(&disk(), &home.path().join("a"), 1),
-        create(&disk(), &home.path().join("b"), 2),
-    );
+    let other = create(&disk(), &home.path().join("a"), 1);
+    let source = create(&disk(), &home.path().join("b"), 2);
     for round in 0..9 {
         put(&other, round, 700);
     }
@@ -436,7 +428,8 @@ fn a_source_that_is_itself_seeded_fails() {
 /// intact and hold every acknowledged write.
 #[test]
 fn after_a_switch_that_failed_one_generation_opens() {
-    let (sim, path) = (SimDisk::new(1), Path::new("/b"));
+    let sim = SimDisk::new(1);
+    let path = Path::new("/b");
     let source = create(
         &(Arc::new(SimDisk::new(2)) as Arc<dyn Disk>),
         Path::new("/a"),
@@ -527,7 +520,8 @@ fn after_a_switch_that_failed_one_generation_opens() {
 /// The node's accepted writes have priority over a seed.
 #[test]
 fn seeding_requires_free_space() {
-    let (from, to) = (SimDisk::new(1), SimDisk::new(2));
+    let from = SimDisk::new(1);
+    let to = SimDisk::new(2);
     let source = create(&(Arc::new(from) as Arc<dyn Disk>), Path::new("/db"), 1);
     for round in 0..20 {
         put(&source, round, 3_000);

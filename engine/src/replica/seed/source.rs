@@ -74,7 +74,8 @@ impl SeedResume {
             checkpoint,
             ..
         } = manifest.clone();
-        let (last, chain) = (checkpoint.log_id, checkpoint.chain);
+        let last = checkpoint.log_id;
+        let chain = checkpoint.chain;
         Self {
             checkpoint,
             page_count,
@@ -166,7 +167,8 @@ impl Engine {
         }
         let finished = self.core.meta.lock().value.checkpoint.log_id;
         if next_page.0 < page_count && finished < checkpoint.log_id {
-            let (here, there) = (shown(finished), shown(checkpoint.log_id));
+            let here = shown(finished);
+            let there = shown(checkpoint.log_id);
             return cannot(format!(
                 "this node's checkpoint is at {here}, but the stream started at checkpoint {there}"
             ));
@@ -177,7 +179,8 @@ impl Engine {
             .and_then(|log_id| store.journal.log_id(log_id.index))
             .is_some_and(|here| Some(here) != target);
         if diverged || stable < target.max(last) {
-            let (here, there) = (shown(stable), shown(target.max(last)));
+            let here = shown(stable);
+            let there = shown(target.max(last));
             return cannot(format!(
                 "it reached {there}, but this node has applied {here}"
             ));
@@ -210,7 +213,8 @@ fn shown(log_id: Option<LogId>) -> String {
 
 /// Whether `position` is the start of the journal, or the position after one of its frames.
 fn journal_contains(store: &Store, position: LogEnd) -> bool {
-    let (journal, start) = (&store.journal, store.journal.first_kept());
+    let journal = &store.journal;
+    let start = store.journal.first_kept();
     match position.previous {
         Some(last) if start.previous != Some(last) => {
             journal.log_id(last.index) == Some(last)
@@ -438,7 +442,8 @@ impl SeedSource {
 
     /// Reads frames up to `end`. Returns whether there were any.
     fn read_frames(&mut self, end: LogEnd, max_bytes: usize) -> Result<bool, SeedError> {
-        let (next, until) = (self.next_frame, end.next_index());
+        let next = self.next_frame;
+        let until = end.next_index();
         if next >= until {
             return Ok(false);
         }

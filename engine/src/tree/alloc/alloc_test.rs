@@ -58,7 +58,8 @@ struct AllocatorModel {
 
 impl AllocatorModel {
     fn new() -> Self {
-        let (mut pages, mut page_count) = (Bitmaps::default(), 0);
+        let mut pages = Bitmaps::default();
+        let mut page_count = 0;
         let allocator = Allocator::create(&mut pages, &mut page_count).unwrap();
         assert_eq!(page_count, 2);
         Self {
@@ -226,7 +227,8 @@ fn choices_depend_on_the_bitmaps_alone() {
                     _ => random.random_range(1000..20_000),
                 };
                 // A freshly loaded allocator chooses the same pages.
-                let (mut pages, mut page_count) = (model.pages.clone(), model.page_count);
+                let mut pages = model.pages.clone();
+                let mut page_count = model.page_count;
                 let mut fresh = Allocator::load(&pages, page_count).unwrap();
                 let expected = fresh.allocate(&mut pages, &mut page_count, count).unwrap();
                 let first = model.allocate(count);

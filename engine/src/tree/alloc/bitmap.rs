@@ -123,7 +123,8 @@ pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> Run
         longest: 0,
         words: 0,
     };
-    let (mut start, mut at) = (from, from);
+    let mut start = from;
+    let mut at = from;
     while at < PAGES_PER_GROUP {
         let left = 64 - at % 64;
         let rest = word(bitmap, at / 64) >> (at % 64);

@@ -132,7 +132,8 @@ impl Summary {
             .max(joined)
             .min(PAGES_PER_GROUP - self.allocated);
         // If `below` was capped, that run was already in every class, so `begins` already covers its start.
-        let (begin, length) = ((start - below) as u16, below + count + above);
+        let begin = (start - below) as u16;
+        let length = below + count + above;
         for (class, begins) in self.begins.iter_mut().enumerate() {
             if length >> class > 0 {
                 *begins = (*begins).min(begin);

@@ -94,7 +94,9 @@ fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
         pages: 0,
     };
     check.subtree(root, tree.height - 1, None, None)?;
-    let (entries, values, pages) = (check.entries, check.values, check.pages);
+    let entries = check.entries;
+    let values = check.values;
+    let pages = check.pages;
     if (entries, pages) != (tree.entries, tree.pages) {
         let counted = format!("{entries} entries in {pages} pages");
         visitor.problem(

@@ -22,7 +22,8 @@ struct ChurnWorkload {
 /// The fill factor of a tree after 5,000 inserts and then the workload.
 fn fill(workload: ChurnWorkload, seed: u64) -> f64 {
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     let mut entries: Vec<([u8; 16], usize)> = Vec::new();
     for index in 0..5_000 + workload.operations {
         let dice = if index < 5_000 {

@@ -245,10 +245,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     pub(super) fn place_in_leaf(
         &self,
     ) -> Result<(PageNumber, PageRef<'a>, Range<usize>), ReadError> {
-        let (leaf, number) = (
-            self.current_leaf().clone(),
-            self.steps[self.branches()].page,
-        );
+        let leaf = self.current_leaf().clone();
+        let number = self.steps[self.branches()].page;
         if self.entry.run.is_some() {
             return Err(damaged(
                 self.source,

@@ -47,7 +47,8 @@ fn prefetching_reads_nothing() {
             read: Mutex::default(),
             prefetched: Mutex::default(),
         };
-        let (mut cursor, mut plain) = (Cursor::new(&watched, tree), Cursor::new(&store, tree));
+        let mut cursor = Cursor::new(&watched, tree);
+        let mut plain = Cursor::new(&store, tree);
         let mut there = cursor.first().unwrap();
         assert!(there && plain.first().unwrap());
         assert_eq!(
@@ -79,7 +80,8 @@ fn prefetching_reads_nothing() {
 
 /// Keys 10, 20, ... as four digits, with enough of them for several levels.
 fn tree(count: u32) -> (TestStore, TreeState) {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     for key in (1..=count).map(|key| format!("{:06}", key * 10)) {
         insert(
             &mut store,

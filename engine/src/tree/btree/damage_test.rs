@@ -28,7 +28,8 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 fn sound() -> (TestStore, TreeState) {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     for number in 0..KEYS {
         let bytes = [0, 30, 300, 2_500, 9_000][number as usize % 5];
         insert(
@@ -101,7 +102,8 @@ fn every_flipped_bit_is_found_and_none_panics() {
         } else {
             PAGE_BYTES
         };
-        let (offset, bit) = (random.random_range(0..end), random.random_range(0..8));
+        let offset = random.random_range(0..end);
+        let bit = random.random_range(0..8);
         bad.page_mut(number).unwrap().bytes_mut()[offset] ^= 1 << bit;
         read_everything(&bad, &tree);
         let report = bad.report();
@@ -127,10 +129,8 @@ fn pages_of_noise_never_panic() {
         let mut bad = store.clone();
         for _ in 0..random.random_range(1..40) {
             let number = PageNumber(random.random_range(0..bad.page_count));
-            let (from, length) = (
-                random.random_range(8..PAGE_BYTES),
-                random.random_range(1..600),
-            );
+            let from = random.random_range(8..PAGE_BYTES);
+            let length = random.random_range(1..600);
             let kind = bad.page(number).unwrap().bytes()[8];
             let page = bad.page_mut(number).unwrap();
             page.bytes_mut()[from..(from + length).min(PAGE_BYTES)].fill_with(|| random.random());
@@ -155,7 +155,8 @@ fn writing_into_damage_gives_errors() {
     let (store, tree) = sound();
     let root = tree.root.unwrap();
     for offset in (8..80).chain(PAGE_BYTES - 40..PAGE_BYTES) {
-        let (mut bad, mut tree) = (store.clone(), tree);
+        let mut bad = store.clone();
+        let mut tree = tree;
         bad.page_mut(root).unwrap().bytes_mut()[offset] ^= 1 << random.random_range(0..8);
         for number in (0..KEYS).step_by(97) {
             only_damage(insert(
@@ -203,7 +204,8 @@ fn a_count_underflow_is_damage() {
     };
     let fails =
         |what: &str, work: &dyn Fn(&mut TestStore, &mut TreeState) -> Result<(), ReadError>| {
-            let (mut store, mut tree) = (sound_store.clone(), low);
+            let mut store = sound_store.clone();
+            let mut tree = low;
             assert!(
                 only_damage(work(&mut store, &mut tree)).is_none(),
                 "{what}: the counts ran out unnoticed"
@@ -214,7 +216,8 @@ fn a_count_underflow_is_damage() {
     });
     fails("remove a range", &|store, tree| {
         let keys: BTreeSet<Vec<u8>> = (0..KEYS).map(key).collect();
-        let (first, last) = (keys.first().expect("keys"), keys.last().expect("keys"));
+        let first = keys.first().expect("keys");
+        let last = keys.last().expect("keys");
         remove_range(store, tree, Bound::Excluded(first), Bound::Excluded(last)).map(drop)
     });
     fails("replace by less", &|store, tree| {

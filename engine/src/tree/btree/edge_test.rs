@@ -51,10 +51,8 @@ struct TwinTrees {
 impl TwinTrees {
     fn new() -> Self {
         let tree = TreeState::default();
-        let (appended, inserted) = (
-            (TestStore::new(), tree, Edge::default()),
-            (TestStore::new(), tree),
-        );
+        let appended = (TestStore::new(), tree, Edge::default());
+        let inserted = (TestStore::new(), tree);
         Self {
             appended,
             inserted,
@@ -65,7 +63,8 @@ impl TwinTrees {
     }
 
     fn put(&mut self, key: u32, value_bytes: usize) {
-        let (name, value) = (key.to_be_bytes(), vec![key as u8; value_bytes]);
+        let name = key.to_be_bytes();
+        let value = vec![key as u8; value_bytes];
         let (store, tree, edge) = &mut self.appended;
         match append(store, tree, edge, &name, &value, TxnId(1)).unwrap() {
             Appended::Done(_) => self.appends += 1,
@@ -117,7 +116,8 @@ proptest! {
                 AppendStep::Remove { key } => pair.remove(u32::from(key) % (pair.last + 2)),
             }
         }
-        let ((store, tree, _), (other, other_tree)) = (&pair.appended, &pair.inserted);
+        let (store, tree, _) = &pair.appended;
+        let (other, other_tree) = &pair.inserted;
         prop_assert_eq!(tree, other_tree);
         prop_assert_eq!(store.changed_since(other), (0, 0));
         prop_assert_eq!(store.mutations, other.mutations);

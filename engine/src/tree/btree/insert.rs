@@ -218,7 +218,8 @@ fn put_in_leaf<S: PageStore + ?Sized>(
     cell: &Cell<'_>,
     rightmost: bool,
 ) -> Result<(), ReadError> {
-    let (Step { page: leaf, slot }, path) = (path.leaf(), path.steps());
+    let Step { page: leaf, slot } = path.leaf();
+    let path = path.steps();
     if change(store, leaf, |page| {
         node::insert(page, usize::from(slot), cell)
     })? {
@@ -317,7 +318,8 @@ fn put<S: PageStore + ?Sized>(
     rightmost: bool,
 ) -> Result<(), ReadError> {
     let (last, above) = path.split_last().expect("a tree with a root has a path");
-    let (number, slot) = (last.page, usize::from(slot));
+    let number = last.page;
+    let slot = usize::from(slot);
     let level = tree.height - u8::try_from(path.len()).expect("at most 32 levels");
     if change(store, number, |page| node::insert(page, slot, cell))? {
         return Ok(());
@@ -540,7 +542,9 @@ fn plan(
     } else {
         let total_bytes = (0..total_cells).map(size).sum::<Result<usize, _>>()?;
         let target = total_bytes * percent / 100;
-        let (mut best, mut best_distance, mut bytes) = (None, usize::MAX, 0);
+        let mut best = None;
+        let mut best_distance = usize::MAX;
+        let mut bytes = 0;
         for index in 0..total_cells - least {
             bytes += size(index)?;
             let fits = bytes <= BODY_BYTES && total_bytes - bytes <= BODY_BYTES;

@@ -133,11 +133,9 @@ struct PlainRun {
 impl PlainRun {
     fn put(&mut self, key: u16, value_bytes: usize) {
         self.txn += 1;
-        let (key, value, version) = (
-            key_bytes(self.shape, key),
-            value_of(self.txn, value_bytes),
-            TxnId(self.txn),
-        );
+        let key = key_bytes(self.shape, key);
+        let value = value_of(self.txn, value_bytes);
+        let version = TxnId(self.txn);
         let old = if self.txn.is_multiple_of(3) {
             let old = reserve(&mut self.store, &mut self.tree, &key, value.len(), version).unwrap();
             let zeros = get(&self.store, &self.tree, &key)
@@ -186,7 +184,8 @@ impl PlainRun {
             pages: 40,
             longest_run: 30,
         };
-        let (mut place, before) = (SettlePlace::default(), self.tree.pages);
+        let mut place = SettlePlace::default();
+        let before = self.tree.pages;
         loop {
             let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
             assert!(settled.moved <= limits.pages, "{settled:?}");
@@ -232,10 +231,8 @@ impl PlainRun {
             PlainOperation::RemoveRange { start, end } => {
                 let start = start.map(|key| key_bytes(self.shape, key));
                 let end = end.map(|key| key_bytes(self.shape, key));
-                let (start, end) = (
-                    start.as_ref().map(Vec::as_slice),
-                    end.as_ref().map(Vec::as_slice),
-                );
+                let start = start.as_ref().map(Vec::as_slice);
+                let end = end.as_ref().map(Vec::as_slice);
                 let removed = remove_range(&mut self.store, &mut self.tree, start, end).unwrap();
                 let before = self.model.len();
                 let above = |key: &[u8]| match start {
@@ -365,7 +362,8 @@ proptest! {
         percent in prop_oneof![3 => Just(50_u8), 1 => 0..=100_u8],
     ) {
         let store = TestStore::with_policy(SplitPolicy { percent });
-        let (tree, model) = (TreeState::default(), PlainModel::new());
+        let tree = TreeState::default();
+        let model = PlainModel::new();
         let mut run = PlainRun { store, tree, model, shape, txn: 0, mutations: 0 };
         for operation in &operations {
             run.apply(operation);

@@ -315,7 +315,8 @@ impl<'p> Node<'p> {
             if payload.len() != REFERENCE_BYTES {
                 return Err(PageDefect("an overflow reference of a wrong length"));
             }
-            let (first, length) = (u32_at(payload, 0), u32_at(payload, 4));
+            let first = u32_at(payload, 0);
+            let length = u32_at(payload, 4);
             if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
                 return Err(PageDefect(
                     "an overflow reference with an impossible length",
@@ -628,7 +629,8 @@ fn allocate_cell(page: &mut Page, bytes: usize, slot_bytes: usize) -> Result<usi
     let view = node(page)?;
     if view.gap_bytes() < bytes + slot_bytes {
         let layout = Layout::of(page)?;
-        let (cells_start, dead) = (view.cells_start(), view.dead_bytes());
+        let cells_start = view.cells_start();
+        let dead = view.dead_bytes();
         if view.gap_bytes() >= slot_bytes
             && dead >= bytes
             && let Some(offset) = layout.hole(cells_start, bytes)
@@ -668,7 +670,8 @@ fn add_dead(page: &mut Page, bytes: usize) -> Result<(), PageDefect> {
 /// Inserts a cell at `slot`. Returns `false` and changes nothing if it does not fit.
 pub(crate) fn insert(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, PageDefect> {
     let view = node(page)?;
-    let (count, needed) = (view.count(), cell.len() + SLOT_BYTES);
+    let count = view.count();
+    let needed = cell.len() + SLOT_BYTES;
     assert!(slot <= count, "slot {slot} of {count}");
     if needed > view.free_bytes() {
         return Ok(false);
@@ -718,7 +721,8 @@ pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDef
     }
     for slot in slots.clone() {
         let view = node(page)?;
-        let (offset, size) = (view.offset(slot)?, view.cell_bytes(slot)?);
+        let offset = view.offset(slot)?;
+        let size = view.cell_bytes(slot)?;
         free_cell(page, offset, size)?;
     }
     page.bytes_mut().copy_within(
@@ -733,7 +737,8 @@ pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDef
 /// not fit.
 pub(crate) fn replace(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, PageDefect> {
     let view = node(page)?;
-    let (offset, size) = (view.offset(slot)?, view.cell_bytes(slot)?);
+    let offset = view.offset(slot)?;
+    let size = view.cell_bytes(slot)?;
     if cell.len() <= size {
         cell.write(&mut page.bytes_mut()[offset..offset + cell.len()]);
         if cell.len() < size {
@@ -765,7 +770,8 @@ pub(crate) fn remove_children(page: &mut Page, slots: Range<usize>) -> Result<()
     if view.count() == 0 || view.key(0)?.is_empty() {
         return Ok(());
     }
-    let (offset, key_bytes) = (view.offset(0)?, view.key(0)?.len());
+    let offset = view.offset(0)?;
+    let key_bytes = view.key(0)?.len();
     set_u16(page, offset, 0);
     set_head(page, 0)?;
     add_dead(page, key_bytes)

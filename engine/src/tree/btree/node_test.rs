@@ -10,7 +10,8 @@ use crate::tree::page::{PAGE_BYTES, Page};
 
 #[test]
 fn golden_leaf() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     insert(
         &mut store,
         &mut tree,
@@ -64,7 +65,8 @@ fn golden_branch() {
 
 #[test]
 fn a_removed_cell_leaves_its_bytes() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     for key in [b"a", b"b", b"c"] {
         insert(&mut store, &mut tree, key, b"0123456789", TxnId(1)).unwrap();
     }
@@ -159,7 +161,8 @@ fn equal_heads_fall_back_to_full_keys() {
         b"aaab",
         b"b",
     ];
-    let (mut leaf, mut branch) = (Page::zeroed(), Page::zeroed());
+    let mut leaf = Page::zeroed();
+    let mut branch = Page::zeroed();
     node::format(&mut leaf, 0);
     node::format(&mut branch, 1);
     node::append(&mut branch, &Cell::branch(&[], PageNumber(100))).unwrap();
@@ -171,7 +174,8 @@ fn equal_heads_fall_back_to_full_keys() {
         .unwrap();
         node::append(&mut branch, &Cell::branch(key, PageNumber(child))).unwrap();
     }
-    let (leaf, branch) = (Node::leaf(&leaf).unwrap(), Node::branch(&branch).unwrap());
+    let leaf = Node::leaf(&leaf).unwrap();
+    let branch = Node::branch(&branch).unwrap();
     for (index, key) in sorted.iter().enumerate() {
         let place = index.div_ceil(2);
         assert_eq!(

@@ -36,7 +36,8 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Self {
-        let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
+        let start = start.map(<[u8]>::to_vec);
+        let end = end.map(<[u8]>::to_vec);
         Self {
             cursor: Cursor::new(source, tree),
             start,
@@ -49,7 +50,8 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_prefix(source: &'a S, tree: TreeState, prefix: &[u8]) -> Self {
-        let (start, end) = (Bound::Included(prefix.to_vec()), prefix_end(prefix));
+        let start = Bound::Included(prefix.to_vec());
+        let end = prefix_end(prefix);
         Self {
             cursor: Cursor::new(source, tree),
             start,

@@ -13,8 +13,9 @@ type RangeModel = BTreeMap<Vec<u8>, usize>;
 
 /// Keys in steps of three, of up to four bytes, so that many have a prefix in common; long values make more levels.
 fn tree(keys: u32, value_bytes: usize) -> (TestStore, TreeState, RangeModel) {
-    let (mut store, mut tree, mut map) =
-        (TestStore::new(), TreeState::default(), RangeModel::new());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
+    let mut map = RangeModel::new();
     for key in (0..keys).map(|key| key_of(key * 3)) {
         insert(&mut store, &mut tree, &key, &vec![1; value_bytes], TxnId(1)).unwrap();
         map.insert(key, value_bytes);
@@ -82,8 +83,10 @@ proptest! {
     ) {
         let (store, tree, map) = tree(keys, value_bytes);
         for (start, end) in ranges {
-            let (start, end) = (start.map(key_of), end.map(key_of));
-            let (start, end) = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+            let start = start.map(key_of);
+            let end = end.map(key_of);
+            let start = start.as_ref().map(Vec::as_slice);
+            let end = end.as_ref().map(Vec::as_slice);
             let expected = within(&map, start, end);
             assert_eq!(count_range(&store, &tree, start, end).unwrap(), expected.len() as u64);
             assert_walks(Range::new(&store, tree, start, end), &expected);

@@ -36,7 +36,8 @@ pub(super) fn rebalance<S: PageStore + ?Sized>(
     reach: Reach,
 ) -> Result<(), ReadError> {
     for index in (1..path.len()).rev() {
-        let (number, parent) = (path[index].page, path[index - 1]);
+        let number = path[index].page;
+        let parent = path[index - 1];
         let level = tree.height - 1 - u8::try_from(index).expect("at most 32 levels");
         let (count, used) = read_node(store, number, level, |node| {
             Ok((node.count(), node.used_bytes()))
@@ -270,7 +271,8 @@ fn divide<S: PageStore + ?Sized>(
     let mut bytes = 0;
     for (index, size) in sizes.iter().enumerate().take(sizes.len() - 1) {
         bytes += size;
-        let (to_left, to_right) = (left + bytes, right + total - bytes);
+        let to_left = left + bytes;
+        let to_right = right + total - bytes;
         let distance = to_left.abs_diff(to_right);
         if to_left <= BODY_BYTES
             && to_right <= BODY_BYTES
@@ -358,7 +360,8 @@ fn merge<S: PageStore + ?Sized>(
 /// The number of cells to move so that both pages become about equally full. `sizes` starts with the cell nearest to
 /// the receiving page. At least `keep` cells stay.
 fn count_to_take(from_bytes: usize, to_bytes: usize, keep: usize, sizes: &[usize]) -> usize {
-    let (mut taken_bytes, mut taken) = (0, 0);
+    let mut taken_bytes = 0;
+    let mut taken = 0;
     for size in sizes.iter().take(sizes.len().saturating_sub(keep)) {
         let next = taken_bytes + size;
         let enough = taken > 0 && to_bytes + next > from_bytes.saturating_sub(next);
@@ -383,13 +386,12 @@ fn take_from_left<S: PageStore + ?Sized>(
     pair: &Siblings,
     level: u8,
 ) -> Result<bool, ReadError> {
-    let ((left, left_page), (_, right_page)) = (&pair.left, &pair.right);
+    let (left, left_page) = &pair.left;
+    let (_, right_page) = &pair.right;
     let lifted = if level == 0 { 0 } else { pair.separator.len() };
     let plan = || {
-        let (from, to) = (
-            Node::at_level(left_page, level)?,
-            Node::at_level(right_page, level)?,
-        );
+        let from = Node::at_level(left_page, level)?;
+        let to = Node::at_level(right_page, level)?;
         let mut sizes = sizes(&from)?;
         sizes.reverse();
         let keep = if level == 0 { 1 } else { 2 };
@@ -419,13 +421,12 @@ fn take_from_right<S: PageStore + ?Sized>(
     level: u8,
     count: Option<usize>,
 ) -> Result<bool, ReadError> {
-    let ((_, left_page), (right, right_page)) = (&pair.left, &pair.right);
+    let (_, left_page) = &pair.left;
+    let (right, right_page) = &pair.right;
     let lifted = if level == 0 { 0 } else { pair.separator.len() };
     let plan = || {
-        let (to, from) = (
-            Node::at_level(left_page, level)?,
-            Node::at_level(right_page, level)?,
-        );
+        let to = Node::at_level(left_page, level)?;
+        let from = Node::at_level(right_page, level)?;
         let keep = if level == 0 { 1 } else { 2 };
         let taken = match count {
             Some(count) => count,

@@ -158,7 +158,8 @@ fn prune<S: PageStore + ?Sized>(
         return Err(damaged(store, number, PageDefect("keys out of order")));
     } else {
         // Only the first and the last child can survive. `slots` shrinks to the children that are freed.
-        let (first, last) = (slots.start, slots.end - 1);
+        let first = slots.start;
+        let last = slots.end - 1;
         for slot in first..=last {
             let child = read_node(store, number, level, |node| node.child(slot))?;
             let start = if slot == first {

@@ -125,7 +125,8 @@ fn settle_values<S: PageStore + ?Sized>(
     value: &[u8],
     limits: &SettleLimits,
 ) -> Result<Settled, ReadError> {
-    let (leaf, mut slot) = (path.leaf(), usize::from(path.leaf().slot));
+    let leaf = path.leaf();
+    let mut slot = usize::from(path.leaf().slot);
     let mut settled = Settled {
         moved: 0,
         done: true,
@@ -221,7 +222,8 @@ fn settle_runs<S: PageStore + ?Sized>(
     limits: &SettleLimits,
     allowed: u32,
 ) -> Result<(u32, bool), ReadError> {
-    let (mut slot, mut moved) = (0, 0);
+    let mut slot = 0;
+    let mut moved = 0;
     loop {
         let found = read_node(store, leaf, LEAF, |node| {
             while slot < node.count() {

@@ -16,7 +16,8 @@ use super::{
 
 /// A tree whose keys are the big-endian numbers of `order`, inserted in that order.
 fn loaded(order: impl Iterator<Item = u32>, value_bytes: usize) -> (TestStore, TreeState) {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     for key in order {
         insert(
             &mut store,
@@ -60,10 +61,8 @@ fn loading_in_any_order_fills_pages_by_three_quarters() {
 #[test]
 fn another_split_point_gives_other_pages_and_the_same_entries() {
     let (_, even) = loaded(shuffled(5_000, 2).into_iter(), 50);
-    let (mut store, mut tree) = (
-        TestStore::with_policy(SplitPolicy { percent: 80 }),
-        TreeState::default(),
-    );
+    let mut store = TestStore::with_policy(SplitPolicy { percent: 80 });
+    let mut tree = TreeState::default();
     for key in shuffled(5_000, 2) {
         insert(
             &mut store,
@@ -123,7 +122,8 @@ fn deep_trees_shrink_from_any_side() {
         ),
     ];
     for (name, order) in orders {
-        let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+        let mut store = TestStore::new();
+        let mut tree = TreeState::default();
         for number in shuffled(count, 9) {
             insert(&mut store, &mut tree, &key(number), b"v", TxnId(1)).unwrap();
         }
@@ -151,7 +151,8 @@ fn deep_trees_shrink_from_any_side() {
 fn a_range_frees_whole_subtrees_without_writing_them() {
     let (mut store, mut tree) = loaded(0..100_000, 60);
     let before = store.clone();
-    let (start, end) = (1_000_u32.to_be_bytes(), 98_000_u32.to_be_bytes());
+    let start = 1_000_u32.to_be_bytes();
+    let end = 98_000_u32.to_be_bytes();
     let removed = remove_range(
         &mut store,
         &mut tree,
@@ -172,7 +173,9 @@ fn a_range_frees_whole_subtrees_without_writing_them() {
 fn small_changes_touch_few_bytes() {
     let (mut store, mut tree) = loaded(shuffled(2_000, 6).into_iter(), 100);
     let mut random = StdRng::seed_from_u64(7);
-    let (mut replaced, mut removed, mut put) = (0, 0, 0);
+    let mut replaced = 0;
+    let mut removed = 0;
+    let mut put = 0;
     let rounds = 200;
     for _ in 0..rounds {
         let key = random.random_range(0..2_000_u32).to_be_bytes();
@@ -222,7 +225,8 @@ fn small_changes_touch_few_bytes() {
 
 #[test]
 fn a_long_value_is_rewritten_in_place() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     let mut value = vec![1; 100_000];
     insert(&mut store, &mut tree, b"document", &value, TxnId(1)).unwrap();
     let before = store.clone();
@@ -280,7 +284,8 @@ fn a_long_value_is_rewritten_in_place() {
 
 #[test]
 fn the_largest_key_and_value() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     let value: Vec<u8> = (0..MAX_VALUE_BYTES)
         .map(|index| (index / 1000) as u8)
         .collect();
@@ -313,7 +318,8 @@ fn the_largest_key_and_value() {
 /// Trees work through trait objects too.
 #[test]
 fn a_store_can_be_a_trait_object() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     let any: &mut dyn PageStore = &mut store;
     insert(any, &mut tree, b"key", &[7; 5_000], TxnId(1)).unwrap();
     assert_eq!(

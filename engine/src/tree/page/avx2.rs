@@ -52,7 +52,8 @@ type Sums = [__m256i; 2];
 /// The hash of bytes 8.. of `page`. Prefetches `next`.
 #[target_feature(enable = "avx2")]
 pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
-    let (input, secret) = (&page.bytes()[8..], secret(seed));
+    let input = &page.bytes()[8..];
+    let secret = secret(seed);
     let mut sums = [vector(INITIAL_SUMS[0]), vector(INITIAL_SUMS[1])];
     let (blocks, rest) = input
         .as_chunks::<STRIPE_BYTES>()

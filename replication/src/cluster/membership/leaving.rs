@@ -261,7 +261,9 @@ mod tests {
         for (voters, live, out) in
             (1..32).flat_map(|v| (0..32).flat_map(move |l| (0..32).map(move |o| (v, l, o))))
         {
-            let (voters, live, out) = (set(voters), set(live), set(out));
+            let voters = set(voters);
+            let live = set(live);
+            let out = set(out);
             let left: BTreeSet<u64> = voters.difference(&out).copied().collect();
             let committed =
                 |left: &BTreeSet<u64>| is_quorum(&voters, &live) && is_quorum(left, &live);

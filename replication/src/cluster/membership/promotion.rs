@@ -206,7 +206,8 @@ async fn add_replacement(
             new.name
         )));
     }
-    let (name, address) = (new.name.clone(), new.address.clone());
+    let name = new.name.clone();
+    let address = new.address.clone();
     let info = NodeInfo {
         name,
         address,

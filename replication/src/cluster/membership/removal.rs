@@ -99,7 +99,8 @@ pub(crate) fn check_member(core: &Core, id: RaftId) -> Result<(), Status> {
 pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
     let mut was_member = core.is_committed_member();
     async move {
-        let (mut notice, mut seen) = (core.peers.removal_notice(), core.watch());
+        let mut notice = core.peers.removal_notice();
+        let mut seen = core.watch();
         loop {
             tokio::select! {
                 notice = notice.changed() => if notice.is_err() { return },

@@ -20,7 +20,8 @@ impl SeedArchive {
     /// Creates a source that accepts only backups of the database and cluster of `node`.
     #[must_use]
     pub fn new(name: impl Into<String>, backups: Backups, node: &Engine) -> Self {
-        let (database_id, cluster_id) = (node.database_id(), node.identity().cluster_id);
+        let database_id = node.database_id();
+        let cluster_id = node.identity().cluster_id;
         Self {
             name: name.into(),
             backups,

@@ -243,7 +243,8 @@ impl Filling {
         };
         let steps = receiver.progress();
         let verifying = tokio::task::spawn_blocking(move || receiver.verify());
-        let (received, total) = (self.received, self.total);
+        let received = self.received;
+        let total = self.total;
         let verified = watched(verifying, &steps, watch.stall_limit, || {
             (watch.progress)(received, total)
         })

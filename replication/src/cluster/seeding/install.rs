@@ -75,7 +75,9 @@ pub(crate) fn start(
         .filter(|source| source.address != own)
         .cloned()
         .collect();
-    let (engine, core, seeding) = (engine.clone(), core.clone(), Arc::clone(seeding));
+    let engine = engine.clone();
+    let core = core.clone();
+    let seeding = Arc::clone(seeding);
     let report = Report {
         sender,
         last: Mutex::new((0, Instant::now())),
@@ -184,7 +186,8 @@ impl Job {
     }
 
     async fn install(&self, seeded: Seeded) -> Result<wire::InstallSnapshotResponse, Status> {
-        let (bytes, last) = (seeded.bytes, seeded.meta.last_log_id);
+        let bytes = seeded.bytes;
+        let last = seeded.meta.last_log_id;
         let snapshot: SnapshotOf<TypeConfig, Ticket> = openraft::Snapshot {
             meta: seeded.meta.clone(),
             snapshot: Ticket::Seeded(Box::new(seeded)),
@@ -269,7 +272,9 @@ impl Job {
     ) -> Result<(), SeedingError> {
         let mut preferred = self.seeding.preferred();
         loop {
-            let (mut last, mut refused, mut again) = (None, None, false);
+            let mut last = None;
+            let mut refused = None;
+            let mut again = false;
             let preference = preferred.borrow_and_update().clone();
             let mut origins = origins(&self.sources, self.from, &preference);
             origins.sort_by_key(|origin| {

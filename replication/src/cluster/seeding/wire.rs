@@ -81,7 +81,8 @@ pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingErro
 
 /// Encodes the position at which a stream to `engine` resumes.
 pub(crate) fn resume_to_wire(engine: &Engine, resume: &SeedResume) -> wire::SeedResume {
-    let (page_count, checkpoint) = (resume.page_count, resume.checkpoint.clone());
+    let page_count = resume.page_count;
+    let checkpoint = resume.checkpoint.clone();
     let manifest = SeedManifest {
         database_id: engine.database_id(),
         page_count,

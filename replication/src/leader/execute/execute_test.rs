@@ -164,7 +164,8 @@ fn put_next(prefix: &[u8], value: &str) -> Operation {
 }
 
 fn raw_put(tree: &str, key: &[u8]) -> Operation {
-    let (key, value) = (Bytes::copy_from_slice(key), bytes("v"));
+    let key = Bytes::copy_from_slice(key);
+    let value = bytes("v");
     op(Kind::Put(Put {
         tree: tree.to_owned(),
         key,
@@ -537,7 +538,9 @@ fn read_results_are_bounded() {
 
 /// The encoded size of the response.
 fn encoded_bytes(results: Vec<OperationResult>) -> usize {
-    let (outcome, txn_id, timeline) = (i32::MAX, u64::MAX, u64::MAX);
+    let outcome = i32::MAX;
+    let txn_id = u64::MAX;
+    let timeline = u64::MAX;
     TxnResponse {
         outcome,
         guards_held: true,

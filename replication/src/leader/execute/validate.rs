@@ -291,7 +291,8 @@ fn too_long(what: &str, bytes: &[u8], max: usize, context: &str) -> String {
 
 fn check_value(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     if value.len() > limits.value_bytes {
-        let (bytes, max) = (value.len(), limits.value_bytes);
+        let bytes = value.len();
+        let max = limits.value_bytes;
         let text = format!(
             "the value has {bytes} bytes, at most {max} are allowed; split it over several keys"
         );

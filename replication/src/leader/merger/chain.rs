@@ -247,7 +247,8 @@ impl HeldAnswers {
     }
 
     fn fail_where(&mut self, which: impl Fn(&Group) -> bool, error: &TxnError) -> Vec<SessionTxn> {
-        let (held_bytes, mut unsent) = (&mut self.held_bytes, Vec::new());
+        let held_bytes = &mut self.held_bytes;
+        let mut unsent = Vec::new();
         self.groups.retain_mut(|group| {
             let fails = which(group);
             if fails {
@@ -309,7 +310,8 @@ impl HeldAnswers {
     /// Sends the confirmed answers and returns their number.
     pub(super) fn send_ready(&mut self) -> usize {
         let mut sent = 0;
-        let (succeeded, held_bytes) = (self.succeeded, &mut self.held_bytes);
+        let succeeded = self.succeeded;
+        let held_bytes = &mut self.held_bytes;
         self.groups.retain_mut(|group| {
             let ready = group.saw.is_none() && group.round <= succeeded;
             if ready {

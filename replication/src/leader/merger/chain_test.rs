@@ -42,7 +42,8 @@ impl ChainRig {
 
     /// Submits a put and waits until it is proposed in a batch of its own.
     async fn propose(&mut self, key: &str, value: &str) -> JoinHandle<Answer> {
-        let (merger, request) = (self.merger.clone(), txn(vec![put("t", key, value)]));
+        let merger = self.merger.clone();
+        let request = txn(vec![put("t", key, value)]);
         let client = tokio::spawn(async move { merger.submit(request, None).await });
         self.proposals += 1;
         self.consensus.proposals(self.proposals).await;
@@ -74,7 +75,8 @@ async fn batches_are_staged_ahead_of_the_quorum_and_acknowledged_when_applied() 
     assert_eq!(rig.consensus.in_log(), 2);
     assert!(!a.is_finished() && !b.is_finished());
     rig.consensus.apply(2);
-    let (a, b) = (a.await.unwrap().unwrap(), b.await.unwrap().unwrap());
+    let a = a.await.unwrap().unwrap();
+    let b = b.await.unwrap().unwrap();
     assert_eq!((a.txn_id, b.txn_id), (2, 3));
     assert_eq!(rig.consensus.engine.staged().batches, 0);
 }
@@ -189,7 +191,8 @@ async fn batches_after_a_refused_one_are_void_and_not_committed() {
 async fn leading_again_starts_from_the_applied_state() {
     let mut rig = ChainRig::new();
     rig.warm().await;
-    let (a, b) = (rig.propose("a", "1").await, rig.propose("b", "1").await);
+    let a = rig.propose("a", "1").await;
+    let b = rig.propose("b", "1").await;
     rig.consensus.depose(0, false, |batch| {
         batch.put("t", b"a", b"foreign").unwrap();
     });

@@ -91,7 +91,8 @@ fn count(answer: Answer) -> Result<u64, &'static str> {
 
 impl Rig {
     fn new() -> Rig {
-        let (consensus, told) = (TestConsensus::new(), Arc::<Mutex<Vec<_>>>::default());
+        let consensus = TestConsensus::new();
+        let told = Arc::<Mutex<Vec<_>>>::default();
         let layers = Layers::default().with(Counter {
             cached: None,
             told: told.clone(),

@@ -34,11 +34,13 @@ fn leased(key: &str, lease_id: u64) -> Operation {
 
 impl Rig {
     async fn new() -> Rig {
-        let (uptime, wall) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let uptime = Arc::<AtomicU64>::default();
+        let wall = Arc::<AtomicU64>::default();
         let clock = |millis: Arc<AtomicU64>| {
             WallClock(Arc::new(move || millis.load(Ordering::SeqCst) * 1000))
         };
-        let (expiry_interval, monotonic) = (Duration::from_millis(1), Some(clock(uptime.clone())));
+        let expiry_interval = Duration::from_millis(1);
+        let monotonic = Some(clock(uptime.clone()));
         let options = MergerOptions {
             uptime: monotonic,
             clock: clock(wall.clone()),
@@ -137,7 +139,8 @@ async fn no_clock_and_no_failover_ends_a_living_lease() {
 #[tokio::test]
 async fn a_lease_ends_with_the_keys_that_it_still_holds() {
     let rig = Rig::new().await;
-    let (id, other) = (rig.grant().await, rig.grant().await);
+    let id = rig.grant().await;
+    let other = rig.grant().await;
     rig.rig
         .run(txn(["a", "b", "c", "d"].map(|key| leased(key, id)).into()))
         .await

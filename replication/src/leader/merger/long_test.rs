@@ -24,11 +24,10 @@ struct WorkerRig {
 
 impl WorkerRig {
     fn new() -> Self {
-        let (consensus, inbox) = (
-            TestConsensus::with_segments(32 << 20),
-            Arc::new(Inbox::new(1 << 20)),
-        );
-        let (engine, counters) = (consensus.engine.clone(), Arc::<Counters>::default());
+        let consensus = TestConsensus::with_segments(32 << 20);
+        let inbox = Arc::new(Inbox::new(1 << 20));
+        let engine = consensus.engine.clone();
+        let counters = Arc::<Counters>::default();
         let worker = Worker::new(
             engine,
             consensus.clone(),
@@ -60,7 +59,8 @@ impl WorkerRig {
                 })
                 .is_ok()
         );
-        let (mut cx, mut was_long) = (Context::from_waker(Waker::noop()), false);
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut was_long = false;
         for _ in 0..1000 {
             while self.worker.advance(&mut cx) {}
             if let Some(term) = self.worker.long_batch() {

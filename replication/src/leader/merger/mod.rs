@@ -515,7 +515,8 @@ async fn read_ahead(
     if deletes.is_empty() {
         return Ok(());
     }
-    let (engine, end) = (engine.clone(), Instant::now() + limit);
+    let engine = engine.clone();
+    let end = Instant::now() + limit;
     let read = move || {
         deletes
             .iter()
@@ -562,7 +563,8 @@ fn read_range(
 ) -> Result<(), TxnError> {
     // The first pass only measures the size, for which the leaves are enough.
     for with_values in [false, true] {
-        let (mut next, mut pages) = (Some(range.start().to_vec()), 0);
+        let mut next = Some(range.start().to_vec());
+        let mut pages = 0;
         while let Some(start) = next {
             if Instant::now() >= end {
                 let text = format!(

@@ -279,7 +279,8 @@ fn judge(seed: u64, consensus: &TestConsensus, reported: &[Reported]) -> (usize,
         "seed {seed}: txn ids are consecutive"
     );
 
-    let (mut map, mut states) = (Map::new(), vec![Map::new()]);
+    let mut map = Map::new();
+    let mut states = vec![Map::new()];
     for (txn_id, name) in &order {
         match by_name.get(name) {
             Some(reported) => match &reported.answer {
@@ -427,11 +428,9 @@ async fn run(seed: u64, options: MergerOptions) -> (Arc<TestConsensus>, Vec<Repo
         ))
         .await
         .unwrap();
-    let (newest, reported, done) = (
-        Arc::new(AtomicU64::new(1)),
-        Arc::default(),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let newest = Arc::new(AtomicU64::new(1));
+    let reported = Arc::default();
+    let done = Arc::new(AtomicU64::new(0));
     for number in 0..CLIENTS {
         let client = client(
             merger.clone(),
@@ -480,7 +479,9 @@ fn agrees_with_a_plain_map_whatever_the_consensus_does() {
         .enable_all()
         .build()
         .unwrap();
-    let (mut committed, mut without_entry, mut failed) = (0, 0, 0);
+    let mut committed = 0;
+    let mut without_entry = 0;
+    let mut failed = 0;
     for seed in seeds() {
         let (consensus, reported) = runtime.block_on(run(seed, options()));
         let (c, w) = judge(seed, &consensus, &reported);

@@ -117,10 +117,8 @@ async fn an_idle_session_expires_by_a_write_of_the_leader() {
         ..options()
     })
     .await;
-    let (used, unused) = (
-        rig.open(60_000).await.unwrap(),
-        rig.open(60_000).await.unwrap(),
-    );
+    let used = rig.open(60_000).await.unwrap();
+    let unused = rig.open(60_000).await.unwrap();
     let rig = SessionRig {
         session: used,
         ..rig
@@ -190,10 +188,8 @@ async fn a_session_from_before_a_restore_is_removed_and_frees_its_slot() {
         ttl_millis: 3_600_000,
         opened_micros: 0,
     };
-    let (key, value) = (
-        foreign.key().to_vec().into(),
-        record.encode().to_vec().into(),
-    );
+    let key = foreign.key().to_vec().into();
+    let value = record.encode().to_vec().into();
     let kept = txn(vec![op(Kind::Put(Put {
         tree: TREE.to_owned(),
         key,
@@ -239,7 +235,8 @@ async fn only_the_answers_of_removed_sessions_are_forgotten() {
             session_id: rig.session,
         }))
     };
-    let (merger, request) = (rig.merger.clone(), close());
+    let merger = rig.merger.clone();
+    let request = close();
     let closing = tokio::spawn(async move { merger.submit_system(request, None).await });
     rig.consensus.proposals(proposals + 1).await;
     // Another session expires, which proves that an expiry pass has run.
@@ -271,7 +268,8 @@ async fn only_the_answers_of_removed_sessions_are_forgotten() {
 
 #[tokio::test]
 async fn a_wrong_wall_clock_neither_ends_a_session_nor_keeps_one() {
-    let ((wall, wall_clock), (seconds, uptime)) = (clock(), clock());
+    let (wall, wall_clock) = clock();
+    let (seconds, uptime) = clock();
     let expiry_interval = Duration::from_millis(1);
     let rig = SessionRig::with(MergerOptions {
         clock: wall_clock,

@@ -102,11 +102,9 @@ impl SessionClient {
 
     /// Delivers a copy after a random delay and discards its answer.
     fn come_late(&mut self, request: &TxnRequest, term: Option<Term>) {
-        let (merger, request, turns) = (
-            self.merger.clone(),
-            request.clone(),
-            self.rng.random_range(0..LATE),
-        );
+        let merger = self.merger.clone();
+        let request = request.clone();
+        let turns = self.rng.random_range(0..LATE);
         self.late.lock().push(tokio::spawn(async move {
             for _ in 0..turns {
                 tokio::task::yield_now().await;
@@ -237,7 +235,8 @@ async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize)
         consensus.clone(),
         options,
     ));
-    let (done, late) = (Arc::new(AtomicUsize::new(0)), Arc::default());
+    let done = Arc::new(AtomicUsize::new(0));
+    let late = Arc::default();
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
             let client = SessionClient {
@@ -333,10 +332,8 @@ fn seeds() -> std::ops::Range<u64> {
             .and_then(|text| text.parse().ok())
             .unwrap_or(default)
     };
-    let (first, count) = (
-        number("CALAMUS_MERGER_FIRST_SEED", 0),
-        number("CALAMUS_MERGER_SEEDS", 12),
-    );
+    let first = number("CALAMUS_MERGER_FIRST_SEED", 0);
+    let count = number("CALAMUS_MERGER_SEEDS", 12);
     first..first + count
 }
 

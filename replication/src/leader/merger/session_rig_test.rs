@@ -188,7 +188,8 @@ impl SessionRig {
     pub(super) fn stored(&self) -> Vec<u64> {
         let read = self.consensus.engine.read();
         let mut cursor = read.cursor(TREE).unwrap().unwrap();
-        let (id, mut found) = (SessionId(self.session), Vec::new());
+        let id = SessionId(self.session);
+        let mut found = Vec::new();
         let mut there = cursor.seek(&id.outcome_key(0)).unwrap();
         while there {
             found.extend(id.sequence_of(cursor.key()));

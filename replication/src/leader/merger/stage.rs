@@ -147,7 +147,8 @@ impl Worker {
         if self.found_long {
             return false;
         }
-        let (mut bytes, mut steps) = (0, 0);
+        let mut bytes = 0;
+        let mut steps = 0;
         self.queue.iter().all(|waiting| {
             bytes += waiting.bytes;
             steps += execute::steps(&waiting.request);
@@ -169,10 +170,8 @@ impl Worker {
         };
         self.limit_record(&mut batch);
         self.layers.begin_batch(&batch);
-        let (now, wall_micros) = (
-            Duration::from_micros(self.uptime_micros()),
-            self.options.clock.micros(),
-        );
+        let now = Duration::from_micros(self.uptime_micros());
+        let wall_micros = self.options.clock.micros();
         self.layers
             .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
         self.shortage = Shortage::measure(self);
@@ -346,7 +345,8 @@ impl Worker {
             response.txn_id,
             "the response has the assigned txn id"
         );
-        let (answer, result_bytes) = (Ok(response), executed.result_bytes);
+        let answer = Ok(response);
+        let result_bytes = executed.result_bytes;
         if !changes {
             self.remember(permit.as_ref(), &answer);
         }
@@ -402,7 +402,8 @@ impl Worker {
         }
         let answer = Err(error.into_error());
         self.remember(permit, &answer);
-        let (copy, permit) = (permit.map(|permit| permit.copy), permit.copied());
+        let copy = permit.map(|permit| permit.copy);
+        let permit = permit.copied();
         let repeated = sessions::is_session_operation(&waiting.request);
         answers.push(BatchTxn {
             copy,
@@ -452,7 +453,8 @@ impl Worker {
         match staged {
             Ok(Some(staged)) => {
                 let number = self.chain.next_number();
-                let (bytes, moments) = (staged.payload.bytes().len(), answers.moments());
+                let bytes = staged.payload.bytes().len();
+                let moments = answers.moments();
                 let outcome = self.consensus.propose(term, staged.payload);
                 let changed = self.hold_unchanged(Some(number), answers);
                 self.chain.push(InFlight {
@@ -505,7 +507,9 @@ impl Worker {
         saw: Option<BatchNumber>,
         answers: BatchAnswers,
     ) -> Vec<(Reply, TxnResponse)> {
-        let (mut changed, mut unchanged, mut held_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut changed = Vec::new();
+        let mut unchanged = Vec::new();
+        let mut held_bytes = 0;
         let skip_confirmation = self
             .options
             .fail_points()

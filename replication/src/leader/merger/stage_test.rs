@@ -70,7 +70,8 @@ async fn fill(consensus: &Arc<TestConsensus>, merger: &Arc<Merger>, leaves: usiz
         for number in first..leaves.min(first + 500) {
             operations.push(add("t", &format!("{number:05}"), 1));
             operations.extend(["a", "b", "c", "d"].map(|end| {
-                let (tree, key) = ("t".to_owned(), bytes(&format!("{number:05}{end}")));
+                let tree = "t".to_owned();
+                let key = bytes(&format!("{number:05}{end}"));
                 op(Kind::Put(Put {
                     tree,
                     key,
@@ -220,7 +221,8 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
         txn(vec![put("t", "after", "v")]),
     ];
     let mut batch = consensus.engine.begin_batch().unwrap();
-    let (mut answers, mut outcomes) = (BatchAnswers::default(), Vec::new());
+    let mut answers = BatchAnswers::default();
+    let mut outcomes = Vec::new();
     for request in requests {
         let bytes = validate(&request, &options.limits).unwrap();
         assert!(inbox.try_reserve(bytes));
@@ -278,7 +280,8 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
 async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
     let rig = SessionRig::new().await;
     rig.merger.stop().await;
-    let (engine, inbox) = (rig.consensus.engine.clone(), Arc::new(Inbox::new(1 << 20)));
+    let engine = rig.consensus.engine.clone();
+    let inbox = Arc::new(Inbox::new(1 << 20));
     let mut worker = Worker::new(
         engine.clone(),
         rig.consensus.clone(),
@@ -296,7 +299,8 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
     );
     let bytes = validate(&request, &options().limits).unwrap();
     let execute = |worker: &mut Worker| {
-        let (mut batch, mut answers) = (engine.begin_batch().unwrap(), BatchAnswers::default());
+        let mut batch = engine.begin_batch().unwrap();
+        let mut answers = BatchAnswers::default();
         let (reply, outcome) = oneshot::channel();
         assert!(inbox.try_reserve(bytes));
         worker.layers.begin_batch(&batch);

@@ -343,11 +343,9 @@ impl Consensus for TestConsensus {
         term: Option<Term>,
     ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
         self.rounds_begun.send_modify(|rounds| *rounds += 1);
-        let (rounds, leadership, applied) = (
-            self.rounds.clone(),
-            self.leadership.clone(),
-            self.applied.clone(),
-        );
+        let rounds = self.rounds.clone();
+        let leadership = self.leadership.clone();
+        let applied = self.applied.clone();
         Box::pin(async move {
             rounds.acquire().await.unwrap().forget();
             let now = leadership.borrow().clone();

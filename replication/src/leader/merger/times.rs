@@ -43,11 +43,9 @@ impl BatchTimes {
         bytes: usize,
         synced: impl FnOnce() -> Option<Duration>,
     ) {
-        let (waited, ran, replicated) = (
-            at.began - at.arrived,
-            at.proposed - at.began,
-            at.proposed.elapsed(),
-        );
+        let waited = at.began - at.arrived;
+        let ran = at.proposed - at.began;
+        let replicated = at.proposed.elapsed();
         self.txns.record(txns as u64);
         self.bytes.record(bytes as u64);
         self.waited.record_time(waited);

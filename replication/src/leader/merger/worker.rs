@@ -243,19 +243,18 @@ impl Worker {
         if self.inbox.is_frozen() {
             return true;
         }
-        let (now, inbox) = (Duration::from_micros(self.uptime_micros()), &self.inbox);
+        let now = Duration::from_micros(self.uptime_micros());
+        let inbox = &self.inbox;
         self.layers
             .start_chores(&self.engine.read(), now, |operation| {
                 let operations = vec![Operation {
                     kind: Some(Kind::Layer(operation)),
                 }];
-                let (request, (reply, answer)) = (
-                    TxnRequest {
-                        operations,
-                        ..TxnRequest::default()
-                    },
-                    oneshot::channel(),
-                );
+                let request = TxnRequest {
+                    operations,
+                    ..TxnRequest::default()
+                };
+                let (reply, answer) = oneshot::channel();
                 // A refusal drops the reply, and the layer is asked again later.
                 let _ = inbox.push(Waiting {
                     request,
@@ -436,7 +435,8 @@ impl Worker {
             return false;
         }
         let confirmed = confirmed.get_or_insert_with(|| {
-            let (consensus, pause) = (self.consensus.clone(), self.options.settle_pause);
+            let consensus = self.consensus.clone();
+            let pause = self.options.settle_pause;
             Box::pin(async move {
                 while let Err(error) = confirm_applied(&*consensus, term).await {
                     tracing::debug!(%error, "no quorum round after a refusal");

@@ -130,7 +130,8 @@ impl Sessions {
         answer: &TxnResponse,
         in_this_batch: bool,
     ) -> Result<(), BatchError> {
-        let (id, sequence) = (permit.copy.session, permit.copy.sequence);
+        let id = permit.copy.session;
+        let sequence = permit.copy.sequence;
         self.drop_answered(batch, id, permit.floor)?;
         let outcome = StoredOutcome {
             lowest_unanswered: permit.floor,

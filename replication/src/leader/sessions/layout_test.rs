@@ -93,7 +93,8 @@ fn malformed_values_are_rejected() {
 
 #[test]
 fn a_session_id_belongs_to_one_timeline() {
-    let (first, second) = (Timeline(1), Timeline(0x1234_5678_9abc_def0));
+    let first = Timeline(1);
+    let second = Timeline(0x1234_5678_9abc_def0);
     assert!(SessionId::new(first, 1).is_of(first) && SessionId::new(second, 1).is_of(second));
     assert!(!SessionId::new(first, 1).is_of(second) && !SessionId::new(second, 1).is_of(first));
     assert_ne!(SessionId::new(first, 1), SessionId::new(second, 1));

@@ -275,7 +275,8 @@ impl Sessions {
         if !self.listed {
             return;
         }
-        let (known, remembered) = (&self.known, &mut self.remembered);
+        let known = &self.known;
+        let remembered = &mut self.remembered;
         self.memory.retain(|id, memory| {
             let stays = known.contains_key(id) || is_applied(*id);
             *remembered -= if stays { 0 } else { memory.answers.len() };
@@ -286,7 +287,9 @@ impl Sessions {
     /// The sessions that have been idle for their time to live.
     pub(super) fn expired(&mut self, now_micros: u64) -> impl Iterator<Item = SessionId> + '_ {
         let began = *self.began_micros.get_or_insert(now_micros);
-        let (known, memory, timeline) = (&self.known, &self.memory, self.timeline);
+        let known = &self.known;
+        let memory = &self.memory;
+        let timeline = self.timeline;
         let idle = &self.idle;
         known.iter().filter_map(move |(id, known)| {
             let used = memory.get(id).map_or(0, |memory| memory.last_used_micros);

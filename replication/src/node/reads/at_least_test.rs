@@ -43,7 +43,8 @@ async fn a_read_waits_for_the_seen_transaction_until_its_timeout() {
     );
 
     let waiting = {
-        let (engine, applied) = (engine.clone(), applied.clone());
+        let engine = engine.clone();
+        let applied = applied.clone();
         tokio::spawn(async move { wait_for_txn(&engine, applied, seen(1, 1), LONG).await })
     };
     consensus

@@ -144,7 +144,8 @@ pub(super) async fn look_after(
     known: VersionedRecord,
     is_test_due: bool,
 ) -> Option<()> {
-    let (targets, current) = (current.borrow().clone(), current.clone());
+    let targets = current.borrow().clone();
+    let current = current.clone();
     let plan = targets
         .plan(target)
         .filter(|plan| is_test_due || plan.care.expires())?
@@ -153,7 +154,9 @@ pub(super) async fn look_after(
     let mut turn = Turn::claim(node, target, known).await?;
     // The claim was guarded by the release of the last turn, so this node has applied that turn's results.
     let before = local(node.engine(), target, &plan.care);
-    let (is_lost, name, as_begun) = (turn.is_over(), target.to_owned(), targets.clone());
+    let is_lost = turn.is_over();
+    let name = target.to_owned();
+    let as_begun = targets.clone();
     let is_over = move || is_lost() || !current.borrow().agrees_with(&as_begun, &name);
     let job = Job {
         engine: node.engine().clone(),
@@ -302,7 +305,8 @@ impl Job {
         })?;
         let needed = self.engine.status().page_count * PAGE_BYTES as u64 + SPARE_BYTES;
         if RealDisk::new().free_bytes(parent).map_err(text)? < needed {
-            let (parent, mib) = (parent.display(), needed >> 20);
+            let parent = parent.display();
+            let mib = needed >> 20;
             return Err(format!(
                 "{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"
             ));
@@ -418,7 +422,8 @@ impl Job {
         }
         let done = expire(false)?;
         if !done.removed.is_empty() {
-            let (backups, bytes) = (done.removed.len(), done.bytes);
+            let backups = done.removed.len();
+            let bytes = done.bytes;
             info!(
                 backup_target = self.target,
                 backups, bytes, "old backups were removed"

@@ -195,7 +195,8 @@ impl TargetTimers {
             return None;
         }
         if let Chore::Backup(kind) = chore {
-            let (began, turn) = (Instant::now(), Turn::claim(node, target, known).await?);
+            let began = Instant::now();
+            let turn = Turn::claim(node, target, known).await?;
             let result = turn
                 .take(&targets, runs, kind, plan.schedule.bytes_per_second)
                 .await;
@@ -247,7 +248,8 @@ impl TargetTimers {
             return Some(known);
         }
         if known.record.success_micros.is_some() {
-            let (all, name) = (targets.clone(), target.to_owned());
+            let all = targets.clone();
+            let name = target.to_owned();
             let listed =
                 tokio::task::spawn_blocking(move || all.open(&name, None).ok()?.list().ok())
                     .await

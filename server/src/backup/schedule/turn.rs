@@ -44,7 +44,8 @@ impl<'t> Turn<'t> {
         target: &'t str,
         known: VersionedRecord,
     ) -> Option<Self> {
-        let (renewed_at, began_micros) = (Instant::now(), now_micros());
+        let renewed_at = Instant::now();
+        let began_micros = now_micros();
         let identity = node.engine().identity();
         let running = Some(Claim {
             raft_id: identity.raft_id.0,
@@ -86,7 +87,8 @@ impl<'t> Turn<'t> {
         rate: Option<u64>,
     ) -> Result<(), RunError> {
         let result = self.run(targets, runs, kind, rate).await;
-        let (began_micros, name) = (self.began_micros, self.node.engine().identity().name);
+        let began_micros = self.began_micros;
+        let name = self.node.engine().identity().name;
         self.release(|record| match &result {
             Ok(full) => {
                 record.success_micros = Some(began_micros);
@@ -119,11 +121,9 @@ impl<'t> Turn<'t> {
             kind,
             self.is_over(),
         )?;
-        let (engine, targets, target) = (
-            self.node.engine().clone(),
-            targets.clone(),
-            self.target.to_owned(),
-        );
+        let engine = self.node.engine().clone();
+        let targets = targets.clone();
+        let target = self.target.to_owned();
         let back_up = move || {
             let mut full = false;
             let mut notify = |event: Event| {

@@ -113,7 +113,8 @@ async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
         describe(&change)
     };
     let done = cluster.change_access(change).await.map_err(|error| {
-        let (failure, unknown) = (error.failure(), error.outcome() == Outcome::Unknown);
+        let failure = error.failure();
+        let unknown = error.outcome() == Outcome::Unknown;
         let word = if unknown { "unknown" } else { "not_committed" };
         client
             .tell(&json!({ "outcome": word, "error": failure.reason, "message": failure.message }));
@@ -175,11 +176,9 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
             .with_exit(Exit::Usage)
     };
     let (user, password) = flags.account()?.ok_or_else(nameless)?;
-    let (request, limit, mut why) = (
-        SignInRequest { user, password },
-        Options::default().attempt_timeout,
-        Vec::new(),
-    );
+    let request = SignInRequest { user, password };
+    let limit = Options::default().attempt_timeout;
+    let mut why = Vec::new();
     for endpoint in &client.endpoints {
         let sign_in = async {
             AuthClient::new(peer::channel(endpoint.as_str(), limit).await?)
@@ -193,7 +192,8 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
             )))
         }) {
             Ok(answer) => {
-                let (token, lifetime_ms) = (&answer.get_ref().token, answer.get_ref().lifetime_ms);
+                let token = &answer.get_ref().token;
+                let lifetime_ms = answer.get_ref().lifetime_ms;
                 let text = if client.json {
                     json!({ "token": token, "lifetime_ms": lifetime_ms }).to_string()
                 } else {

@@ -60,7 +60,8 @@ enum UserCommand {
 
 impl Edit {
     fn change(&self) -> Result<UserChange, Failure> {
-        let (name, add_roles) = (self.name.clone(), self.roles.clone());
+        let name = self.name.clone();
+        let add_roles = self.roles.clone();
         Ok(UserChange {
             name,
             add_roles,

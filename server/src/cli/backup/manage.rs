@@ -331,11 +331,9 @@ fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
         .iter()
         .map(|id| format!("{verb} {id}\n"))
         .collect();
-    let (removed, size, kept) = (
-        report.removed.len(),
-        table::bytes(report.bytes),
-        report.kept.len(),
-    );
+    let removed = report.removed.len();
+    let size = table::bytes(report.bytes);
+    let kept = report.kept.len();
     let mut text = format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n");
     if let Some(full) = &report.being_read {
         text += &format!(
@@ -366,7 +364,8 @@ pub fn create_key(file: &Path) -> Result<Exit, Failure> {
         .map(|key| hex::encode(key) + "\n")
         .collect();
     calamus_tls::pki::write(file, lines.as_bytes(), 0o600)?;
-    let (file, older) = (file.display(), old.len());
+    let file = file.display();
+    let older = old.len();
     print(
         format!(
             "{file} has a new key, and {older} older ones. Keep a copy elsewhere: no backup opens without its key.\n"

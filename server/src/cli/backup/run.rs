@@ -227,10 +227,8 @@ fn status_text(found: &BackupStatusResponse) -> String {
         } else {
             &last.error
         };
-        let (at, kind) = (
-            words::moment(last.ended_at * 1_000_000),
-            kind_name(last.kind()),
-        );
+        let at = words::moment(last.ended_at * 1_000_000);
+        let kind = kind_name(last.kind());
         text += &format!(
             "the last run, {kind} to {}, ended at {at}: {how}\n",
             last.target

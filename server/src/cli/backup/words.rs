@@ -51,10 +51,8 @@ pub fn line(backup: &BackupInfo) -> String {
     let BackupInfo {
         id, end_txn, parts, ..
     } = backup;
-    let (as_of, size) = (
-        moment(backup.as_of_micros),
-        table::bytes(backup.stored_bytes),
-    );
+    let as_of = moment(backup.as_of_micros);
+    let size = table::bytes(backup.stored_bytes);
     format!(
         "{} backup {id}: txn {end_txn}, as of {as_of}, {size} in {parts} parts",
         kind(backup)

@@ -167,8 +167,10 @@ fn show(
              even if a client saw an unknown outcome."
         ),
     };
-    let (voters, directory) = (members(report).join(", "), chosen.directory.display());
-    let (txn, time) = (report.last_txn, moment(report.wall_time_micros));
+    let voters = members(report).join(", ");
+    let directory = chosen.directory.display();
+    let txn = report.last_txn;
+    let time = moment(report.wall_time_micros);
     let text = format!(
         "cluster {cluster}, voters {voters}\n{rows}\n\n\
          {directory} has the most data. It would become the new cluster, with a new id and a new timeline.\n\
@@ -238,16 +240,14 @@ fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
 }
 
 fn done_text(directory: &Path, done: &RecoverReport) -> String {
-    let (
-        RecoverReport {
-            identity,
-            timeline,
-            forked_from,
-            before,
-            ..
-        },
-        directory,
-    ) = (done, directory.display());
+    let RecoverReport {
+        identity,
+        timeline,
+        forked_from,
+        before,
+        ..
+    } = done;
+    let directory = directory.display();
     format!(
         "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from {forked_from}, after txn {})\n\
          start it:          calamus serve --dir {directory}\n\

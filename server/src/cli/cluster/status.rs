@@ -103,7 +103,8 @@ pub(in crate::cli) async fn first_answer<'c, T, F: Future<Output = Result<T, Sta
         return Err(Status::unavailable("there are no endpoints"));
     }
     // A refusal says more than the failure of a later endpoint that is down.
-    let (refusal, call) = (&std::sync::OnceLock::new(), &call);
+    let refusal = &std::sync::OnceLock::new();
+    let call = &call;
     let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
         Box::pin(async move {
             tokio::time::sleep(STAGGER * at).await;
@@ -261,10 +262,8 @@ fn security_lines(members: &[NodeStatus]) -> String {
             .iter()
             .filter_map(|node| Some((&node.name, node.security.as_ref()?)))
     };
-    let (has_tls, mut text) = (
-        all().any(|(_, one)| one.tls() != security::Tls::Off),
-        String::new(),
-    );
+    let has_tls = all().any(|(_, one)| one.tls() != security::Tls::Off);
+    let mut text = String::new();
     if has_tls {
         let is_on = all().any(|(_, one)| one.access_control);
         text += if is_on {
@@ -490,7 +489,8 @@ mod tests {
             last_log: at(index),
             ..NodeStatus::default()
         };
-        let (old, leader) = (node(Role::Leader, 3, 90), node(Role::Leader, 4, 100));
+        let old = node(Role::Leader, 3, 90);
+        let leader = node(Role::Leader, 4, 100);
         let follower = node(Role::Follower, 4, 93);
         let silent = NodeStatus {
             unreachable: true,

@@ -76,10 +76,8 @@ impl Conditions {
         }
         if let Some(wanted) = self.voters {
             let there = members.iter().filter(|node| node.voter);
-            let (all, answer) = (
-                there.clone().count(),
-                there.filter(|node| !node.unreachable).count(),
-            );
+            let all = there.clone().count();
+            let answer = there.filter(|node| !node.unreachable).count();
             if (all, answer) != (wanted, wanted) {
                 missing.push(format!(
                     "{all} voters, {answer} reachable, {wanted} expected"
@@ -122,8 +120,9 @@ pub(super) async fn wait(
 ) -> Result<Exit, Failure> {
     let until = until.or_default();
     let end = Instant::now() + timeout.limit;
-    let (mut target, mut reported, mut report_at) =
-        (None, Vec::new(), Instant::now() + NOTICE_DELAY);
+    let mut target = None;
+    let mut reported = Vec::new();
+    let mut report_at = Instant::now() + NOTICE_DELAY;
     loop {
         let missing = match ask(client).await {
             Ok(found) => until.missing(&found, &mut target),

@@ -64,10 +64,8 @@ impl RangeArgs {
         }
         let parse =
             |text: &Option<String>, what| bytes::parse(text.as_deref().unwrap_or(""), hex, what);
-        let (start, end) = (
-            parse(&self.from, "--from")?.into(),
-            parse(&self.to, "--to")?.into(),
-        );
+        let start = parse(&self.from, "--from")?.into();
+        let end = parse(&self.to, "--to")?.into();
         Ok(Range {
             start,
             end,
@@ -117,7 +115,8 @@ impl ReadArgs {
         if !self.local {
             return ReadAs::linearizable();
         }
-        let (txn_id, timeline) = (self.at_least_txn.unwrap_or(0), self.timeline.unwrap_or(0));
+        let txn_id = self.at_least_txn.unwrap_or(0);
+        let timeline = self.timeline.unwrap_or(0);
         ReadAs::local().at_least(SeenTxn { txn_id, timeline })
     }
 }

@@ -26,7 +26,8 @@ pub(in crate::cli) fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// The two hex digits of each byte.
 static DIGIT_PAIRS: [[u8; 2]; 256] = {
-    let (mut pairs, mut byte) = ([[0; 2]; 256], 0);
+    let mut pairs = [[0; 2]; 256];
+    let mut byte = 0;
     while byte < 256 {
         pairs[byte] = [DIGITS[byte >> 4], DIGITS[byte & 15]];
         byte += 1;
@@ -35,7 +36,8 @@ static DIGIT_PAIRS: [[u8; 2]; 256] = {
 };
 /// The value of each hex digit, and 0xff for other bytes.
 static DIGIT_VALUES: [u8; 256] = {
-    let (mut values, mut value) = ([0xff; 256], 0);
+    let mut values = [0xff; 256];
+    let mut value = 0;
     while value < 16 {
         values[DIGITS[value] as usize] = value as u8;
         values[DIGITS[value].to_ascii_uppercase() as usize] = value as u8;
@@ -48,9 +50,11 @@ static DIGIT_VALUES: [u8; 256] = {
 pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
     let (pairs, odd) = text.as_bytes().as_chunks::<2>();
     // The loop has no branch, because a dump has gigabytes of digits.
-    let (mut bytes, mut all) = (vec![0; pairs.len()], 0);
+    let mut bytes = vec![0; pairs.len()];
+    let mut all = 0;
     for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        let (high, low) = (DIGIT_VALUES[*high as usize], DIGIT_VALUES[*low as usize]);
+        let high = DIGIT_VALUES[*high as usize];
+        let low = DIGIT_VALUES[*low as usize];
         all |= high | low;
         *byte = high << 4 | low;
     }

@@ -285,7 +285,9 @@ fn acknowledged(path: &Path) -> BTreeSet<String> {
 /// Loads `dir/in`, with a position file and a file of acknowledged keys.
 async fn load(fake: &Fake, dir: &Path, more: &[&str]) -> Result<Exit, Failure> {
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
-    let (input, position, acknowledged) = (file("in"), file("position"), file("acknowledged"));
+    let input = file("in");
+    let position = file("position");
+    let acknowledged = file("acknowledged");
     let line = [
         "load",
         &input,

@@ -82,7 +82,8 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
 
 /// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write errors there are ignored.
 async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failure> {
-    let (mut reported, mut line_is_open) = (Instant::now(), false);
+    let mut reported = Instant::now();
+    let mut line_is_open = false;
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     let ended = loop {
         let part = tokio::select! {

@@ -172,7 +172,8 @@ fn status(unknown: bool, retryable: bool) -> Status {
         OutcomeClass::NotCommitted
     }
     .into();
-    let (message, reason) = ("injected by the test".to_owned(), "test".to_owned());
+    let message = "injected by the test".to_owned();
+    let reason = "test".to_owned();
     let detail = ErrorDetail {
         outcome,
         message,
@@ -189,10 +190,8 @@ fn status(unknown: bool, retryable: bool) -> Status {
 }
 
 fn gone() -> Status {
-    let (reason, message) = (
-        "no_such_session".to_owned(),
-        "injected by the test".to_owned(),
-    );
+    let reason = "no_such_session".to_owned();
+    let message = "injected by the test".to_owned();
     let outcome = OutcomeClass::Unknown.into();
     let detail = ErrorDetail {
         outcome,
@@ -266,7 +265,8 @@ impl Kv for Fake {
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        let (mut state, id) = (self.state.lock().unwrap(), request.into_inner().session_id);
+        let mut state = self.state.lock().unwrap();
+        let id = request.into_inner().session_id;
         let closed = id > state.expired;
         state.expired = state.expired.max(id);
         Ok(Response::new(CloseSessionResponse { closed }))
@@ -439,7 +439,8 @@ impl ranges_server::Ranges for Fake {
         &self,
         request: Request<SplitRequest>,
     ) -> Result<Response<SplitResponse>, Status> {
-        let (state, request) = (self.state.lock().unwrap(), request.into_inner());
+        let state = self.state.lock().unwrap();
+        let request = request.into_inner();
         if state.range_part == 0 {
             return Err(Status::unimplemented("as a node of version 0.1.0"));
         }

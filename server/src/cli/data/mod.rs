@@ -99,8 +99,8 @@ impl DataArgs {
     /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that node.
     async fn connect(&self) -> Result<Client, Failure> {
         self.credentials.apply()?;
-        let (deadline, topology_file) =
-            (Duration::from_secs_f64(self.timeout), self.topology.clone());
+        let deadline = Duration::from_secs_f64(self.timeout);
+        let topology_file = self.topology.clone();
         let options = Options {
             deadline,
             topology_file,
@@ -128,7 +128,8 @@ impl DataArgs {
         let word = if unknown { "unknown" } else { "not_committed" };
         let failure = error.failure();
         let attempts = failure.attempts;
-        let (error, message) = (&failure.reason, &failure.message);
+        let error = &failure.reason;
+        let message = &failure.message;
         self.client.tell(
             &json!({ "outcome": word, "error": error, "message": message, "attempts": attempts }),
         );

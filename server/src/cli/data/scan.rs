@@ -62,7 +62,9 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     let scan = if args.keys { scan.keys_only() } else { scan };
     let failed = |error| args.data.read_failed("scan", &error);
     let mut entries = scan.await.map_err(failed)?;
-    let (mut count, mut others, mut first_other) = (0, 0, None);
+    let mut count = 0;
+    let mut others = 0;
+    let mut first_other = None;
     // If the scan breaks, the entries so far are printed before the error.
     while let Some(entry) = entries
         .next_entry()

@@ -55,7 +55,8 @@ fn answer_again(fake: &Fake) {
 
 #[tokio::test]
 async fn a_command_that_is_run_again_after_a_lost_answer_runs_once() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("session");
     lose(&fake, InjectedFault::UnknownButDone);
     let failure = run(&fake, &file, &["put", "t", "k", "v"])
@@ -103,7 +104,8 @@ async fn a_command_that_is_run_again_after_a_lost_answer_runs_once() {
 
 #[tokio::test]
 async fn an_answer_that_was_not_printed_is_printed_and_nothing_is_sent() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("session");
     lose(&fake, InjectedFault::UnknownAndNotDone);
     assert_eq!(
@@ -132,7 +134,8 @@ async fn an_answer_that_was_not_printed_is_printed_and_nothing_is_sent() {
 
 #[tokio::test]
 async fn a_session_that_expired_is_replaced_unless_something_is_unanswered() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("session");
     assert_eq!(
         exit(run(&fake, &file, &["put", "t", "k", "v"]).await),
@@ -163,7 +166,8 @@ async fn a_session_that_expired_is_replaced_unless_something_is_unanswered() {
 
 #[tokio::test]
 async fn a_malformed_or_locked_file_is_rejected() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("session");
     for bad in [
         "",
@@ -204,7 +208,8 @@ async fn close(fake: &Fake, file: &Path, more: &[&str]) -> Result<Exit, Failure>
 
 #[tokio::test]
 async fn close_removes_the_file_unless_a_transaction_is_unanswered() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("session");
     let missing = close(&fake, &file, &[]).await.unwrap_err();
     assert!(

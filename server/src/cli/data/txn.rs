@@ -96,10 +96,8 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
     drop(found);
     let description: Description = serde_json::from_slice(&quoted).map_err(|error| {
         // serde_json counts lines from the start of the document.
-        let (line, text) = (
-            first_line + error.line().max(1) as u64 - 1,
-            error.to_string(),
-        );
+        let line = first_line + error.line().max(1) as u64 - 1;
+        let text = error.to_string();
         let what = text
             .rsplit_once(" at line ")
             .map_or(text.as_str(), |(what, _)| what);
@@ -126,7 +124,8 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
 
 /// Quotes the integers that serve as keys or values, so that they keep every digit. `json` must be well formed.
 fn quote_integers(mut json: &[u8]) -> Vec<u8> {
-    let (mut quoted, mut name) = (Vec::with_capacity(json.len()), &b""[..]);
+    let mut quoted = Vec::with_capacity(json.len());
+    let mut name = &b""[..];
     while let Some(first) = json.first() {
         let mut values =
             serde_json::Deserializer::from_slice(json).into_iter::<serde::de::IgnoredAny>();

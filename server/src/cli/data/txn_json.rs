@@ -200,7 +200,8 @@ impl Form for GuardForm {
     type Converted = Guard;
 
     fn convert(self) -> Result<Guard, String> {
-        let (tree, key) = (self.tree, required("key", self.key, self.key_hex)?);
+        let tree = self.tree;
+        let key = required("key", self.key, self.key_hex)?;
         let version = |form| match form {
             VersionForm::Equal(version) => Guard::version(&tree, &key, Compare::Equal, version),
             VersionForm::NotEqual(version) => {
@@ -254,10 +255,8 @@ impl Form for OperationForm {
             ),
             Self::Get(f) => ("get", Op::get(f.tree(), f.key()?), f),
             Self::Scan(f) => {
-                let (limit, reverse) = (
-                    f.limit.take().and_then(NonZeroU32::new),
-                    f.reverse.take() == Some(true),
-                );
+                let limit = f.limit.take().and_then(NonZeroU32::new);
+                let reverse = f.reverse.take() == Some(true);
                 ("scan", Op::scan(f.tree(), f.range()?, limit, reverse), f)
             }
             Self::Add(f) => (
@@ -302,10 +301,8 @@ impl Form for OperationForm {
                 f,
             ),
             Self::GetValues(f) => {
-                let (limit, reverse) = (
-                    f.limit.take().and_then(NonZeroU32::new),
-                    f.reverse.take() == Some(true),
-                );
+                let limit = f.limit.take().and_then(NonZeroU32::new);
+                let reverse = f.reverse.take() == Some(true);
                 (
                     "get_values",
                     Op::get_values(f.tree(), f.key()?, f.range()?, limit, reverse),

@@ -82,7 +82,8 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
     } else {
         ("values remove", "removed")
     };
-    let (key, mut txn) = (bytes::parse(&args.key, args.hex, "key")?, Txn::new());
+    let key = bytes::parse(&args.key, args.hex, "key")?;
+    let mut txn = Txn::new();
     for value in &args.values {
         let op = if adds {
             Op::add_value
@@ -127,7 +128,8 @@ async fn list(args: &ListArgs) -> Result<Exit, Failure> {
         .read
         .tree(&args.data.connect().await?, &args.tree)
         .list_values(range);
-    let (mut pages, mut found) = (if args.keys { pages.keys_only() } else { pages }, false);
+    let mut pages = if args.keys { pages.keys_only() } else { pages };
+    let mut found = false;
     while let Some(page) = pages
         .next_page()
         .await
@@ -157,10 +159,8 @@ fn lines(args: &ListArgs, listed: &KeyValues) -> String {
         bytes::escape
     };
     let object = json!({ "version": listed.version, "count": listed.count });
-    let (object, key) = (
-        bytes::with_bytes(object, "key", &listed.key, args.hex),
-        show(&listed.key),
-    );
+    let object = bytes::with_bytes(object, "key", &listed.key, args.hex);
+    let key = show(&listed.key);
     if args.keys {
         return if args.data.json() {
             format!("{object}\n")

@@ -75,7 +75,9 @@ impl Live {
 
     /// Displays the timeline's recent events until the scenario ends.
     pub(super) fn watch(&self, timeline: &Arc<Timeline>) {
-        let (timeline, now, nodes) = (Arc::clone(timeline), self.now.clone(), self.nodes.clone());
+        let timeline = Arc::clone(timeline);
+        let now = self.now.clone();
+        let nodes = self.nodes.clone();
         let task = tokio::spawn(async move {
             let mut tick = tokio::time::interval(EVERY);
             loop {

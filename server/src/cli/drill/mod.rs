@@ -310,7 +310,8 @@ async fn run_all(
     let mut plan = Plan::new(program, &["drill-node"]);
     plan.within.clone_from(&args.within);
     let live = Live::new(!args.json, scenarios.len());
-    let (mut runs, mut monitoring) = (Vec::new(), Monitoring::default());
+    let mut runs = Vec::new();
+    let mut monitoring = Monitoring::default();
     (monitoring.targets, monitoring.hold) =
         (args.targets.clone(), Duration::from_secs(args.hold.into()));
     for scenario in scenarios {

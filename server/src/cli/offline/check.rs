@@ -46,7 +46,8 @@ fn to_text(report: &DirectoryReport) -> String {
     let mut lines = Vec::new();
     if let Some(meta) = &report.meta {
         let identity = &meta.identity;
-        let (name, raft_id) = (&identity.name, identity.raft_id.0);
+        let name = &identity.name;
+        let raft_id = identity.raft_id.0;
         lines.push(format!(
             "node {name}, raft id {raft_id:016x}, cluster {}",
             identity.cluster_id

@@ -31,10 +31,8 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
     let bad_path = |error: std::io::Error| {
         Failure::new(&what, error, "check the paths, and their permissions")
     };
-    let (from, to) = (
-        args.dir.canonicalize().map_err(bad_path)?,
-        absolute(&args.to).map_err(bad_path)?,
-    );
+    let from = args.dir.canonicalize().map_err(bad_path)?;
+    let to = absolute(&args.to).map_err(bad_path)?;
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let report = salvage_until(
         &disk,
@@ -84,7 +82,8 @@ fn to_text(report: &SalvageReport) -> String {
     )];
     let mut trees = table::new(&["tree", "entries", "values", "bytes"]);
     for (name, tree) in &report.trees {
-        let (entries, values) = (tree.entries.to_string(), tree.values.to_string());
+        let entries = tree.entries.to_string();
+        let values = tree.values.to_string();
         trees.add_row([name.as_str(), &entries, &values, &table::bytes(tree.bytes)]);
     }
     lines.push(trees.to_string());

@@ -57,10 +57,8 @@ pub fn run(args: &TopArgs) -> Result<Exit, Failure> {
                 Exit::Done,
             );
         }
-        let (mut interrupt, mut terminate) = (
-            take(SignalKind::interrupt())?,
-            take(SignalKind::terminate())?,
-        );
+        let mut interrupt = take(SignalKind::interrupt())?;
+        let mut terminate = take(SignalKind::terminate())?;
         let mut screen = Screen::open().map_err(|error| stdout_failed(&error))?;
         let quit = screen.quit_key();
         tokio::select! {

@@ -103,14 +103,12 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
         ));
     }
     let watch = client.watch(args.tree.clone().unwrap_or_default(), options);
-    let (mut watch, mut warns) = (
-        if args.previous {
-            watch.with_previous()
-        } else {
-            watch
-        },
-        args.previous,
-    );
+    let mut watch = if args.previous {
+        watch.with_previous()
+    } else {
+        watch
+    };
+    let mut warns = args.previous;
     let mut saved = None;
     let mut left = args.count;
     while left != Some(0) {

@@ -110,7 +110,8 @@ async fn no_write_of_either_api_fails_when_the_leader_stops() {
         .await
         .unwrap();
     let to_follower = channel(&cluster, cluster.others(leader)[0]);
-    let (written, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let written = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
     let write = async |writer: usize| {
         while !is_over.load(Ordering::Relaxed) {
             match writer % 3 {
@@ -132,10 +133,8 @@ async fn no_write_of_either_api_fails_when_the_leader_stops() {
         }
     };
     let more_writes = async || {
-        let (wait, enough) = (
-            Wait::until("the writes go on"),
-            written.load(Ordering::Relaxed) + 50,
-        );
+        let wait = Wait::until("the writes go on");
+        let enough = written.load(Ordering::Relaxed) + 50;
         while written.load(Ordering::Relaxed) < enough {
             wait.pause().await.unwrap();
         }

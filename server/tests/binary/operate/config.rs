@@ -150,7 +150,8 @@ fn sighup_takes_up_targets_and_the_level_and_a_bad_file_changes_nothing() {
 #[test]
 fn routine_work_is_not_logged_and_a_slow_write_is_with_its_parts() {
     let home = tempfile::tempdir().unwrap();
-    let (faults, log) = (home.path().join("faults"), home.path().join("log"));
+    let faults = home.path().join("faults");
+    let log = home.path().join("log");
     let more = format!(
         "dir = '{}/n1'\nreserve_mib = 8\ncheckpoint_mib = 1\nlog_format = 'json'\n",
         text(home.path())

@@ -43,10 +43,8 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
     let puts =
         (0..50).map(|number| streaming.txn(Txn::new().put(format!("tree{number}"), "k", "v")));
     futures::future::try_join_all(puts).await.unwrap();
-    let (_session, mut watch) = (
-        client.session().await.unwrap(),
-        client.watch_all(WatchFrom::Now),
-    );
+    let _session = client.session().await.unwrap();
+    let mut watch = client.watch_all(WatchFrom::Now);
     watch.next_event().await.unwrap();
 
     let after = scrape(&node);
@@ -131,10 +129,8 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
             );
         }
     }
-    let (rules, runbooks) = (
-        read("monitoring/alerts.yml"),
-        read("docs/operations/alerts.md"),
-    );
+    let rules = read("monitoring/alerts.yml");
+    let runbooks = read("docs/operations/alerts.md");
     let alerts: Vec<_> = rules
         .lines()
         .filter_map(|line| line.trim().strip_prefix("- alert: "))
@@ -150,7 +146,8 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
 
 #[test]
 fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
-    let (bed, probes) = (BackupBed::new(""), free_address());
+    let bed = BackupBed::new("");
+    let probes = free_address();
     // No election may move the leader, however busy the machine is.
     let leader = bed.node(
         "n1",
@@ -249,7 +246,8 @@ fn a_new_leader_counts_the_lag_of_the_dead_one_from_the_election() {
 
 #[test]
 fn the_own_address_serves_neither_the_console_nor_calls() {
-    let (bed, probes) = (BackupBed::new(""), free_address());
+    let bed = BackupBed::new("");
+    let probes = free_address();
     let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &probes]);
     assert_eq!(
         ["/", "/console/main.js", "/metrics"].map(|path| get(&probes, path).0),
@@ -272,7 +270,8 @@ async fn an_address_that_reads_no_pages_gets_no_more() {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.address))
         .unwrap()
         .initial_stream_window_size(1);
-    let (mut channel, mut unread) = (endpoint.connect().await.unwrap(), Vec::new());
+    let mut channel = endpoint.connect().await.unwrap();
+    let mut unread = Vec::new();
     for _ in 0..70 {
         std::future::poll_fn(|cx| channel.poll_ready(cx))
             .await
@@ -355,7 +354,8 @@ fn a_page_of_another_site_cannot_write() {
 fn top_redraws_a_terminal_until_q_and_gives_it_back() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
-    let (screen, mut script) = (bed.dir("screen"), Command::new("sh"));
+    let screen = bed.dir("screen");
+    let mut script = Command::new("sh");
     // `script` provides the terminal. The key is typed once two screens have been drawn.
     let session = r#"touch "$2"; (until [ "$(grep -c 'n1 leads' "$2")" -ge 2 ]; do sleep 0.1; done; printf q) |
                      script -qefc "$0 top --endpoints $1" "$2""#;

@@ -46,10 +46,8 @@ impl BackupBed {
     /// Records the current time, runs `meanwhile` and a full backup, and asserts that restoring to that time returns
     /// the earlier state.
     fn assert_now_is_restored(&self, node: &Node, meanwhile: impl FnOnce()) {
-        let (txn, moment) = (
-            applied(node),
-            humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
-        );
+        let txn = applied(node);
+        let moment = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
         meanwhile();
         back_up(node);
         let to = self.dir("restored");

@@ -63,7 +63,8 @@ async fn a_writer_gets_the_same_answer_whatever_is_stored() {
         |key| Op::remove_values("members", key, ..),
     ];
     for (number, write) in writes.into_iter().enumerate() {
-        let (stored, missing) = (format!("stored{number}"), format!("missing{number}"));
+        let stored = format!("stored{number}");
+        let missing = format!("missing{number}");
         let fill = Txn::new()
             .put("t", stored.clone(), "v")
             .then(Op::put_next("queue", &stored, "v"));

@@ -10,12 +10,10 @@ use crate::common::{
 fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
     let bed = BackupBed::new("");
     let path = |name: &str| text(&bed.dir(name)).to_owned();
-    let (key, wrong, certs, place) = (
-        path("backup.key"),
-        path("wrong.key"),
-        path("certs"),
-        &bed.place,
-    );
+    let key = path("backup.key");
+    let wrong = path("wrong.key");
+    let certs = path("certs");
+    let place = &bed.place;
     run_ok(&["backup", "key", &key]);
     run_ok(&["backup", "key", &wrong]);
     run_ok(&[
@@ -151,7 +149,8 @@ fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
 #[test]
 fn a_location_with_plain_backups_takes_no_encrypted_ones() {
     let bed = BackupBed::new("");
-    let (key, mut node) = (bed.dir("backup.key"), bed.node("n1", &["--bootstrap"]));
+    let key = bed.dir("backup.key");
+    let mut node = bed.node("n1", &["--bootstrap"]);
     run_ok(&["backup", "key", text(&key)]);
     run_ok(&[
         "backup",
@@ -163,7 +162,8 @@ fn a_location_with_plain_backups_takes_no_encrypted_ones() {
     ]);
     node.process.stop(rustix::process::Signal::TERM);
     bed.schedule(&format!("key_command = \"cat {}\"\n", text(&key)));
-    let (node, before) = (bed.node("n1", &[]), content(&bed.dir("backups")));
+    let node = bed.node("n1", &[]);
+    let before = content(&bed.dir("backups"));
     let refused = run(&[
         "backup",
         "full",

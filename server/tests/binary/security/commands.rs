@@ -54,10 +54,8 @@ fn block(heading: &str) -> Vec<String> {
 #[test]
 fn the_five_commands_make_a_secure_cluster_and_the_examples_work_on_it() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, addresses) = (
-        temp.path(),
-        [free_address(), free_address(), free_address()],
-    );
+    let dir = temp.path();
+    let addresses = [free_address(), free_address(), free_address()];
     let local = |line: &String| {
         let replace = |line: String, (address, number): (&String, u8)| {
             let host = format!("db{number}.example");
@@ -122,10 +120,8 @@ fn dev_with_tls_prints_commands_that_work_and_keeps_its_users() {
             temp.path(),
             &format!("exec calamus dev --first-port 0 {flags}"),
         );
-        let (mut dev, mut said) = (
-            Process::spawn(command, &temp.path().join("dev.log")),
-            String::new(),
-        );
+        let mut dev = Process::spawn(command, &temp.path().join("dev.log"));
+        let mut said = String::new();
         dev.line("the hints", |line| {
             line.starts_with("The cluster is ready").then_some(())
         });
@@ -156,7 +152,8 @@ fn access_control_waits_until_every_member_requires_tls() {
         dir,
         "calamus pki init certs --node calamus-node=127.0.0.1",
     ));
-    let (shared, admin) = (dir.join("certs/calamus-node"), dir.join("certs/admin"));
+    let shared = dir.join("certs/calamus-node");
+    let admin = dir.join("certs/admin");
     let n1 = Node::start(
         &dir.join("n1"),
         &[

@@ -69,7 +69,8 @@ fn a_wrong_file_is_named_with_its_cause_and_a_way_out() {
         }
     };
     let read = |dir: &Path, name: &str| fs::read(dir.join(name)).unwrap();
-    let (certificate, key) = (read(&n2, "tls.crt"), read(&n2, "tls.key"));
+    let certificate = read(&n2, "tls.crt");
+    let key = read(&n2, "tls.key");
     let encrypted = String::from_utf8(key.clone())
         .unwrap()
         .replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
@@ -212,11 +213,9 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
         "other users may read {}",
         certs.join("tls.key").display()
     ));
-    let (admin, root, other) = (
-        bed.path("certs/admin"),
-        bed.path("certs"),
-        bed.path("other"),
-    );
+    let admin = bed.path("certs/admin");
+    let root = bed.path("certs");
+    let other = bed.path("other");
     run_ok(&[
         "put",
         "t",
@@ -229,10 +228,8 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
     ]);
 
     Authority::create(&other, in_days(9)).unwrap();
-    let (plain, by_name) = (
-        Node::bootstrap(&bed.path("plain"), "p1"),
-        node.address.replace("127.0.0.1", "localhost"),
-    );
+    let plain = Node::bootstrap(&bed.path("plain"), "p1");
+    let by_name = node.address.replace("127.0.0.1", "localhost");
     for (address, flags, words) in [
         (&node.address, &[][..], "this node requires TLS"),
         (
@@ -276,10 +273,8 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
 #[test]
 fn changed_files_are_taken_up_and_broken_ones_are_not() {
     let bed = Bed::new();
-    let (certs, admin) = (
-        bed.issue("n1", "127.0.0.1", in_days(20)),
-        bed.path("certs/admin"),
-    );
+    let certs = bed.issue("n1", "127.0.0.1", in_days(20));
+    let admin = bed.path("certs/admin");
     let mut node = bed.start(&certs);
     let flags = ["--endpoints", &node.address, "--certs", text(&admin)];
     let status = || {

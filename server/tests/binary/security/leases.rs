@@ -57,7 +57,8 @@ async fn only_its_owner_uses_a_lease() {
     // A session repeats its answer, although the lease has ended since.
     let session = ann.session().await.unwrap();
     let pending = session.begin(Txn::new().then(put("t"))).await.unwrap();
-    let (saved, done) = (session.state(), pending.run().await.unwrap());
+    let saved = session.state();
+    let done = pending.run().await.unwrap();
     lease.revoke().await.unwrap();
     assert_eq!(
         ann.resume(&saved).unwrap().unanswered()[0]

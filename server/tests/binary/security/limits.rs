@@ -185,11 +185,9 @@ async fn a_user_who_leaves_many_small_answers_unread_is_refused() {
         .put("medium", vec![7; 64 << 10])
         .await
         .unwrap();
-    let (deaf, message, mut unread) = (
-        secure.channel(0, &credentials),
-        get("medium").encode_to_vec(),
-        Vec::new(),
-    );
+    let deaf = secure.channel(0, &credentials);
+    let message = get("medium").encode_to_vec();
+    let mut unread = Vec::new();
     let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let mut kv = KvClient::new(greedy.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let refused = loop {
@@ -226,7 +224,8 @@ async fn connections_are_limited_by_address_and_a_stalled_handshake_is_closed() 
             .map(drop);
         closed.expect("the node closes the connection");
     }
-    let (credentials, mut open) = (secure.cluster.credentials(), Vec::new());
+    let credentials = secure.cluster.credentials();
+    let mut open = Vec::new();
     let refused = loop {
         open.push(secure.channel(0, &credentials));
         if let Err(status) = KvClient::new(open.last().unwrap().clone())

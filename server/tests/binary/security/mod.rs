@@ -105,12 +105,10 @@ impl Secure {
 
     /// Adds a user with a role of the same name and with [`PASSWORD`]. Returns credentials with its certificate.
     async fn add(&self, role: AccessRole) -> Credentials {
-        let (name, password) = (
-            role.name.clone(),
-            Some(NewPassword {
-                text: PASSWORD.to_owned(),
-            }),
-        );
+        let name = role.name.clone();
+        let password = Some(NewPassword {
+            text: PASSWORD.to_owned(),
+        });
         self.change(Change::Grant(role)).await;
         let user = UserChange {
             name: name.clone(),

@@ -20,10 +20,8 @@ async fn metrics_need_the_right_to_the_status_and_probes_need_nothing() {
     );
     assert_eq!(get(&probes, "/metrics").0, 200);
 
-    let (watcher, writer) = (
-        secure.add(role("ops", None, &[Privilege::Status])).await,
-        secure.add(role("app", Some("t"), &[])).await,
-    );
+    let watcher = secure.add(role("ops", None, &[Privilege::Status])).await;
+    let writer = secure.add(role("app", Some("t"), &[])).await;
     let status = async |credentials: &Credentials, path: &str| {
         let mut channel = secure.channel(0, credentials);
         let headers = credentials

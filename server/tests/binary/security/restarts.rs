@@ -26,7 +26,8 @@ fn assert_needs(dir: &Path, line: &str, dropped: &str) {
 #[test]
 fn a_node_with_certificates_starts_without_them_only_on_purpose() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, certs) = (temp.path().join("n1"), temp.path().join("certs"));
+    let dir = temp.path().join("n1");
+    let certs = temp.path().join("certs");
     run_ok(&["pki", "init", text(&certs), "--node", "n1=127.0.0.1"]);
     let certs = format!("--certs={}", certs.join("n1").display());
     start_and_stop(
@@ -103,7 +104,8 @@ fn each_flag_that_protects_is_remembered() {
 #[test]
 fn a_target_loses_its_key_neither_by_a_reload_nor_by_a_restart() {
     let bed = BackupBed::new("");
-    let (dir, key) = (bed.dir("n1"), bed.dir("key"));
+    let dir = bed.dir("n1");
+    let key = bed.dir("key");
     run_ok(&["backup", "key", text(&key)]);
     bed.schedule(&format!("key_file = \"{}\"", key.display()));
     let mut node = bed.node("n1", &["--bootstrap"]);

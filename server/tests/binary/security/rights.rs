@@ -88,10 +88,8 @@ async fn streams_end_or_shrink_when_their_right_is_taken_away() {
             _ => "done".to_owned(),
         }
     };
-    let (write, read) = (
-        || stream_call::Request::Txn(put("k")),
-        || stream_call::Request::Get(get(Consistency::Local)),
-    );
+    let write = || stream_call::Request::Txn(put("k"));
+    let read = || stream_call::Request::Get(get(Consistency::Local));
     assert_eq!([call(write()).await, call(read()).await], ["done", "done"]);
     watch.message().await.unwrap().expect("the write is shown");
 
@@ -143,10 +141,8 @@ async fn a_lagging_follower_does_not_act_on_a_right_that_is_gone() {
         .await;
     let leader = secure.cluster.leader().await.unwrap();
     let lagging = secure.cluster.others(leader)[0];
-    let (names, channel) = (
-        [leader, lagging].map(|node| secure.cluster.name(node).to_owned()),
-        secure.channel(lagging, &ann),
-    );
+    let names = [leader, lagging].map(|node| secure.cluster.name(node).to_owned());
+    let channel = secure.channel(lagging, &ann);
     let mut kv = KvClient::new(channel.clone());
     kv.txn(put("before")).await.unwrap();
 
@@ -186,7 +182,8 @@ async fn a_lagging_follower_does_not_act_on_a_right_that_is_gone() {
         .await
         .unwrap_err();
     assert!(write.message().contains("nothing was changed"), "{write:?}");
-    let (mut reader, mut cluster) = (kv.clone(), v1::cluster_client::ClusterClient::new(channel));
+    let mut reader = kv.clone();
+    let mut cluster = v1::cluster_client::ClusterClient::new(channel);
     let waiting = tokio::spawn(async move {
         tokio::join!(
             reader.get(get(Consistency::Linearizable)),
@@ -211,15 +208,11 @@ async fn a_token_expires_is_renewed_by_the_client_and_ends_with_its_password() {
     let client = secure
         .client(secure.anonymous().with_password("ann", PASSWORD))
         .await;
-    let (channel, once) = (
-        secure.channel(0, &secure.anonymous()),
-        secure.anonymous().with_password("ann", PASSWORD),
-    );
+    let channel = secure.channel(0, &secure.anonymous());
+    let once = secure.anonymous().with_password("ann", PASSWORD);
     let header = once.request(&channel, ()).await.unwrap().into_parts().0;
-    let (mut kv, wait) = (
-        KvClient::new(channel),
-        Wait::until("the token expires").every_ms(100),
-    );
+    let mut kv = KvClient::new(channel);
+    let wait = Wait::until("the token expires").every_ms(100);
     let expired = loop {
         client.tree("t").put("k", "v").await.unwrap();
         match kv
@@ -281,14 +274,15 @@ async fn wrong_passwords_slow_down_alike_whether_or_not_the_name_exists() {
     let mut auth = AuthClient::new(secure.channel(0, &secure.anonymous()));
     let mut answers = Vec::new();
     for user in ["ann", "admin", "absent"] {
-        let (mut wrong, mut sign_in) = (Vec::new(), async |password: &str| {
+        let mut wrong = Vec::new();
+        let mut sign_in = async |password: &str| {
             auth.sign_in(SignInRequest {
                 user: user.to_owned(),
                 password: password.to_owned(),
             })
             .await
             .unwrap_err()
-        });
+        };
         // A slow machine may outlast the first delays, but they double.
         let slowed = loop {
             match sign_in("a wrong guess").await {
@@ -400,7 +394,8 @@ async fn a_user_sees_only_its_own_trees_and_sessions() {
         include_system: true,
         ..WatchOptions::default()
     };
-    let (mut watch, mut trees) = (secure.admin.watch("", everything), Vec::new());
+    let mut watch = secure.admin.watch("", everything);
+    let mut trees = Vec::new();
     let last = secure
         .admin
         .tree("last")
@@ -558,10 +553,8 @@ async fn a_request_that_is_held_back_until_after_a_revocation_is_refused() {
     let (sender, body) = tokio::sync::mpsc::unbounded_channel();
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.unwrap();
-    let (request, path) = (
-        tonic::Request::new(UnboundedReceiverStream::new(body)),
-        "/calamus.v1.Cluster/Freeze".parse().unwrap(),
-    );
+    let request = tonic::Request::new(UnboundedReceiverStream::new(body));
+    let path = "/calamus.v1.Cluster/Freeze".parse().unwrap();
     let freeze = grpc.client_streaming::<_, _, v1::FreezeResponse, _>(
         request,
         path,
@@ -588,10 +581,8 @@ async fn a_request_that_is_held_back_until_after_a_revocation_is_refused() {
 #[tokio::test]
 async fn a_node_that_takes_plain_connections_cannot_join() {
     let mut secure = Secure::start(1, &[]).await;
-    let (dir, certs) = (
-        secure.cluster.home().join("n2"),
-        secure.cluster.authority().unwrap(),
-    );
+    let dir = secure.cluster.home().join("n2");
+    let certs = secure.cluster.authority().unwrap();
     let certs = certs
         .issue_node(
             "n2",

@@ -101,7 +101,8 @@ async fn refusal(
 
 /// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come from `peer`.
 fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) -> Vec<u8> {
-    let (tree, key) = ("t".to_owned(), Bytes::from("k"));
+    let tree = "t".to_owned();
+    let key = Bytes::from("k");
     let txn = Txn::new().put("t", "k", "v").request().clone();
     let watch = v1::WatchRequest {
         tree: tree.clone(),
@@ -231,12 +232,11 @@ fn expected(caller: &str, path: &str) -> Option<(&'static str, &'static str)> {
 #[tokio::test]
 async fn every_call_refuses_every_caller_that_lacks_its_right() {
     let mut secure = Secure::start(2, &[]).await;
-    let (authority, certs) = (secure.cluster.authority().unwrap(), secure.cluster.certs());
+    let authority = secure.cluster.authority().unwrap();
+    let certs = secure.cluster.certs();
     let foreign = Authority::create(&secure.cluster.home().join("foreign"), in_days(9)).unwrap();
-    let (past, here) = (
-        SystemTime::now() - Duration::from_secs(60),
-        ["127.0.0.1".to_owned()],
-    );
+    let past = SystemTime::now() - Duration::from_secs(60);
+    let here = ["127.0.0.1".to_owned()];
     let mut callers = vec![
         ("plain", Credentials::default()),
         ("anonymous", secure.anonymous()),
@@ -324,7 +324,8 @@ async fn every_call_refuses_every_caller_that_lacks_its_right() {
     callers
         .extend(["n1", "n2"].map(|name| (name, Credentials::from_dir(certs.join(name)).unwrap())));
 
-    let (peer, mut refusals) = (secure.cluster.nodes()[1].status().await.unwrap(), 0);
+    let peer = secure.cluster.nodes()[1].status().await.unwrap();
+    let mut refusals = 0;
     for (caller, credentials) in &callers {
         let token = tokens
             .iter()

@@ -20,7 +20,8 @@ impl User {
     fn new() -> User {
         let user = User(tempfile::tempdir().unwrap());
         // That user may have no access to the build directory.
-        let (from, to) = (BINARY, user.path("calamus"));
+        let from = BINARY;
+        let to = user.path("calamus");
         assert!(
             fs::hard_link(from, &to).is_ok()
                 || Command::new("cp")

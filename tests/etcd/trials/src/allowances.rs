@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn only_tied_keys_may_change_places() {
-        let (sort_target, sort_order) = (SortTarget::Version.into(), SortOrder::Ascend.into());
+        let sort_target = SortTarget::Version.into();
+        let sort_order = SortOrder::Ascend.into();
         let request = Request::Range(RangeRequest {
             sort_target,
             sort_order,

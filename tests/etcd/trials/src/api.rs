@@ -176,10 +176,8 @@ pub fn all_of(list: impl IntoIterator<Item = Op>) -> TxnRequest {
 
 /// The compare that holds if the key was last written at `revision`, or is missing and `revision` is 0.
 pub fn written_at(key: &Bytes, revision: i64) -> Compare {
-    let (target, target_union) = (
-        compare::CompareTarget::Mod.into(),
-        Some(compare::TargetUnion::ModRevision(revision)),
-    );
+    let target = compare::CompareTarget::Mod.into();
+    let target_union = Some(compare::TargetUnion::ModRevision(revision));
     Compare {
         key: key.clone(),
         target,

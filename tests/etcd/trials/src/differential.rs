@@ -333,7 +333,9 @@ impl Trial {
 
     /// A lease that ends by itself, and takes its keys along in one revision.
     async fn expiry(&mut self) -> anyhow::Result<()> {
-        let (id, ttl, began) = (4242, 4, Instant::now());
+        let id = 4242;
+        let ttl = 4;
+        let began = Instant::now();
         let Span { key, end } = Span::prefix(b"expiring/");
         self.watch(&WatchCreateRequest {
             key,

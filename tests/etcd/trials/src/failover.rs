@@ -111,7 +111,9 @@ pub async fn run(
 
 impl Trial {
     async fn run(&mut self, requests: u64, kill_every: u32) -> anyhow::Result<()> {
-        let (mut next_kill, mut episodes, mut reported) = (u64::from(kill_every) / 2, 0, 0);
+        let mut next_kill = u64::from(kill_every) / 2;
+        let mut episodes = 0;
+        let mut reported = 0;
         // This one measures how long a large removal takes.
         self.bulk(false).await?;
         while self.sent < requests {
@@ -339,14 +341,17 @@ impl Trial {
             _ => {}
         }
 
-        let (mut done, mut lost, shown) = (Vec::new(), Vec::new(), self.shown);
+        let mut done = Vec::new();
+        let mut lost = Vec::new();
+        let shown = self.shown;
         for (place, ((request, node), (answer, _))) in
             requests.into_iter().zip(nodes).zip(outcomes).enumerate()
         {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(status) if may_write(&request) => {
-                    let (sent, revision) = (self.sent, self.store.revision());
+                    let sent = self.sent;
+                    let revision = self.store.revision();
                     self.losses.push(format!(
                         "request {sent} at revision {revision}, {}: {}",
                         status.message(),
@@ -392,7 +397,8 @@ impl Trial {
     ) -> anyhow::Result<()> {
         let unknown = lost.len();
         let key = Bytes::from(format!("fence/{}", self.sent));
-        let (write, read) = (put(key.clone(), ""), get(key.clone()));
+        let write = put(key.clone(), "");
+        let read = get(key.clone());
         let once = TxnRequest {
             compare: vec![written_at(&key, 0)],
             ..all_of([Op::RequestPut(write.clone())])
@@ -608,7 +614,8 @@ impl Trial {
             }
             _ => {
                 // After a linearizable read, the node must know of every revision and compaction so far.
-                let (read, channel) = (Request::Range(get(MARK)), &self.channels[*node]);
+                let read = Request::Range(get(MARK));
+                let channel = &self.channels[*node];
                 let current = self.generator.one_in(2) && api::send(channel, &read).await?.is_ok();
                 let request = self.generator.watch(&self.store);
                 self.watch(client, request, current);

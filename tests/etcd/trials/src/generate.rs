@@ -119,7 +119,8 @@ impl Generator {
 
     /// A look at the keys of [`Generator::bulk`].
     pub fn bulk_range(&mut self) -> RangeRequest {
-        let (count_only, serializable) = (self.one_in(2), self.one_in(2));
+        let count_only = self.one_in(2);
+        let serializable = self.one_in(2);
         RangeRequest {
             count_only,
             serializable,
@@ -218,7 +219,9 @@ impl Generator {
         let filters = self
             .pick(&[&[][..], &[], &[], &[], &[0], &[1], &[0, 1]])
             .to_vec();
-        let (prev_kv, progress_notify, fragment) = (self.one_in(2), self.one_in(3), self.one_in(3));
+        let prev_kv = self.one_in(2);
+        let progress_notify = self.one_in(3);
+        let fragment = self.one_in(3);
         WatchCreateRequest {
             key,
             range_end: end,
@@ -288,7 +291,8 @@ impl Generator {
 
     /// A positive revision, often at an edge.
     fn revision(&mut self, store: &Store) -> i64 {
-        let (oldest, newest) = (store.compacted().max(1), store.revision());
+        let oldest = store.compacted().max(1);
+        let newest = store.revision();
         let revision = match self.rng.random_range(0..12) {
             0..3 => oldest + self.pick(&[-1, 0, 0, 0, 1]),
             3..5 => newest + self.pick(&[-1, 0, 0, 1]),
@@ -448,10 +452,8 @@ impl Generator {
         } else {
             target.into()
         };
-        let (result, target_union) = (
-            self.pick(&[0, 0, 0, 1, 2, 3]),
-            (!self.one_in(30)).then_some(operand),
-        );
+        let result = self.pick(&[0, 0, 0, 1, 2, 3]);
+        let target_union = (!self.one_in(30)).then_some(operand);
         Compare {
             result,
             target,
@@ -467,10 +469,8 @@ impl Generator {
             .map(|_| self.compare(store))
             .collect();
         let mut otherwise = taken.clone();
-        let (success, failure) = (
-            self.branch(store, depth, taken),
-            self.branch(store, depth, &mut otherwise),
-        );
+        let success = self.branch(store, depth, taken);
+        let failure = self.branch(store, depth, &mut otherwise);
         taken.add(otherwise);
         TxnRequest {
             compare,
@@ -603,7 +603,8 @@ mod tests {
     #[test]
     fn a_seed_gives_one_sequence_that_meets_every_error() {
         let run = |seed| {
-            let (mut generator, mut store) = (Generator::new(seed), Store::default());
+            let mut generator = Generator::new(seed);
+            let mut store = Store::default();
             let step = |_| {
                 let request = generator.request(&store);
                 store.apply(&request).answer

@@ -54,14 +54,12 @@ pub fn replay(
 ) -> anyhow::Result<()> {
     round.sort_by_key(|done| (done.revision, done.rank()));
     for done in round {
-        let (
-            loose,
-            Done {
-                request,
-                answer,
-                revision,
-            },
-        ) = (done.has_loose_header(), done);
+        let loose = done.has_loose_header();
+        let Done {
+            request,
+            answer,
+            revision,
+        } = done;
         let now = store.revision();
         let head = revision
             .filter(|_| request.is_local())

@@ -92,10 +92,8 @@ async fn main() -> ExitCode {
     let (Command::Differential { common, .. }
     | Command::Model { common, .. }
     | Command::Kubernetes { common, .. }) = &command;
-    let (binary, seed) = (
-        common.binary.as_deref(),
-        common.seed.unwrap_or_else(|| rand::random::<u32>().into()),
-    );
+    let binary = common.binary.as_deref();
+    let seed = common.seed.unwrap_or_else(|| rand::random::<u32>().into());
     println!("seed {seed}");
     let began = Instant::now();
     let trial = async {

@@ -22,7 +22,8 @@ pub fn brief(value: &impl Debug) -> String {
 
 /// Both values around the first field in which they differ.
 pub fn difference<T: Debug>(expected: &T, got: &T) -> String {
-    let (expected, got) = (format!("{expected:#?}"), format!("{got:#?}"));
+    let expected = format!("{expected:#?}");
+    let got = format!("{got:#?}");
     let same = expected
         .lines()
         .zip(got.lines())

@@ -11,11 +11,9 @@ use crate::tree::btree::{ReadError, TreeKind, TreeState};
 
 /// A key whose values are every third number below `count`, between two other keys.
 fn filled(count: u32) -> (TestStore, TreeState, BTreeSet<Vec<u8>>) {
-    let (mut store, mut tree, mut model) = (
-        TestStore::new(),
-        TreeState::empty(TreeKind::Multi),
-        BTreeSet::new(),
-    );
+    let mut store = TestStore::new();
+    let mut tree = TreeState::empty(TreeKind::Multi);
+    let mut model = BTreeSet::new();
     for value in (0..count).step_by(3) {
         let value = number(value);
         assert!(add(&mut store, &mut tree, b"key", &value, TxnId(1)).unwrap());
@@ -127,7 +125,8 @@ fn keys_lead_to_their_values() {
 
 #[test]
 fn the_keys_of_a_plain_tree_have_no_values_to_walk() {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::default());
+    let mut store = TestStore::new();
+    let mut tree = TreeState::default();
     crate::tree::btree::insert(&mut store, &mut tree, b"k", b"v", TxnId(1)).unwrap();
     let mut keys = Keys::new(&store, tree);
     assert!(keys.seek(b"a").unwrap() && keys.key() == b"k");

@@ -24,7 +24,8 @@ fn value(number: u32) -> Vec<u8> {
 }
 
 fn sound() -> (TestStore, TreeState) {
-    let (mut store, mut tree) = (TestStore::new(), TreeState::empty(TreeKind::Multi));
+    let mut store = TestStore::new();
+    let mut tree = TreeState::empty(TreeKind::Multi);
     for number in 0..1_500 {
         add(&mut store, &mut tree, TREE, &value(number), TxnId(1)).unwrap();
         if number < 60 {
@@ -73,7 +74,8 @@ fn an_invalid_list_is_damage() {
         ("the same value twice", values + 4, &value(0)),
         ("values out of order", values + 4, &value(9)),
     ] {
-        let (mut bad, mut state) = (store.clone(), tree);
+        let mut bad = store.clone();
+        let mut state = tree;
         write(&mut bad, leaf, payload.start + at, bytes);
         assert!(is_damage(contains(&bad, &tree, LIST, &value(3))), "{what}");
         assert!(is_damage(count_values(&bad, &tree, LIST)), "{what}");
@@ -137,7 +139,8 @@ fn an_invalid_tree_of_values_is_damage() {
         ("a lower height", 1, &[1]),
         ("a greater height", 1, &[3]),
     ] {
-        let (mut bad, mut state) = (store.clone(), tree);
+        let mut bad = store.clone();
+        let mut state = tree;
         write(&mut bad, leaf, payload.start + at, bytes);
         assert!(is_damage(contains(&bad, &tree, TREE, &value(3))), "{what}");
         let first = ValuesCursor::new(&bad, &tree, TREE).and_then(|mut cursor| cursor.first());
@@ -160,7 +163,8 @@ fn wrong_counts_are_found() {
     let (store, tree) = sound();
     let (leaf, payload) = payload_of(&store, &tree, TREE);
     for at in [8, 16] {
-        let (mut bad, mut state) = (store.clone(), tree);
+        let mut bad = store.clone();
+        let mut state = tree;
         write(&mut bad, leaf, payload.start + at, &[3]);
         assert!(contains(&bad, &tree, TREE, &value(3)).unwrap());
         assert!(!bad.report().is_clean(), "byte {at}");
@@ -219,7 +223,8 @@ fn a_value_of_an_impossible_length_is_not_served() {
         .unwrap()
         .offset(0)
         .unwrap();
-    let (empty, long) = (0, u16::try_from(MAX_KEY_BYTES).unwrap() + 1);
+    let empty = 0;
+    let long = u16::try_from(MAX_KEY_BYTES).unwrap() + 1;
     for length in [empty, long] {
         let mut bad = store.clone();
         // Whether a cell of this length would still end within the page.

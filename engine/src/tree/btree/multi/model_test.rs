@@ -171,7 +171,8 @@ impl MultiRun {
 
     fn add(&mut self, key: u16, value: u16) {
         self.txn += 1;
-        let (key, value) = (key_bytes(key), value_bytes(self.shape, value));
+        let key = key_bytes(key);
+        let value = value_bytes(self.shape, value);
         let before = self.form(&key);
         let added = add(
             &mut self.store,
@@ -188,7 +189,8 @@ impl MultiRun {
 
     fn remove(&mut self, key: u16, value: u16) {
         self.txn += 1;
-        let (key, value) = (key_bytes(key), value_bytes(self.shape, value));
+        let key = key_bytes(key);
+        let value = value_bytes(self.shape, value);
         let before = self.form(&key);
         let removed = remove_value(
             &mut self.store,
@@ -217,7 +219,8 @@ impl MultiRun {
             pages: 3,
             longest_run: 3,
         };
-        let (mut place, before) = (SettlePlace::default(), self.tree);
+        let mut place = SettlePlace::default();
+        let before = self.tree;
         loop {
             let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
             assert!(settled.moved <= limits.pages, "{settled:?}");
@@ -282,10 +285,8 @@ impl MultiRun {
                 self.mutations += 1;
             }
             MultiOperation::RemoveValues { key, start, end } => {
-                let (start, end) = (
-                    start.map(|value| value_bytes(self.shape, value)),
-                    end.map(|value| value_bytes(self.shape, value)),
-                );
+                let start = start.map(|value| value_bytes(self.shape, value));
+                let end = end.map(|value| value_bytes(self.shape, value));
                 self.remove_values(key, start, end);
             }
             MultiOperation::RemoveRange { start, end } => {
@@ -316,10 +317,8 @@ impl MultiRun {
     fn remove_values(&mut self, key: u16, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) {
         self.txn += 1;
         let (key, before) = (key_bytes(key), self.form(&key_bytes(key)));
-        let (from, to) = (
-            start.as_ref().map(Vec::as_slice),
-            end.as_ref().map(Vec::as_slice),
-        );
+        let from = start.as_ref().map(Vec::as_slice);
+        let to = end.as_ref().map(Vec::as_slice);
         let removed = remove_values(
             &mut self.store,
             &mut self.tree,
@@ -344,10 +343,8 @@ impl MultiRun {
     }
 
     fn remove_range(&mut self, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) {
-        let (from, to) = (
-            start.as_ref().map(Vec::as_slice),
-            end.as_ref().map(Vec::as_slice),
-        );
+        let from = start.as_ref().map(Vec::as_slice);
+        let to = end.as_ref().map(Vec::as_slice);
         let expected = count_range(&self.store, &self.tree, from, to).unwrap();
         let removed = remove_range(&mut self.store, &mut self.tree, from, to).unwrap();
         let before = self.model.len();
@@ -494,11 +491,9 @@ fn the_form_is_stable_at_the_size_limit() {
 
 #[test]
 fn trees_of_one_kind_are_not_read_as_the_other() {
-    let (store, plain, multi) = (
-        TestStore::new(),
-        TreeState::default(),
-        TreeState::empty(TreeKind::Multi),
-    );
+    let store = TestStore::new();
+    let plain = TreeState::default();
+    let multi = TreeState::empty(TreeKind::Multi);
     assert!(matches!(
         contains(&store, &plain, b"k", b"v"),
         Err(ReadError::OtherKind(TreeKind::Plain))

@@ -140,7 +140,8 @@ impl<'p> List<'p> {
 
     /// Binary search: the slot of a value, or its insertion point.
     pub(crate) fn find(&self, value: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         while low < high {
             let middle = low.midpoint(high);
             match self.value(middle).cmp(value) {
@@ -170,7 +171,8 @@ impl<'p> List<'p> {
 
 /// Encodes a non-empty, ascending list.
 pub(crate) fn encode_list<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8> {
-    let (mut payload, mut joined) = (vec![LIST, 0, 0, 0], Vec::new());
+    let mut payload = vec![LIST, 0, 0, 0];
+    let mut joined = Vec::new();
     let mut count: u16 = 0;
     for value in values {
         joined.extend_from_slice(value);

@@ -65,7 +65,8 @@ impl Dump<'_> {
             .verify(&self.progress.marks)
             .map_err(DumpError::Output)?;
         self.progress.marks.truncate(valid);
-        let (mut kept, mut rescans) = (u64::MAX, 0);
+        let mut kept = u64::MAX;
+        let mut rescans = 0;
         loop {
             let (scan, kind) = scan_rest(self.client, &mut self.progress)
                 .await

@@ -82,11 +82,9 @@ async fn every_text_survives_every_lossless_format() {
     ];
     let seed = rand::random();
     println!("seed {seed}");
-    let (mut rng, fake, dir) = (
-        SmallRng::seed_from_u64(seed),
-        Fake::start().await,
-        tempfile::tempdir().unwrap(),
-    );
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let mut text = |least| {
         (0..rng.random_range(least..5))
             .map(|_| *PARTS.choose(&mut rng).unwrap())
@@ -119,7 +117,8 @@ async fn every_text_survives_every_lossless_format() {
 
 #[tokio::test]
 async fn a_broken_scan_is_continued_from_the_last_mark() {
-    let (fake, dir) = (large().await, tempfile::tempdir().unwrap());
+    let fake = large().await;
+    let dir = tempfile::tempdir().unwrap();
     let [whole, broken] = ["whole.csv", "broken.csv"].map(|name| dir.path().join(name));
     fake.state.lock().unwrap().broken_scans = [3, 4].into();
     dump(&fake, &broken, &["--prefix", "k"]).await.unwrap();
@@ -134,7 +133,8 @@ async fn a_broken_scan_is_continued_from_the_last_mark() {
 
 #[tokio::test]
 async fn a_dump_that_gives_up_leaves_the_old_file_and_nothing_else() {
-    let (fake, dir) = (large().await, tempfile::tempdir().unwrap());
+    let fake = large().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("t.csv");
     fs::write(&file, "old").unwrap();
     fake.state.lock().unwrap().broken_scans = [2; 6].into();
@@ -165,7 +165,8 @@ async fn a_resumed_dump_keeps_only_what_is_proven() {
         fake.state.lock().unwrap().txns += 1;
     };
     for disturb in [damage_file as fn(&Fake, &Path), change_tree] {
-        let (fake, dir) = (large().await, tempfile::tempdir().unwrap());
+        let fake = large().await;
+        let dir = tempfile::tempdir().unwrap();
         let [whole, file, position] =
             ["whole.csv", "t.csv", "position"].map(|name| dir.path().join(name));
         let flags = ["--position", position.to_str().unwrap()];

@@ -151,7 +151,8 @@ fn usage(what: &str, why: &str, next: &str) -> Failure {
 }
 
 pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
-    let (format, (start, end)) = (args.format()?, bounds(&args.range.bounds(args.hex)?)?);
+    let format = args.format()?;
+    let (start, end) = bounds(&args.range.bounds(args.hex)?)?;
     if args
         .position
         .as_ref()
@@ -195,7 +196,8 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
             )
         })?,
     };
-    let (is_resumed, begun) = (!progress.marks.is_empty(), Instant::now());
+    let is_resumed = !progress.marks.is_empty();
+    let begun = Instant::now();
     let output = Output::open(&args.file).map_err(|error| args.unwritable(&error))?;
     let _interrupt = args.position.is_none().then(|| output.discard_on_signal());
     let bar = progress_bar(client, &args).await;
@@ -288,12 +290,10 @@ fn summary(
     is_resumed: bool,
     seconds: f64,
 ) -> String {
-    let (
-        Dumped { end, kept, rescans },
-        Progress {
-            txn_id, timeline, ..
-        },
-    ) = (dumped, progress);
+    let Dumped { end, kept, rescans } = dumped;
+    let Progress {
+        txn_id, timeline, ..
+    } = progress;
     if args.data.json() {
         let summary = json!({
             "entries": end.entries, "bytes": end.bytes, "output_bytes": end.offset, "seconds": seconds,
@@ -313,7 +313,8 @@ fn summary(
     } else {
         format!("broken scans       {rescans} replaced\n")
     };
-    let (entries, megabytes) = (end.entries, end.offset as f64 / 1e6);
+    let entries = end.entries;
+    let megabytes = end.offset as f64 / 1e6;
     format!(
         "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} s)\nsnapshot           txn {txn_id}\n{last}"
     )

@@ -94,10 +94,8 @@ impl Output {
             return Ok(0);
         }
         self.file.rewind()?;
-        let (mut reader, mut hasher) = (
-            BufReader::with_capacity(1 << 20, &self.file),
-            Hashing(Xxh3::new()),
-        );
+        let mut reader = BufReader::with_capacity(1 << 20, &self.file);
+        let mut hasher = Hashing(Xxh3::new());
         for (valid, mark) in marks.iter().enumerate() {
             let length = mark.offset.saturating_sub(self.offset);
             if io::copy(&mut reader.by_ref().take(length), &mut hasher)? < length

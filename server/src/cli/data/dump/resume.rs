@@ -42,7 +42,8 @@ pub(super) async fn scan_rest(
             ..ScanOptions::default()
         };
         let (scan, kind) = scan_either_kind(client, &job.tree, options).await?;
-        let (timeline, txn_id) = (scan.read_point().timeline, scan.read_point().txn_id);
+        let timeline = scan.read_point().timeline;
+        let txn_id = scan.read_point().txn_id;
         let valid = if timeline == progress.timeline && txn_id >= progress.txn_id {
             unchanged_marks(client, progress, txn_id).await.unwrap_or(0)
         } else {

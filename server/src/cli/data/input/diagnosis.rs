@@ -225,7 +225,8 @@ fn word(text: &[u8], at: usize) -> String {
 
 /// Diagnoses the invalid UTF-8 at `at`. The rest of `text` shows whether the whole file has another encoding.
 pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
-    let (byte, word) = (text[at], word(text, at));
+    let byte = text[at];
+    let word = word(text, at);
     if text.utf8_chunks().any(|chunk| !chunk.valid().is_ascii()) {
         let what = format!(
             "the byte {byte:02x} in `{word}` is not UTF-8, though other letters of the file are"

@@ -244,7 +244,8 @@ impl Documents {
     /// Diagnoses unexpected text between documents.
     fn unexpected(&mut self) -> Result<InputError, InputError> {
         const NESTED: &str = "an array within an array, where a document belongs";
-        let (has_document, state) = (self.has_document, self.state);
+        let has_document = self.has_document;
+        let state = self.state;
         let beginning = self.text.peek(BEGINNING_BYTES)?.to_vec();
         if !has_document && state == ArrayState::Outside {
             let format = formats::binary(&beginning).or_else(|| formats::text(&beginning));
@@ -255,10 +256,8 @@ impl Documents {
                 } else {
                     ""
                 };
-                let (what, next) = (
-                    format!("this is not JSON but {}", format.what),
-                    format!("{make}{}", format.next),
-                );
+                let what = format!("this is not JSON but {}", format.what);
+                let next = format!("{make}{}", format.next);
                 return Ok(self.bad_at(0, Diagnosis { what, next }));
             }
         }

@@ -53,7 +53,8 @@ pub fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, ScanError
 /// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object unchanged.
 pub fn on_one_line(mut text: Vec<u8>) -> Vec<u8> {
     if memchr::memchr2(b'\n', b'\r', &text).is_some() {
-        let (mut quoted, mut escaped) = (false, false);
+        let mut quoted = false;
+        let mut escaped = false;
         text.retain(|byte| {
             quoted ^= *byte == b'"' && !escaped;
             escaped = quoted && *byte == b'\\' && !escaped;
@@ -407,10 +408,8 @@ mod tests {
         for _ in 0..60_000 {
             let mut text = sample.to_vec();
             for _ in 0..rng.random_range(1..3) {
-                let (at, byte) = (
-                    rng.random_range(1..text.len()),
-                    bytes[rng.random_range(0..bytes.len())],
-                );
+                let at = rng.random_range(1..text.len());
+                let byte = bytes[rng.random_range(0..bytes.len())];
                 match rng.random_range(0..3) {
                     0 => text[at] = byte,
                     1 => text.insert(at, byte),

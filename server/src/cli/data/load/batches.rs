@@ -221,7 +221,8 @@ impl Batches {
                 return Ok(piece);
             }
             self.merge = None;
-            let (mut runs, mut end) = (Runs::default(), self.end);
+            let mut runs = Runs::default();
+            let mut end = self.end;
             loop {
                 let window = self.read_window(end, memory);
                 let more = window.memory_bytes() >= memory && Runs::would_help(&window);
@@ -310,8 +311,9 @@ mod tests {
             .collect();
         let mut batches = open(format!("{text}bad\n").as_bytes(), 100, 1 << 20);
         batches.sorting = Some((2_000, memory));
-        let (mut lines, mut seen, mut ends) =
-            (Vec::new(), std::collections::HashMap::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut seen = std::collections::HashMap::new();
+        let mut ends = Vec::new();
         while let Ok(batch) = batches.next_batch() {
             let batch = batch.expect("the bad line is reported");
             for document in batch.documents {

@@ -168,7 +168,8 @@ async fn the_rows_of_a_table_become_objects_of_strings() {
 
 #[tokio::test]
 async fn a_table_resumes_after_a_corrected_row() {
-    let (fake, dir) = (Fake::start().await, tempfile::tempdir().unwrap());
+    let fake = Fake::start().await;
+    let dir = tempfile::tempdir().unwrap();
     let position = dir.path().join("position");
     let flags = [
         "--entries",
@@ -190,10 +191,8 @@ async fn a_table_resumes_after_a_corrected_row() {
 async fn a_dump_that_is_not_whole_is_refused() {
     let fake = Fake::start().await;
     let begin = "{\"calamus_dump\":{\"format\":1}}\n";
-    let (entry, end) = (
-        "{\"key\":\"a\",\"value\":\"\"}\n",
-        "{\"calamus_dump_end\":{\"entries\":1}}\n",
-    );
+    let entry = "{\"key\":\"a\",\"value\":\"\"}\n";
+    let end = "{\"calamus_dump_end\":{\"entries\":1}}\n";
     assert_eq!(
         load(
             &fake,

@@ -146,7 +146,8 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     let plain = plain
         .transpose()
         .map_err(|error| unreadable(args, &error))?;
-    let (source, loaded) = (input.source.clone(), position.offset);
+    let source = input.source.clone();
+    let loaded = position.offset;
     let place = if loaded <= MAX_REREAD_BYTES {
         TextOffset::default()
     } else {
@@ -168,10 +169,8 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
             } else {
                 ROWS_PER_BATCH
             };
-            let (limits, header_line) = (
-                Limits::new(args.batch.unwrap_or(usual), args.clients),
-                reader.header_line(),
-            );
+            let limits = Limits::new(args.batch.unwrap_or(usual), args.clients);
+            let header_line = reader.header_line();
             let kind = reader.kind();
             // The sort spreads the documents of one key over many batches, but the values of one key belong together.
             let may_sort = may_sort && kind != TreeKind::Multi;

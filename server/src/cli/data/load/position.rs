@@ -81,7 +81,9 @@ impl Position {
     pub fn of(input: &File, tree: &str, key: &str, cluster_id: &str) -> io::Result<Position> {
         let file_bytes = input.metadata()?.len();
         let beginning_hash = format!("{:016x}", fnv1a(&piece(input, 0, file_bytes)?));
-        let (tree, key, cluster_id) = (tree.to_owned(), key.to_owned(), cluster_id.to_owned());
+        let tree = tree.to_owned();
+        let key = key.to_owned();
+        let cluster_id = cluster_id.to_owned();
         Ok(Position {
             format: FORMAT,
             file_bytes,
@@ -140,10 +142,8 @@ impl Position {
             );
         }
         if (&found.tree, &found.key) != (&begin.tree, &begin.key) {
-            let (was, is) = (
-                format!("{} by {}", found.tree, found.key),
-                format!("{} by {}", begin.tree, begin.key),
-            );
+            let was = format!("{} by {}", found.tree, found.key);
+            let is = format!("{} by {}", begin.tree, begin.key);
             return differs("the target", &was, &is);
         }
         if found.cluster_id != begin.cluster_id {
@@ -225,7 +225,8 @@ mod tests {
     #[test]
     fn a_position_is_resumed_only_by_the_same_load() {
         let dir = tempfile::tempdir().unwrap();
-        let (input, path) = (dir.path().join("in"), dir.path().join("position"));
+        let input = dir.path().join("in");
+        let path = dir.path().join("position");
         fs::write(&input, "{}\n{}\n").unwrap();
         let file = || File::open(&input).unwrap();
         let of = |tree, key, cluster| Position::of(&file(), tree, key, cluster).unwrap();
@@ -274,7 +275,8 @@ mod tests {
     #[test]
     fn an_input_may_change_after_the_acknowledged_part() {
         let dir = tempfile::tempdir().unwrap();
-        let (input, path) = (dir.path().join("in"), dir.path().join("position"));
+        let input = dir.path().join("in");
+        let path = dir.path().join("position");
         fs::write(&input, "{\"a\":1}\n{\"a\":2,}\n").unwrap();
         let file = || File::open(&input).unwrap();
         let of = || Position::of(&file(), "t", "id", "c").unwrap();

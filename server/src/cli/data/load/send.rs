@@ -121,7 +121,8 @@ impl Sender<'_> {
     /// Opens the sessions, retrying for as long as a batch would. If the cluster rejects one, warns and continues
     /// without it.
     async fn sessions(&self) -> Result<Vec<Session>, TxnError> {
-        let (mut sessions, begun) = (Vec::new(), Instant::now());
+        let mut sessions = Vec::new();
+        let begun = Instant::now();
         while sessions.len() < (self.args.clients as usize).div_ceil(CLIENTS_PER_SESSION) {
             match self.client.session_with(SESSION_TTL).await {
                 Ok(session) => sessions.push(session),
@@ -260,8 +261,10 @@ struct Tracker<'a> {
 
 impl<'a> Tracker<'a> {
     fn new(sender: Sender<'a>, position: Position, to_workers: watch::Sender<u64>) -> Tracker<'a> {
-        let (summary, saved) = (Summary::new(position.lines), Instant::now());
-        let (beyond, own) = (BTreeMap::new(), HashSet::new());
+        let summary = Summary::new(position.lines);
+        let saved = Instant::now();
+        let beyond = BTreeMap::new();
+        let own = HashSet::new();
         Tracker {
             sender,
             summary,
@@ -334,8 +337,9 @@ impl<'a> Tracker<'a> {
         for (at, document) in batch.documents.iter().enumerate() {
             let replaced_own = matches!(done.result(at), Some(OpResult::Put { previous_version: Some(old) }) if self.own.contains(&old));
             if document.earlier_line.is_some() || replaced_own {
-                let (key, line, earlier_line) =
-                    (document.key.clone(), document.line, document.earlier_line);
+                let key = document.key.clone();
+                let line = document.line;
+                let earlier_line = document.earlier_line;
                 self.summary.note_same_key(SameKey {
                     key,
                     line,

@@ -158,7 +158,8 @@ impl Merge {
 
     /// The next piece of about `bytes`, in the order of the input. Only the last piece moves the position.
     pub fn next_piece(&mut self, bytes: usize) -> io::Result<Option<Window>> {
-        let (mut taken, mut size) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut size = 0;
         while size < bytes
             && let Some(Reverse((head, run))) = self.heads.pop()
         {

@@ -42,7 +42,8 @@ pub fn write(
     let committed = table::or_dash(frame.commit());
     let (txns, pages) = match &record {
         Some(Ok(record)) => {
-            let (first, last) = (record.header.first_txn, record.header.last_txn);
+            let first = record.header.first_txn;
+            let last = record.header.last_txn;
             let txns = if first == last {
                 first.to_string()
             } else {

@@ -30,7 +30,8 @@ pub fn write(
             .header
             .as_ref()
             .map_or_else(|what| what.as_str(), |_| "good");
-        let (frames, bytes) = (segment.frames.to_string(), table::bytes(segment.bytes));
+        let frames = segment.frames.to_string();
+        let bytes = table::bytes(segment.bytes);
         segments.add_row([
             &segment.number.to_string(),
             &first,
@@ -71,7 +72,8 @@ pub fn write(
 
 /// Describes where the journal ends and how much of it is known to be durable.
 fn end(found: &Survey) -> String {
-    let (end, attested) = (found.end, found.attested);
+    let end = found.end;
+    let attested = found.attested;
     let mut text = format!("position {end}, ");
     if !found.damage.is_empty() {
         text += "where it is damaged";

@@ -44,14 +44,12 @@ async fn range(
 /// Lists all objects at one revision, each page on another node. Starts again if that revision is compacted.
 pub async fn list(world: &World, mut node: usize) -> anyhow::Result<Cache> {
     'list: loop {
-        let (mut cache, mut request, mut total) = (
-            Cache::default(),
-            RangeRequest {
-                limit: PAGE,
-                ..all_objects()
-            },
-            0,
-        );
+        let mut cache = Cache::default();
+        let mut request = RangeRequest {
+            limit: PAGE,
+            ..all_objects()
+        };
+        let mut total = 0;
         loop {
             node += 1;
             let Some(page) = range(world, node, request.clone()).await? else {
@@ -108,7 +106,8 @@ pub async fn keep_listing(world: &World) -> anyhow::Result<()> {
     for turn in 0.. {
         let last_turn = *world.written.borrow();
         let listed = list(world, turn).await?;
-        let (revision, total) = (listed.revision, listed.objects.len() as i64);
+        let revision = listed.revision;
+        let total = listed.objects.len() as i64;
         if let Some(counted) = range(
             world,
             turn,
@@ -188,14 +187,15 @@ pub async fn watch(world: Arc<World>, number: usize) -> anyhow::Result<Cache> {
     let mut wait = Wait::until("a watch gets on").every_ms(50);
     for turn in 0.. {
         if number.is_multiple_of(SLOW_ONE_IN) && turn % 2 == 0 {
-            let (mut compacted, mut written) =
-                (world.compacted.subscribe(), world.written.subscribe());
+            let mut compacted = world.compacted.subscribe();
+            let mut written = world.written.subscribe();
             tokio::select! {
                 _ = compacted.wait_for(|compacted| *compacted > cache.revision + 1) => {}
                 _ = written.wait_for(|written| *written) => {}
             }
         }
-        let (node, before) = ((number + turn) % world.channels.len(), cache.revision);
+        let node = (number + turn) % world.channels.len();
+        let before = cache.revision;
         let end = follow(&world, node, &mut cache)
             .await
             .with_context(|| format!("watcher {number} on node {node}"))?;

@@ -165,15 +165,15 @@ pub async fn change(
 /// At each turn, notes the revision in a key and compacts to that of the turn before.
 pub async fn compact(world: &World) -> anyhow::Result<()> {
     let key = Bytes::from_static(b"compact_rev_key");
-    let (mut version, mut revision, mut written) = (0, 0, world.written.subscribe());
+    let mut version = 0;
+    let mut revision = 0;
+    let mut written = world.written.subscribe();
     while tokio::time::timeout(COMPACT_EVERY, written.wait_for(|written| *written))
         .await
         .is_err()
     {
-        let (target, target_union) = (
-            CompareTarget::Version.into(),
-            Some(TargetUnion::Version(version)),
-        );
+        let target = CompareTarget::Version.into();
+        let target_union = Some(TargetUnion::Version(version));
         let claim = TxnRequest {
             compare: vec![Compare {
                 key: key.clone(),

@@ -158,7 +158,8 @@ impl Ledger {
         };
         let watcher = watcher.map(|watcher| (watcher.request.clone(), watcher.next));
         self.check(store, judge, response).with_context(|| {
-            let (revision, compacted) = (store.revision(), store.compacted());
+            let revision = store.revision();
+            let compacted = store.compacted();
             format!(
                 "a wrong watch response at revision {revision}, compacted {compacted}\nwatcher and its next revision: \
                  {}\nresponse: {}",
@@ -174,7 +175,8 @@ impl Ledger {
         judge: &mut Judge,
         response: &WatchResponse,
     ) -> anyhow::Result<()> {
-        let (id, at) = (response.watch_id, revision_of(response.header));
+        let id = response.watch_id;
+        let at = revision_of(response.header);
         ensure!(
             at <= store.revision(),
             "the header names a revision that does not exist"
@@ -252,7 +254,8 @@ impl Ledger {
             .pending
             .pop_front()
             .context("a watcher was created without a request")?;
-        let (at, given) = (revision_of(response.header), watcher.request.watch_id);
+        let at = revision_of(response.header);
+        let given = watcher.request.watch_id;
         ensure!(
             at >= watcher.known_revision,
             "the revision went back from {}",

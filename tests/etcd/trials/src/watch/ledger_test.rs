@@ -61,7 +61,9 @@ fn compacted(compact_revision: i64) -> WatchResponse {
 
 /// Whether a watcher of everything is served rightly and completely.
 fn passes(compacted: Option<i64>, start_revision: i64, responses: &[WatchResponse]) -> bool {
-    let (store, mut judge, mut ledger) = (store(compacted), Judge::default(), Ledger::default());
+    let store = store(compacted);
+    let mut judge = Judge::default();
+    let mut ledger = Ledger::default();
     let request = WatchCreateRequest {
         range_end: "\0".into(),
         start_revision,

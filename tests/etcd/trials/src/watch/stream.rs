@@ -25,8 +25,8 @@ pub struct Stream {
 impl Stream {
     /// With `needs_leader`, a node without a leader ends the stream.
     pub fn open(channel: Channel, needs_leader: bool) -> Stream {
-        let ((requests, outgoing), (incoming, responses)) =
-            (unbounded_channel(), unbounded_channel());
+        let (requests, outgoing) = unbounded_channel();
+        let (incoming, responses) = unbounded_channel();
         let mut request = tonic::Request::new(UnboundedReceiverStream::new(outgoing));
         if needs_leader {
             request

@@ -157,7 +157,8 @@ fn write(rows: &[Vec<String>], rng: &mut SmallRng) -> Vec<u8> {
                 .unwrap(),
         )
         .build();
-    let (mut text, mut length) = (vec![0; 4096], 0);
+    let mut text = vec![0; 4096];
+    let mut length = 0;
     for row in rows {
         for (column, cell) in row.iter().enumerate() {
             length += if column > 0 {

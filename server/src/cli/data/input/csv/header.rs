@@ -130,7 +130,8 @@ impl Search<'_> {
 
     /// Why this row may be data or a title that only mentions the column.
     fn doubt(&self, header: &Header, wanted: &[&str]) -> Option<(usize, Diagnosis)> {
-        let (rows, name) = (self.rows(header.dialect.separator), wanted[0]);
+        let rows = self.rows(header.dialect.separator);
+        let name = wanted[0];
         let (above, below) = rows.split_at(rows.partition_point(|row| row.start < header.start));
         // An empty line sets a title apart.
         let mut start = header.start;
@@ -209,7 +210,9 @@ impl Search<'_> {
 
     /// The first rows with content.
     fn rows(&self, separator: u8) -> Vec<Header> {
-        let (mut rows, mut cells, mut start) = (Vec::new(), Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut cells = Vec::new();
+        let mut start = 0;
         while start < self.text.len() && rows.len() < MAX_ROWS {
             let rest = &self.text[start..];
             if self.separator.is_none() && rest.trim_ascii_start().starts_with(b"{") {

@@ -183,7 +183,8 @@ impl Table {
         if let Some(cause) = columns.objection(&header).or(duplicate) {
             return Err(source.bad_line(&text, 0, cause));
         }
-        let (header_text, header_line) = (row.trim_ascii_end().to_vec(), text.line_at(0));
+        let header_text = row.trim_ascii_end().to_vec();
+        let header_line = text.line_at(0);
         let width = header
             .names
             .iter()
@@ -257,7 +258,8 @@ impl Table {
     /// Splits the next row into `cells`, and returns its length; `None` at the end.
     fn split(&mut self) -> Result<Option<usize>, InputError> {
         loop {
-            let (rest, whole) = (unpadded(&self.text), self.text.has_ended());
+            let rest = unpadded(&self.text);
+            let whole = self.text.has_ended();
             let (at, cause) = match row::split(rest, self.header.dialect, whole, &mut self.cells) {
                 Ok(length) => return Ok((length > 0).then_some(length)),
                 Err(ScanError::Bad { at, cause }) => (at, cause),

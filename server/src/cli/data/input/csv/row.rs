@@ -107,7 +107,8 @@ pub(super) fn split(
 
 /// Finds the end of the cell whose opening quote is at `begin`.
 fn quoted(text: &[u8], begin: usize, whole: bool) -> Result<Cell, ScanError> {
-    let (mut at, mut has_doubled_quotes) = (begin + 1, false);
+    let mut at = begin + 1;
+    let mut has_doubled_quotes = false;
     while let Some(length) = memchr(b'"', &text[at..]) {
         at += length;
         if text.get(at + 1) != Some(&b'"') {
