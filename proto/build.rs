@@ -34,9 +34,10 @@ const SECRETS: [&str; 3] = [
     ".calamus.v1.NewPassword",
 ];
 
-/// The calls that were added to a service after version 0.1.0: generated file, name and request type. They get a default
-/// body, so that older implementations of the service still compile. No other call may have the same request type, and a
-/// streamed response must be named `<Call>Response`.
+/// The calls that were added to a service after version 0.1.0: generated file, name and request
+/// type. They get a default body, so that older implementations of the service still compile. No
+/// other call may have the same request type, and a streamed response must be named
+/// `<Call>Response`.
 const ADDED_CALLS: &[(&str, &str, &str)] = &[
     (
         "calamus.raft.v1.rs",
@@ -94,8 +95,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Configures the generator. Each type that is not frozen becomes `non_exhaustive`, with the types nested in it, so
-/// that it can grow without a break.
+/// Configures the generator. Each type that is not frozen becomes `non_exhaustive`, with the types
+/// nested in it, so that it can grow without a break.
 fn generator(descriptors: &FileDescriptorSet) -> Builder {
     let frozen: Vec<&str> = include_str!("frozen.txt").lines().collect();
     let mut builder = tonic_prost_build::configure()
@@ -114,8 +115,9 @@ fn generator(descriptors: &FileDescriptorSet) -> Builder {
     builder
 }
 
-/// Makes a method of a service trait optional. A response stream becomes a `BoxStream`, because an associated type
-/// cannot have a default. tonic's `generate_default_stubs` would remove the associated types of released calls too.
+/// Makes a method of a service trait optional. A response stream becomes a `BoxStream`, because an
+/// associated type cannot have a default. tonic's `generate_default_stubs` would remove the
+/// associated types of released calls too.
 fn with_default_body(mut code: String, call: &str, request: &str) -> Option<String> {
     let method = code.find(&format!("tonic::Request<{request}>"))?;
     let end = method + code[method..].find(';')?;

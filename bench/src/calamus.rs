@@ -1,5 +1,5 @@
-//! A cluster of `calamus serve` processes. As with etcd, the load uses the generated gRPC client, so no retry hides an
-//! error. [`SharedClient`] uses the client crate instead.
+//! A cluster of `calamus serve` processes. As with etcd, the load uses the generated gRPC client,
+//! so no retry hides an error. [`SharedClient`] uses the client crate instead.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -49,7 +49,8 @@ pub struct Connections {
     pub all: Vec<Channel>,
 }
 
-/// Plans three nodes on real disks with the default settings, unless the caller's environment overrides them.
+/// Plans three nodes on real disks with the default settings, unless the caller's environment
+/// overrides them.
 pub fn plan(binary: &Path, dir: &Path) -> Plan {
     let environment = std::env::vars()
         .filter(|(name, _)| name.starts_with("CALAMUS_"))
@@ -135,7 +136,8 @@ impl Calamus {
             .context("the cluster has no leader")
     }
 
-    /// Reads a key from a node's local state. Returns the value's length, or `None` if the key is missing.
+    /// Reads a key from a node's local state. Returns the value's length, or `None` if the key is
+    /// missing.
     pub async fn get_local(&self, address: &str, key: Bytes) -> anyhow::Result<Option<usize>> {
         let channel = connect(address, 1).await?.remove(0);
         let request = GetRequest {
@@ -326,8 +328,8 @@ impl Watchable for Calamus {
     }
 }
 
-/// Sends all calls through one [`Client`], which streams concurrent calls. A retried transaction counts as an error.
-/// The client does not report retries of reads, so those show only as latency.
+/// Sends all calls through one [`Client`], which streams concurrent calls. A retried transaction
+/// counts as an error. The client does not report retries of reads, so those show only as latency.
 pub struct SharedClient(Client);
 
 impl SharedClient {
@@ -387,7 +389,8 @@ pub fn file_kind(path: &Path) -> String {
     text.split('/').next().unwrap_or_default().to_owned()
 }
 
-/// Returns the `named` binary, or builds the server from this source tree so that it is never stale.
+/// Returns the `named` binary, or builds the server from this source tree so that it is never
+/// stale.
 pub fn binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     if let Some(path) = named {
         ensure!(path.is_file(), "{} is not a file", path.display());

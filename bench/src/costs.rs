@@ -1,6 +1,8 @@
-//! Measures how sessions and watchers affect write throughput. The same puts run on one cluster in each mode.
+//! Measures how sessions and watchers affect write throughput. The same puts run on one cluster in
+//! each mode.
 //!
-//! The watchers run in this process and share the CPUs, so the results include their event handling.
+//! The watchers run in this process and share the CPUs, so the results include their event
+//! handling.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -222,7 +224,8 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         let rate = line.median_rate();
         let measured = &line.measured;
         println!(
-            "{:<14} {rate:>8.0} op/s   x {:.2}   p50 {:>6.2} ms   p99 {:>6.2} ms   {:>9.0} transactions a second to watchers",
+            "{:<14} {rate:>8.0} op/s   x {:.2}   p50 {:>6.2} ms   p99 {:>6.2} ms   {:>9.0} \
+             transactions a second to watchers",
             line.mode.name(),
             rate / plain,
             measured.quantile(0.5),

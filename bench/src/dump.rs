@@ -1,6 +1,7 @@
 //! Times `calamus dump` and `calamus load` for a whole tree, and compares every byte of the copy.
 //!
-//! Rates count keys and values, not the larger file. A dump ends with a sync, and a load is acknowledged as durable.
+//! Rates count keys and values, not the larger file. A dump ends with a sync, and a load is
+//! acknowledged as durable.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -91,7 +92,8 @@ pub async fn run(args: DumpArgs) -> Result<()> {
         ));
     }
     println!(
-        "Every byte of both copies is equal. A load writes each byte twice on each node: journal and data file."
+        "Every byte of both copies is equal. A load writes each byte twice on each node: journal \
+         and data file."
     );
     print_marks(false, &marks);
     Ok(())
@@ -145,7 +147,8 @@ async fn compare(client: &Client, entries: u64) -> Result<()> {
     Ok(())
 }
 
-/// The seconds that the disk needs for `bytes` of sequential writes, with a sync after every 64 MiB.
+/// The seconds that the disk needs for `bytes` of sequential writes, with a sync after every
+/// 64 MiB.
 fn write_and_sync(path: &Path, bytes: u64) -> Result<f64> {
     let mut block = vec![0_u8; 1 << 20];
     SmallRng::seed_from_u64(1).fill(&mut block[..]);

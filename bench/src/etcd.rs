@@ -1,7 +1,9 @@
-//! An etcd cluster, accessed through a generated gRPC client with as many connections as Calamus uses.
+//! An etcd cluster, accessed through a generated gRPC client with as many connections as Calamus
+//! uses.
 //!
-//! etcd runs with its defaults: a quorum syncs each commit before the response, and reads are linearizable. Two
-//! settings differ, both in etcd's favour. The 2 GiB quota is raised so that long runs fit, and only errors are logged.
+//! etcd runs with its defaults: a quorum syncs each commit before the response, and reads are
+//! linearizable. Two settings differ, both in etcd's favour. The 2 GiB quota is raised so that long
+//! runs fit, and only errors are logged.
 
 use std::path::Path;
 use std::sync::{Arc, RwLock};
@@ -47,8 +49,8 @@ pub struct Added {
 }
 
 impl Etcd {
-    /// Starts `count` members and waits for a leader. `snapshot_count` overrides the number of entries between
-    /// snapshots.
+    /// Starts `count` members and waits for a leader. `snapshot_count` overrides the number of
+    /// entries between snapshots.
     pub async fn start(
         dir: &Path,
         count: usize,
@@ -97,8 +99,8 @@ impl Etcd {
         Ok(added.node.wipe()?)
     }
 
-    /// Retries a membership change, which etcd rejects until all members have been connected for a few seconds. Returns
-    /// the response and the time of the successful request.
+    /// Retries a membership change, which etcd rejects until all members have been connected for a
+    /// few seconds. Returns the response and the time of the successful request.
     async fn change<T>(
         &self,
         ask: impl AsyncFn(ClusterClient<Channel>) -> Result<tonic::Response<T>, tonic::Status>,
@@ -304,7 +306,8 @@ pub async fn watch_all(
             "the watch was not created"
         );
         watchers.spawn(async move {
-            // Open requests keep the watch alive in etcd, where it would slow later rows. They end with this task.
+            // Open requests keep the watch alive in etcd, where it would slow later rows. They end
+            // with this task.
             let _sender = sender;
             while !inbox.complete {
                 let response = responses

@@ -1,4 +1,5 @@
-//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a performance target.
+//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a performance
+//! target.
 //!
 //! ```text
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
@@ -65,9 +66,11 @@ struct Cli {
 enum Command {
     /// Measure throughput, latency and resource usage of puts and gets on three nodes.
     Cluster(cluster::ClusterArgs),
-    /// Compare the etcd API of Calamus with etcd, through the same client: speed, or with --memory, memory.
+    /// Compare the etcd API of Calamus with etcd, through the same client: speed, or with --memory,
+    /// memory.
     Etcd(etcd_api::EtcdArgs),
-    /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal to replay.
+    /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
+    /// to replay.
     Restart(restart::RestartArgs),
     /// Compare the embedded engine with LMDB, redb and fjall.
     Engine(engine::EngineArgs),
@@ -89,9 +92,11 @@ enum Command {
     Transfer(transfer::TransferArgs),
     /// Count the allocations and copied bytes of a transaction on the leader.
     Allocations(allocations::AllocationsArgs),
-    /// Measure large data in limited memory, a load of random keys, a hot key, and puts beside scans.
+    /// Measure large data in limited memory, a load of random keys, a hot key, and puts beside
+    /// scans.
     Growth(growth::GrowthArgs),
-    /// Run three nodes for an hour with backups, a watcher, a seeding and leader kills, and print a verdict.
+    /// Run three nodes for an hour with backups, a watcher, a seeding and leader kills, and print a
+    /// verdict.
     Soak(soak::SoakArgs),
     #[command(hide = true)]
     GrowthStep(growth::StepArgs),
@@ -104,7 +109,8 @@ enum Command {
 /// Options shared by the commands that start nodes.
 #[derive(Clone, Debug, clap::Args)]
 struct Common {
-    /// Parent of the temporary data directory. Defaults to the build's target directory, because /tmp may be in memory.
+    /// Parent of the temporary data directory. Defaults to the build's target directory, because
+    /// /tmp may be in memory.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The `calamus` binary. By default it is built from this source tree with `--profile dist`.
@@ -126,10 +132,12 @@ fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     if cfg!(debug_assertions) {
         eprintln!(
-            "debug build: results are not meaningful; use cargo run --profile dist -p calamus-bench -- ..."
+            "debug build: results are not meaningful; use cargo run --profile dist -p \
+             calamus-bench -- ..."
         );
     }
-    // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime where it needs one.
+    // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime
+    // where it needs one.
     match cli.command {
         Command::Cluster(args) => until_ended(cluster::run(args)),
         Command::Etcd(args) => until_ended(etcd_api::run(args)),
@@ -152,7 +160,8 @@ fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Runs a benchmark that starts child processes. A termination signal drops the future, which stops the children.
+/// Runs a benchmark that starts child processes. A termination signal drops the future, which stops
+/// the children.
 fn until_ended(run: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

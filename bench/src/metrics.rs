@@ -1,7 +1,9 @@
-//! What metrics cost: the rate with them and a scrape of each node a second, against the rate with `--no-metrics`.
+//! What metrics cost: the rate with them and a scrape of each node a second, against the rate with
+//! `--no-metrics`.
 //!
-//! Two equal clusters differ by more than the mark allows. So one cluster changes between the two by SIGHUP, in many
-//! short rounds. A round with metrics is too short for a scrape, so the figure compares the sums of all rounds.
+//! Two equal clusters differ by more than the mark allows. So one cluster changes between the two
+//! by SIGHUP, in many short rounds. A round with metrics is too short for a scrape, so the figure
+//! compares the sums of all rounds.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Measures how checkpoints affect commit latency. One thread commits single puts without checkpoints, with paced
-//! checkpoints, and with checkpoints at full speed.
+//! Measures how checkpoints affect commit latency. One thread commits single puts without
+//! checkpoints, with paced checkpoints, and with checkpoints at full speed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

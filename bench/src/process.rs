@@ -1,4 +1,5 @@
-//! The CPU time, memory and disk space that a process uses, according to the kernel, and what it prints.
+//! The CPU time, memory and disk space that a process uses, according to the kernel, and what it
+//! prints.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,8 +16,9 @@ const TICKS_A_SECOND: f64 = 100.0;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     pub cpu_seconds: f64,
-    /// From /proc/PID/io. The kernel charges a whole folio for each small write, so this overstates writes to a file
-    /// cached in large folios, such as a preallocated journal. One run counted 2.1 GB for 0.2 GB on the device.
+    /// From /proc/PID/io. The kernel charges a whole folio for each small write, so this overstates
+    /// writes to a file cached in large folios, such as a preallocated journal. One run counted 2.1
+    /// GB for 0.2 GB on the device.
     pub written_bytes: u64,
 }
 
@@ -56,7 +58,8 @@ pub fn family(pid: u32) -> anyhow::Result<Vec<u32>> {
         .collect())
 }
 
-/// Runs a command with more arguments, and returns what it printed. Fails unless it succeeds. Dropping the future kills it.
+/// Runs a command with more arguments, and returns what it printed. Fails unless it succeeds.
+/// Dropping the future kills it.
 pub async fn output(command: Command, arguments: &[&str]) -> anyhow::Result<String> {
     let what = format!(
         "{} {}",
@@ -130,7 +133,8 @@ pub fn rss_anon(pid: u32) -> anyhow::Result<u64> {
     memory(pid, "RssAnon:")
 }
 
-/// Resident memory of a process now, in bytes. It includes the pages of mapped files, which the kernel can take back.
+/// Resident memory of a process now, in bytes. It includes the pages of mapped files, which the
+/// kernel can take back.
 pub fn rss(pid: u32) -> anyhow::Result<u64> {
     memory(pid, "VmRSS:")
 }

@@ -1,4 +1,5 @@
-//! Times opening and dropping read transactions: separately in batches, and together for one reader at a time.
+//! Times opening and dropping read transactions: separately in batches, and together for one reader
+//! at a time.
 
 use std::hint::black_box;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Times a node's restart after a clean stop with 1 GiB of data, and after kill -9 with 256 MiB of journal to replay.
+//! Times a node's restart after a clean stop with 1 GiB of data, and after kill -9 with 256 MiB of
+//! journal to replay.
 //!
 //! A restart is complete when the node serves a linearizable get of an existing key.
 
@@ -154,8 +155,8 @@ fn journal_bytes(binary: &Path, dir: &Path, from: u64) -> anyhow::Result<u64> {
         .arg(dir)
         .args(["--frames", "--json", "--from", &from.to_string()]);
     let out = command.output()?;
-    // Ignore the exit status: the offline reader reports a group torn by the kill as damage. Earlier frames still
-    // count.
+    // Ignore the exit status: the offline reader reports a group torn by the kill as damage.
+    // Earlier frames still count.
     let frames = String::from_utf8(out.stdout)?;
     let bytes =
         |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["bytes"].as_u64();

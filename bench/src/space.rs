@@ -1,4 +1,5 @@
-//! Measures space amplification under random changes, and allocation speed in a fragmented 100 GB file.
+//! Measures space amplification under random changes, and allocation speed in a fragmented 100 GB
+//! file.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -251,8 +252,9 @@ fn find_runs() -> Result<String> {
     times.sort_unstable();
     let quantile = |q: f64| times[((times.len() - 1) as f64 * q) as usize].as_nanos();
     Ok(format!(
-        "100 GB, every other page free: loaded in {:.1} ms, first run of 33 pages {:.1} ms, then 1, 3 or 33 pages p50 {} ns, \
-         p99 {} ns, max {} ns; {} bitmap words searched per allocation",
+        "100 GB, every other page free: loaded in {:.1} ms, first run of 33 pages {:.1} ms, then \
+         1, 3 or 33 pages p50 {} ns, p99 {} ns, max {} ns; {} bitmap words searched per \
+         allocation",
         loaded.as_secs_f64() * 1e3,
         first.as_secs_f64() * 1e3,
         quantile(0.5),

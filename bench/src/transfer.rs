@@ -1,8 +1,9 @@
 //! Measures write stalls during leadership transfers at half of the cluster's maximum load.
 //!
-//! Closed-loop clients first find the maximum rate. They then write at half that rate while leadership moves every 1.5
-//! seconds. A *stall* is the longest gap between acknowledged puts, from the transfer request until half a second after
-//! its response. The longest gap between transfers is the baseline: it shows the stalls that the machine itself causes.
+//! Closed-loop clients first find the maximum rate. They then write at half that rate while
+//! leadership moves every 1.5 seconds. A *stall* is the longest gap between acknowledged puts, from
+//! the transfer request until half a second after its response. The longest gap between transfers
+//! is the baseline: it shows the stalls that the machine itself causes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -98,8 +99,8 @@ impl Load {
     }
 }
 
-/// The longest gap between acknowledgements that overlaps a window, in milliseconds. Returns `None` unless
-/// acknowledgements both precede and follow the window.
+/// The longest gap between acknowledgements that overlaps a window, in milliseconds. Returns `None`
+/// unless acknowledgements both precede and follow the window.
 fn longest_gap(acknowledged: &[Instant], from: Instant, until: Instant) -> Option<f64> {
     let first = acknowledged
         .partition_point(|at| *at <= from)

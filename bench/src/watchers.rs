@@ -1,7 +1,8 @@
 //! Runs puts beside watchers of everything, and verifies that each watcher receives every put once.
 //!
-//! Each value begins with a *stamp*: the time at which its put was sent. Writers and watchers count and sum the stamps,
-//! and must agree at the end. The watchers run in this process, so their work competes with the nodes for the CPUs.
+//! Each value begins with a *stamp*: the time at which its put was sent. Writers and watchers count
+//! and sum the stamps, and must agree at the end. The watchers run in this process, so their work
+//! competes with the nodes for the CPUs.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -18,11 +19,13 @@ const LAST_STAMP: u64 = u64::MAX;
 
 /// A system that delivers changes.
 pub trait Watchable: Target {
-    /// A watcher reads the clock for one in this many puts, because that costs about as much as receiving one.
+    /// A watcher reads the clock for one in this many puts, because that costs about as much as
+    /// receiving one.
     const TIME_EVERY: u64 = 61;
 
-    /// Starts `count` watchers of everything, each with a connection of its own, spread over the nodes. Returns when all
-    /// are established. Each passes every value to a copy of `inbox`, until that is complete.
+    /// Starts `count` watchers of everything, each with a connection of its own, spread over the
+    /// nodes. Returns when all are established. Each passes every value to a copy of `inbox`, until
+    /// that is complete.
     async fn watch(
         &self,
         count: usize,
@@ -113,9 +116,11 @@ pub struct Delivery {
     pub catch_up: Duration,
 }
 
-/// Runs the workload beside `count` watchers. A watcher that fails, or disagrees with the writers, counts as an error.
+/// Runs the workload beside `count` watchers. A watcher that fails, or disagrees with the writers,
+/// counts as an error.
 ///
-/// The result's time includes the watchers' catching up, so a system gains nothing by leaving them behind.
+/// The result's time includes the watchers' catching up, so a system gains nothing by leaving them
+/// behind.
 pub async fn run<T: Watchable>(
     target: &Arc<T>,
     workload: &Workload,

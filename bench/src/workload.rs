@@ -1,7 +1,7 @@
 //! The load generator. All systems share it, so that their results are comparable.
 //!
-//! Clients are closed loops: each sends its next request after the previous response. A warm-up with the same load
-//! precedes each measurement.
+//! Clients are closed loops: each sends its next request after the previous response. A warm-up
+//! with the same load precedes each measurement.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -132,7 +132,8 @@ impl WorkloadResult {
 }
 
 impl Workload {
-    /// Each operation and value size has its own key prefix, so puts never overwrite the keys that gets read.
+    /// Each operation and value size has its own key prefix, so puts never overwrite the keys that
+    /// gets read.
     pub fn prefix(&self) -> String {
         let kind = if self.operation == Operation::Get {
             "read"
@@ -176,7 +177,8 @@ impl Workload {
         length: Duration,
         seed: u64,
     ) -> anyhow::Result<WorkloadResult> {
-        // A rival can take a second to answer many puts. A window that opens before its first answers would understate it.
+        // A rival can take a second to answer many puts. A window that opens before its first
+        // answers would understate it.
         let puts_each = if let Operation::PutMany(count) = self.operation {
             count
         } else {
@@ -239,7 +241,8 @@ async fn one_client<T: Target>(
                     .await
             }
             Operation::PutMany(count) => {
-                // The numbers differ modulo `count`, because etcd rejects a transaction that repeats a key.
+                // The numbers differ modulo `count`, because etcd rejects a transaction that
+                // repeats a key.
                 let put = |nth| {
                     (
                         key(

@@ -1,4 +1,5 @@
-//! Mirrors a tree in memory: scans it, then watches from the scan's position, so that no change is missed or repeated.
+//! Mirrors a tree in memory: scans it, then watches from the scan's position, so that no change is
+//! missed or repeated.
 
 use std::collections::BTreeMap;
 use std::error::Error;

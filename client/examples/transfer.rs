@@ -1,4 +1,5 @@
-//! Moves money between two accounts exactly once, even if the leader fails or other clients write concurrently.
+//! Moves money between two accounts exactly once, even if the leader fails or other clients write
+//! concurrently.
 
 use std::error::Error;
 

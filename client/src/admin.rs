@@ -13,7 +13,8 @@ use crate::connections::Connection;
 use crate::outcome::{ReadError, TxnError};
 use crate::retry::AttemptError;
 
-/// Cluster status, membership and users. Like a transaction, a change is committed, not committed or unknown.
+/// Cluster status, membership and users. Like a transaction, a change is committed, not committed
+/// or unknown.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) client: Client,
@@ -21,7 +22,8 @@ pub struct Cluster {
 
 impl Client {
     /// Returns the handle for operators' calls. Part of the default feature `admin`.
-    // Not `cfg`: programs that use version 0.1.0 with `default-features = false` must still compile.
+    // Not `cfg`: programs that use version 0.1.0 with `default-features = false` must still
+    // compile.
     #[cfg_attr(
         not(feature = "admin"),
         doc(hidden),
@@ -59,7 +61,8 @@ impl Cluster {
         .await
     }
 
-    /// Adds a node. Retried after an unknown outcome, because adding the same raft id twice changes nothing.
+    /// Adds a node. Retried after an unknown outcome, because adding the same raft id twice changes
+    /// nothing.
     ///
     /// # Errors
     /// If the change fails or its outcome is unknown.
@@ -69,7 +72,8 @@ impl Cluster {
             .await
     }
 
-    /// Removes a member and returns the remaining ones. `force_cluster_id` is normally empty: see [`RemoveRequest`].
+    /// Removes a member and returns the remaining ones. `force_cluster_id` is normally empty: see
+    /// [`RemoveRequest`].
     ///
     /// # Errors
     /// If the change fails or its outcome is unknown.
@@ -125,8 +129,8 @@ impl Cluster {
             .await
     }
 
-    /// Replaces a member with a differently named node, once that node has caught up. Call it again to poll the
-    /// progress.
+    /// Replaces a member with a differently named node, once that node has caught up. Call it again
+    /// to poll the progress.
     ///
     /// # Errors
     /// If the request fails or its outcome is unknown.
@@ -136,8 +140,8 @@ impl Cluster {
             .await
     }
 
-    /// Transfers leadership to the named voter, or to the most up-to-date one if `to` is empty. Returns the new
-    /// leader's name.
+    /// Transfers leadership to the named voter, or to the most up-to-date one if `to` is empty.
+    /// Returns the new leader's name.
     ///
     /// # Errors
     /// If the change fails or its outcome is unknown.
@@ -165,8 +169,8 @@ impl Cluster {
         .await
     }
 
-    /// Sets the preferred seeding source of the node at this address: `any`, `leader`, `node:NAME`, or `backup:TARGET`
-    /// for one of its configured targets.
+    /// Sets the preferred seeding source of the node at this address: `any`, `leader`, `node:NAME`,
+    /// or `backup:TARGET` for one of its configured targets.
     ///
     /// # Errors
     /// If that node does not answer, or rejects the source.

@@ -1,10 +1,12 @@
 //! The retry loop: which node to call, when to retry, and when to give up.
 //!
-//! A write goes to one node at a time, and is retried only if the last failure allows it. A slow read is hedged: the
-//! client also sends it to a second node and takes the first response. Reads then avoid the slow node until it
-//! recovers. `frozen.rs` keeps a call from waiting for a node that the cluster has left behind.
+//! A write goes to one node at a time, and is retried only if the last failure allows it. A slow
+//! read is hedged: the client also sends it to a second node and takes the first response. Reads
+//! then avoid the slow node until it recovers. `frozen.rs` keeps a call from waiting for a node
+//! that the cluster has left behind.
 //!
-//! The rare paths are boxed, because a call's future is as large as its largest path, and is copied for every call.
+//! The rare paths are boxed, because a call's future is as large as its largest path, and is copied
+//! for every call.
 
 use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
@@ -26,7 +28,8 @@ const REDIRECTS: u32 = 3;
 const MIN_ATTEMPT: Duration = Duration::from_millis(250);
 /// How long a read waits before it is also sent to a second node.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
-/// The connect timeout when the client is already connected to another node, which can forward the call.
+/// The connect timeout when the client is already connected to another node, which can forward the
+/// call.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether to retry after an attempt with an unknown outcome.
@@ -59,7 +62,8 @@ struct Plan<'a> {
 
 type Done<T> = Result<(T, Tries), (AttemptError, Tries)>;
 
-/// One attempt of a call. The retry loop gets it from a closure that takes a connection and the attempt's time limit.
+/// One attempt of a call. The retry loop gets it from a closure that takes a connection and the
+/// attempt's time limit.
 pub(crate) trait Attempt<T>: Future<Output = Result<T, Status>> {}
 impl<T, F: Future<Output = Result<T, Status>>> Attempt<T> for F {}
 
@@ -176,7 +180,8 @@ impl Client {
             .0)
     }
 
-    /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the deadline.
+    /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the
+    /// deadline.
     pub(crate) async fn run<T, F: Attempt<T>>(
         &self,
         if_unknown: IfUnknown,
@@ -229,7 +234,8 @@ impl Client {
             ReadFrom::Leader
         };
         let discovery = &self.discovery;
-        // A last attempt with no time for a response would turn a known outcome into an unknown one.
+        // A last attempt with no time for a response would turn a known outcome into an unknown
+        // one.
         let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
         let mut tries = Tries::default();
         let mut redirects = 0;
@@ -282,8 +288,8 @@ impl Client {
                 .leader
                 .as_deref()
                 .filter(|leader| **leader != *address);
-            // A forwarding node names the leader even if the leader did not respond. The client must not follow that
-            // hint.
+            // A forwarding node names the leader even if the leader did not respond. The client
+            // must not follow that hint.
             let elsewhere = named.is_some() && !error.leader_is_silent();
             match named {
                 Some(leader) if elsewhere => discovery.hint(leader),
@@ -294,8 +300,9 @@ impl Client {
                 return Err((error, tries));
             }
             discovery.diagnostics.refused(&error.failure.message);
-            // If the leader rejects a write temporarily, retry there. After a worse failure, let another node forward
-            // the write. A read always moves to another node, because this one may be seeding or lagging.
+            // If the leader rejects a write temporarily, retry there. After a worse failure, let
+            // another node forward the write. A read always moves to another node, because this one
+            // may be seeding or lagging.
             let reads = purpose == Purpose::Read;
             if reads && !error.broken && !foreign {
                 discovery.avoid(&address, Avoided::ByReads);
@@ -311,7 +318,8 @@ impl Client {
             if Instant::now() + wait + least >= end {
                 return Err((error, tries));
             }
-            // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
+            // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals
+            // more.
             let asked = timeout(
                 wait.max(Duration::from_millis(100)),
                 Box::pin(discovery.refresh()),
@@ -375,8 +383,8 @@ impl Client {
         }
     }
 
-    /// Connects, and waits for a sign of life if the call cannot be repeated. Gives up early if another node is connected
-    /// or elected. That is safe, because nothing has been sent yet.
+    /// Connects, and waits for a sign of life if the call cannot be repeated. Gives up early if
+    /// another node is connected or elected. That is safe, because nothing has been sent yet.
     async fn connect_within(
         &self,
         address: &str,

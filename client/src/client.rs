@@ -21,7 +21,8 @@ use crate::txn::Txn;
 use crate::txn_stream::OpenStream;
 use crate::waiting::{Diagnostics, Waiting};
 
-/// Which node receives a read first. Every node serves linearizable reads, so this affects only load and latency.
+/// Which node receives a read first. Every node serves linearizable reads, so this affects only
+/// load and latency.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
     /// The leader, which saves one network hop.
@@ -38,8 +39,8 @@ pub enum ReadFrom {
 pub struct Options {
     /// The time limit of a call, including its retries.
     pub deadline: Duration,
-    /// The time limit of the first attempt of a retryable call. It doubles after each timeout, so that slow work
-    /// eventually completes. It also limits the gap between two chunks of a scan.
+    /// The time limit of the first attempt of a retryable call. It doubles after each timeout, so
+    /// that slow work eventually completes. It also limits the gap between two chunks of a scan.
     pub attempt_timeout: Duration,
     /// The time limit for establishing a connection.
     pub connect_timeout: Duration,
@@ -68,7 +69,8 @@ impl Default for Options {
     }
 }
 
-/// Caps timeouts, so that `Duration::MAX` ("no limit") does not overflow when it is added to an `Instant`.
+/// Caps timeouts, so that `Duration::MAX` ("no limit") does not overflow when it is added to an
+/// `Instant`.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// A client of one cluster. Clones are cheap, and share connections and routing state.
@@ -95,7 +97,8 @@ pub(crate) fn check_size(bytes: usize) -> Result<(), TxnError> {
 
 /// Copies a request for an attempt that may take `budget`.
 pub(crate) fn with_timeout(request: &TxnRequest, budget: Duration) -> TxnRequest {
-    // The node times out slightly before the client, so that the client receives the node's more precise error.
+    // The node times out slightly before the client, so that the client receives the node's more
+    // precise error.
     let wait = budget.saturating_sub((budget / 10).min(Duration::from_millis(100)));
     TxnRequest {
         timeout_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1),
@@ -142,15 +145,16 @@ fn unknown(reason: &str, message: &str, tries: Tries) -> TxnError {
 }
 
 impl Client {
-    /// Connects to a cluster. One reachable address is enough, and each string may list several [`crate::Endpoint`]s.
-    /// When calls have to wait for the cluster, the client logs the reason as a `tracing` warning.
+    /// Connects to a cluster. One reachable address is enough, and each string may list several
+    /// [`crate::Endpoint`]s. When calls have to wait for the cluster, the client logs the reason as
+    /// a `tracing` warning.
     ///
-    /// The client binds to the cluster of its topology file. Without a file, it binds to the cluster that most of the
-    /// addresses belong to; the earliest address breaks a tie.
+    /// The client binds to the cluster of its topology file. Without a file, it binds to the
+    /// cluster that most of the addresses belong to; the earliest address breaks a tie.
     ///
     /// # Errors
-    /// If an address is malformed, no address is known, no node responds within the deadline, or the topology file
-    /// belongs to another cluster.
+    /// If an address is malformed, no address is known, no node responds within the deadline, or
+    /// the topology file belongs to another cluster.
     ///
     /// # Panics
     /// Outside a tokio runtime, or if [`Options::connections_per_node`] is 0.
@@ -164,7 +168,8 @@ impl Client {
     /// Like [`Client::connect`], with TLS and a certificate or password.
     ///
     /// # Errors
-    /// As [`Client::connect`], and at once if the credentials are refused: see [`ConnectError::is_refusal`].
+    /// As [`Client::connect`], and at once if the credentials are refused: see
+    /// [`ConnectError::is_refusal`].
     ///
     /// # Panics
     /// As [`Client::connect`].
@@ -176,8 +181,9 @@ impl Client {
         Client::connect_as_and_report(endpoints, options, credentials, Waiting::log).await
     }
 
-    /// Like [`Client::connect`], but reports why calls wait to a callback instead of the log. The client invokes
-    /// `waiting` after about 2 s, and again whenever the reason changes. The callback must not block.
+    /// Like [`Client::connect`], but reports why calls wait to a callback instead of the log. The
+    /// client invokes `waiting` after about 2 s, and again whenever the reason changes. The
+    /// callback must not block.
     ///
     /// # Errors
     /// As [`Client::connect`].
@@ -222,8 +228,9 @@ impl Client {
         })
     }
 
-    /// Returns a clone that streams its transactions and gets even if they come one at a time. That is faster for a long
-    /// series of calls, but calls wait up to 2 s for a stream to open. Concurrent calls are streamed anyway.
+    /// Returns a clone that streams its transactions and gets even if they come one at a time. That
+    /// is faster for a long series of calls, but calls wait up to 2 s for a stream to open.
+    /// Concurrent calls are streamed anyway.
     #[must_use]
     pub fn streaming(&self) -> Client {
         Client {
@@ -232,8 +239,8 @@ impl Client {
         }
     }
 
-    /// Returns a clone that makes only single calls: for a proxy that limits the size of a request, or for large values
-    /// on a slow link, which delay the other answers of a stream.
+    /// Returns a clone that makes only single calls: for a proxy that limits the size of a request,
+    /// or for large values on a slow link, which delay the other answers of a stream.
     #[must_use]
     pub fn without_streams(&self) -> Client {
         Client {
@@ -247,7 +254,8 @@ impl Client {
         self.discovery.topology()
     }
 
-    /// Describes the known addresses that belong to other clusters, if there are any. The client does not use them.
+    /// Describes the known addresses that belong to other clusters, if there are any. The client
+    /// does not use them.
     #[must_use]
     pub fn other_clusters(&self) -> Option<String> {
         self.discovery.routing().foreign()
@@ -256,9 +264,9 @@ impl Client {
     /// Runs a transaction.
     ///
     /// # Errors
-    /// [`TxnError::NotCommitted`] if it changed nothing and never will, otherwise [`TxnError::Unknown`]. The outcome is
-    /// also unknown if the guards fail on a retry after an unknown attempt, because that attempt's own writes may be
-    /// the cause.
+    /// [`TxnError::NotCommitted`] if it changed nothing and never will, otherwise
+    /// [`TxnError::Unknown`]. The outcome is also unknown if the guards fail on a retry after an
+    /// unknown attempt, because that attempt's own writes may be the cause.
     pub async fn txn(&self, txn: Txn) -> Result<Committed, TxnError> {
         let deadline = txn.deadline.unwrap_or(self.options.deadline);
         let if_unknown = if txn.may_run_twice() {
@@ -278,8 +286,8 @@ impl Client {
         if !done.guards_held && tries.unknown > 0 {
             return Err(unknown(
                 "guards_after_unknown",
-                "the guards failed, possibly because an earlier attempt with an unknown outcome committed; read the keys that \
-                 the transaction writes",
+                "the guards failed, possibly because an earlier attempt with an unknown outcome \
+                 committed; read the keys that the transaction writes",
                 tries,
             ));
         }

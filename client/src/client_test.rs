@@ -1,4 +1,5 @@
-//! The client against scripted nodes: leader changes, rejections, and connections that break during a call.
+//! The client against scripted nodes: leader changes, rejections, and connections that break during
+//! a call.
 
 use std::time::Duration;
 
@@ -338,7 +339,8 @@ async fn a_scan_is_whole_or_an_error() {
         .collect()
         .await;
     assert_eq!(keys, ["k0", "k1", "k2", "k3", "k4", "k5"]);
-    // A break before the first chunk is retried. A later break yields the entries so far, then an error.
+    // A break before the first chunk is retried. A later break yields the entries so far, then an
+    // error.
     fakes[0].answer([Answer::BreakAfter(0)]);
     let whole: Vec<_> = client
         .scan("t", ScanOptions::default())

@@ -1,4 +1,5 @@
-//! The client under everyday conditions, against scripted nodes: hung nodes, reused addresses, slow consumers.
+//! The client under everyday conditions, against scripted nodes: hung nodes, reused addresses, slow
+//! consumers.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -111,8 +112,8 @@ async fn a_client_never_writes_into_a_cluster_that_took_over_an_address() {
             .idempotent()
             .deadline(Duration::from_millis(600))
     };
-    // The first put is lost with the old connection. Unlike real nodes, scripted ones accept requests for another
-    // cluster.
+    // The first put is lost with the old connection. Unlike real nodes, scripted ones accept
+    // requests for another cluster.
     let _ = client.txn(put()).await;
     let error = client.txn(put()).await.unwrap_err();
     assert!(
@@ -149,7 +150,8 @@ async fn a_topology_file_knows_its_cluster() {
         .put("t", "k", "v")
         .await
         .unwrap();
-    // A file in the released format. It is another file, because a client saves its own in the background.
+    // A file in the released format. It is another file, because a client saves its own in the
+    // background.
     let file = dir.path().join("released-topology.json");
     let kept = Options {
         topology_file: Some(file.clone()),
@@ -433,7 +435,8 @@ async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
         node_of_read(&connect(&fakes[..1], options()).await).await,
         "n1"
     );
-    // A new client waits only briefly for each node's status, so a busy machine may need another try.
+    // A new client waits only briefly for each node's status, so a busy machine may need another
+    // try.
     let begun = Instant::now();
     while node_of_read(&connect(&fakes, options()).await).await != "n2" {
         assert!(

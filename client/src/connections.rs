@@ -26,17 +26,21 @@ use crate::frozen::Pulse;
 use crate::retry::{AttemptError, BAD_TOKEN};
 use crate::txn_stream::{Multiplexer, StreamFailures};
 
-/// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded node still responds in
-/// time.
+/// The interval and timeout of the pings that detect a hung or partitioned node. A fully loaded
+/// node still responds in time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Large enough that big values do not wait for window updates. Also the memory that a slowly consumed scan holds.
+/// Large enough that big values do not wait for window updates. Also the memory that a slowly
+/// consumed scan holds.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The maximum of HTTP/2. Unconsumed stream data counts against this window, so with a smaller one a few slow scans
-/// would block all other responses. The window is replenished when half of it is used.
+/// The maximum of HTTP/2. Unconsumed stream data counts against this window, so with a smaller one
+/// a few slow scans would block all other responses. The window is replenished when half of it is
+/// used.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The largest HTTP/2 frame to receive. With the default of 16 KiB, a large message costs the node many writes.
+/// The largest HTTP/2 frame to receive. With the default of 16 KiB, a large message costs the node
+/// many writes.
 const FRAME_BYTES: u32 = 256 << 10;
-/// How many scans may share a connection with other calls. Each further scan gets its own connection.
+/// How many scans may share a connection with other calls. Each further scan gets its own
+/// connection.
 const SHARED_SCANS: usize = 64;
 const _: () = assert!(SHARED_SCANS as u32 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
 
@@ -140,7 +144,8 @@ impl Connection {
     }
 }
 
-/// Whether the runtime that drove a connection has shut down. Synchronous programs often create a runtime per call.
+/// Whether the runtime that drove a connection has shut down. Synchronous programs often create a
+/// runtime per call.
 fn has_lost_its_runtime(mut channel: Channel) -> bool {
     poll_fn(|context| channel.poll_ready(context))
         .now_or_never()
@@ -210,7 +215,8 @@ impl Pool {
             .map_err(|status| AttemptError::of_sign_in(&status, address))
     }
 
-    /// Returns a connection if all connections to HOST:PORT are open already, and no sign-in is due.
+    /// Returns a connection if all connections to HOST:PORT are open already, and no sign-in is
+    /// due.
     pub fn connected(&self, address: &str) -> Option<Connection> {
         if !self.credentials().is_fresh() {
             return None;
@@ -280,8 +286,8 @@ impl Pool {
         ))
     }
 
-    /// Opens a dedicated connection for a watch, which the application may consume arbitrarily slowly. It closes with
-    /// the stream.
+    /// Opens a dedicated connection for a watch, which the application may consume arbitrarily
+    /// slowly. It closes with the stream.
     pub async fn for_watch(&self, address: &str) -> Result<WatchClient<Channel>, AttemptError> {
         let channel = self.dial(address).await?;
         self.sign_in(&channel, address).await?;
@@ -303,7 +309,8 @@ impl Pool {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            // Each late answer to a cancelled call counts as such a reset, and must not end the other calls.
+            // Each late answer to a cancelled call counts as such a reset, and must not end the
+            // other calls.
             .http2_max_local_error_reset_streams(usize::MAX)
             .max_frame_size(FRAME_BYTES);
         // Connect eagerly, so that a connection failure proves that nothing was sent.

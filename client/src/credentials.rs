@@ -1,7 +1,8 @@
 //! TLS and sign-in.
 //!
-//! A client with a password signs in on its first connection. From half of the token's lifetime on, the next call starts
-//! a renewal in the background, so calls wait only if the token has run out or a node has rejected it.
+//! A client with a password signs in on its first connection. From half of the token's lifetime on,
+//! the next call starts a renewal in the background, so calls wait only if the token has run out or
+//! a node has rejected it.
 
 use std::fmt;
 use std::path::Path;
@@ -24,7 +25,8 @@ const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a wrong password is not tried again, and how often a failing renewal is.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How a client secures its connections and identifies itself to one cluster. The default is neither.
+/// How a client secures its connections and identifies itself to one cluster. The default is
+/// neither.
 ///
 /// ```no_run
 /// # async fn connect(password: String) -> Result<(), Box<dyn std::error::Error>> {
@@ -42,7 +44,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Uses TLS with the files in a directory: `ca.crt` and, if they exist, `tls.crt` and `tls.key`.
+    /// Uses TLS with the files in a directory: `ca.crt` and, if they exist, `tls.crt` and
+    /// `tls.key`.
     ///
     /// # Errors
     /// As [`Self::from_files`].
@@ -50,10 +53,12 @@ impl Credentials {
         Credentials::from_files(Files::in_dir(dir))
     }
 
-    /// Uses TLS with these files. Each new connection reads them again, so renewed ones need no restart.
+    /// Uses TLS with these files. Each new connection reads them again, so renewed ones need no
+    /// restart.
     ///
     /// # Errors
-    /// If a file is unreadable or malformed, the certificate has expired, or the key belongs to another one.
+    /// If a file is unreadable or malformed, the certificate has expired, or the key belongs to
+    /// another one.
     pub fn from_files(files: Files) -> Result<Credentials, FileError> {
         if let Some(warning) = files.key().and_then(calamus_tls::files::exposure) {
             tracing::warn!("{warning}");
@@ -61,7 +66,8 @@ impl Credentials {
         Ok(Dialer::new(Tls::load(files, Role::Client)?).into())
     }
 
-    /// Signs in with a password, and renews the token. Without TLS, connecting fails and the password is not sent.
+    /// Signs in with a password, and renews the token. Without TLS, connecting fails and the
+    /// password is not sent.
     #[must_use]
     pub fn with_password(
         self,
@@ -154,7 +160,8 @@ impl Credentials {
             }
             None => (None, false),
         };
-        // A task, so that a caller with a short time limit does not abandon the sign-in again and again.
+        // A task, so that a caller with a short time limit does not abandon the sign-in again and
+        // again.
         let signing_in = tokio::spawn(account.clone().replace_token(old, channel.clone()));
         if is_usable {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Deletes a large range in parts, one transaction each, so that other writers are not blocked.
 //!
-//! A part is retried only within a session. Without one, a delayed copy could delete keys written after the delete
-//! ended.
+//! A part is retried only within a session. Without one, a delayed copy could delete keys written
+//! after the delete ended.
 
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Range, SplitRequest, SplitResponse};
@@ -53,8 +53,8 @@ impl Client {
 }
 
 impl RangeDelete {
-    /// Deletes the next part, or returns `false` if no part remains. The client's deadline applies to each part
-    /// separately.
+    /// Deletes the next part, or returns `false` if no part remains. The client's deadline applies
+    /// to each part separately.
     ///
     /// # Errors
     /// As [`Client::txn`]. The next call retries the same part.
@@ -68,7 +68,8 @@ impl RangeDelete {
             .as_ref()
             .filter(|session| !session.unanswered().is_empty())
         {
-            // The outcome of the last part is unknown. Closing its session ensures that no copy of it runs later.
+            // The outcome of the last part is unknown. Closing its session ensures that no copy of
+            // it runs later.
             session.close().await?;
             (self.session, reopen) = (None, true);
         }
@@ -81,11 +82,13 @@ impl RangeDelete {
             && (rest.is_some() || values.is_some())
             && self.session.is_none()
         {
-            // A cluster that is low on space rejects new sessions, but needs the delete all the more.
+            // A cluster that is low on space rejects new sessions, but needs the delete all the
+            // more.
             self.session = self.client.session().await.ok();
         }
         let (part, rest) = match values {
-            // The first key is too large for one part. It loses some values, and stays in the range.
+            // The first key is too large for one part. It loses some values, and stays in the
+            // range.
             Some(values) => (Txn::new().then(Op(Kind::RemoveValues(values))), Some(range)),
             None => (
                 Txn::new().delete_range(&self.tree, first.unwrap_or(range)),
@@ -142,7 +145,8 @@ impl RangeDelete {
         Ok(self.deleted)
     }
 
-    /// The key at which the next part starts (empty for the start of the range); `None` when the delete is complete.
+    /// The key at which the next part starts (empty for the start of the range); `None` when the
+    /// delete is complete.
     pub fn next_key(&self) -> Option<&[u8]> {
         self.rest.as_ref().map(|rest| &rest.start[..])
     }

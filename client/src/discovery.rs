@@ -1,7 +1,8 @@
 //! Discovers the members and the leader by probing nodes.
 //!
-//! A node's response overrides the topology file, and a higher term overrides a lower one. The exception is the cluster
-//! id, for which the file is authoritative. Calls that lose the leader at the same time share one round of probes.
+//! A node's response overrides the topology file, and a higher term overrides a lower one. The
+//! exception is the cluster id, for which the file is authoritative. Calls that lose the leader at
+//! the same time share one round of probes.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -32,12 +33,13 @@ use crate::watch::StartingWatches;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for a node to collect the status of all members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a new client waits for the member list, which a hung member delays. After that the list loads in the
-/// background.
+/// How long a new client waits for the member list, which a hung member delays. After that the list
+/// loads in the background.
 const MEMBERS_GRACE: Duration = Duration::from_millis(300);
 /// How long a new client waits for the other given addresses once one has answered.
 const SEEDS_GRACE: Duration = Duration::from_millis(100);
-/// How often a busy client checks who leads. A stale leader only costs latency, because it forwards calls.
+/// How often a busy client checks who leads. A stale leader only costs latency, because it forwards
+/// calls.
 const FRESH_FOR: Duration = Duration::from_secs(5);
 /// How long a new client searches for its topology file's cluster while another cluster responds.
 const FOREIGN_GRACE: Duration = Duration::from_secs(2);
@@ -61,7 +63,8 @@ pub enum ConnectError {
     /// The topology file belongs to another cluster, or it is damaged and no address was given.
     #[error(transparent)]
     Topology(#[from] TopologyError),
-    /// None of the nodes answered in time, or the credentials do not fit: see [`ConnectError::is_refusal`].
+    /// None of the nodes answered in time, or the credentials do not fit: see
+    /// [`ConnectError::is_refusal`].
     #[error("{}", describe_failures(*waited, tried))]
     Unreachable {
         /// How long the client tried.
@@ -72,7 +75,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether a node rejected the client's credentials, or the client rejected a node's certificate.
+    /// Whether a node rejected the client's credentials, or the client rejected a node's
+    /// certificate.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
         matches!(self, ConnectError::Unreachable { tried, .. } if refusal(tried).is_some())
@@ -188,11 +192,12 @@ impl Discovery {
         unreachable!("the loop only ends by returning")
     }
 
-    /// Probes all given addresses, if there are several, and avoids the unhealthy nodes. Returns the errors if no node
-    /// responds.
+    /// Probes all given addresses, if there are several, and avoids the unhealthy nodes. Returns
+    /// the errors if no node responds.
     ///
-    /// Without a topology file this also chooses the cluster: the one that most addresses belong to, with the earliest
-    /// address breaking a tie. The choice must not depend on which node responds first.
+    /// Without a topology file this also chooses the cluster: the one that most addresses belong
+    /// to, with the earliest address breaking a tie. The choice must not depend on which node
+    /// responds first.
     async fn survey(self: &Arc<Self>) -> Option<Vec<String>> {
         let addresses = self.routing().addresses(true);
         if self.routing().seeds.len() < 2 {
@@ -250,8 +255,8 @@ impl Discovery {
             return None;
         }
         let what = format!(
-            "it belongs to cluster {}, which does not answer, and {foreign}; nothing was sent there; remove the file if you \
-             mean that cluster",
+            "it belongs to cluster {}, which does not answer, and {foreign}; nothing was sent \
+             there; remove the file if you mean that cluster",
             routing.topology.cluster_id
         );
         Some(TopologyError::Malformed {
@@ -284,7 +289,8 @@ impl Discovery {
             .ok_or_else(|| AttemptError::only_foreign(only_foreign_message(&routing)))
     }
 
-    /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do too.
+    /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do
+    /// too.
     pub fn failed(self: &Arc<Self>, address: &str, unreachable: bool) {
         self.routing().failed(address);
         self.avoid(
@@ -316,8 +322,8 @@ impl Discovery {
         }
     }
 
-    /// Probes all known nodes until one names the leader, and returns the errors of the failed probes. A caller that
-    /// arrives during a round waits for it instead of starting another.
+    /// Probes all known nodes until one names the leader, and returns the errors of the failed
+    /// probes. A caller that arrives during a round waits for it instead of starting another.
     pub async fn refresh(self: &Arc<Self>) -> Vec<String> {
         let before = self.routing().rounds;
         let _one_at_a_time = self.refreshing.lock().await;
@@ -363,7 +369,8 @@ impl Discovery {
         if let Some(address) = answered {
             let discovery = self.clone();
             let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
-            // Wait for the member list only if the client has none. Wait longer if the topology file needs it.
+            // Wait for the member list only if the client has none. Wait longer if the topology
+            // file needs it.
             if !members_known {
                 let limit = if self.file.is_some() {
                     MEMBERS_TIMEOUT
@@ -388,7 +395,8 @@ impl Discovery {
         (address, result)
     }
 
-    /// Requests a node's status. The request names no cluster, because this is how the client learns the cluster id.
+    /// Requests a node's status. The request names no cluster, because this is how the client
+    /// learns the cluster id.
     pub async fn status(
         &self,
         address: &str,
@@ -410,7 +418,8 @@ impl Discovery {
                 return Ok(answer.into_inner());
             }
             Ok(Err(status)) => AttemptError::of(&status, address),
-            // A new connection may reach another node, through a load balancer or a name with several addresses.
+            // A new connection may reach another node, through a load balancer or a name with
+            // several addresses.
             Err(_) => AttemptError::silent(address, limit),
         };
         Err(self.pool.evict_if_broken(&node, error))
@@ -464,7 +473,8 @@ impl Discovery {
         self.save().await;
     }
 
-    /// Updates the topology file if it differs. A failure is only logged, because the file is just a hint.
+    /// Updates the topology file if it differs. A failure is only logged, because the file is just
+    /// a hint.
     async fn save(&self) {
         let Some(path) = self.file.clone() else {
             return;
@@ -484,8 +494,8 @@ impl Discovery {
 /// The error message for a client whose addresses all belong to other clusters.
 pub(crate) fn only_foreign_message(routing: &Routing) -> String {
     format!(
-        "this client belongs to cluster {}, but {}: nothing was sent there; restart that cluster's nodes, or restart this \
-         program if you mean the other cluster",
+        "this client belongs to cluster {}, but {}: nothing was sent there; restart that \
+         cluster's nodes, or restart this program if you mean the other cluster",
         routing.topology.cluster_id,
         routing.foreign().unwrap_or_default()
     )

@@ -1,7 +1,8 @@
-//! Resolves host names that cover several nodes, such as headless services and round-robin DNS entries.
+//! Resolves host names that cover several nodes, such as headless services and round-robin DNS
+//! entries.
 //!
-//! A connection to such a name reaches only one node, which may hang. So when no node responds, the client tries each
-//! address.
+//! A connection to such a name reaches only one node, which may hang. So when no node responds, the
+//! client tries each address.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -67,7 +67,8 @@ impl Endpoint {
     }
 }
 
-/// Characters that files, shells and `--env-file` leave around an address: whitespace, quotes, a byte-order mark.
+/// Characters that files, shells and `--env-file` leave around an address: whitespace, quotes, a
+/// byte-order mark.
 fn is_padding(c: char) -> bool {
     c.is_whitespace() || c.is_control() || matches!(c, '"' | '\'' | '\u{feff}' | '\u{200b}')
 }

@@ -1,12 +1,15 @@
 //! Keeps calls from waiting for a node that is frozen or cut off.
 //!
-//! The kernel of a frozen node still accepts connections and bytes, so sending proves nothing. Two rules apply:
+//! The kernel of a frozen node still accepts connections and bytes, so sending proves nothing. Two
+//! rules apply:
 //!
-//! - **Before a write that cannot be repeated**, the connection must have answered lately, or answers a status call
-//!   first. If it does not, the write was not sent, and may go to another node.
-//! - **During a slow call**, the client asks the other nodes. It stops waiting if they have elected a leader since the
-//!   call began, and the called node is silent or does not know of that election. The outcome is then *unknown*, as
-//!   after a timeout: the node may have passed the write on before it froze.
+//! - **Before a write that cannot be repeated**, the connection must have answered lately, or
+//!   answers a status call first. If it does not, the write was not sent, and may go to another
+//!   node.
+//! - **During a slow call**, the client asks the other nodes. It stops waiting if they have elected
+//!   a leader since the call began, and the called node is silent or does not know of that
+//!   election. The outcome is then *unknown*, as after a timeout: the node may have passed the
+//!   write on before it froze.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -68,7 +71,8 @@ impl Pulse {
 }
 
 impl Connection {
-    /// Returns once the node has answered lately. An error means that the caller's own request was not sent.
+    /// Returns once the node has answered lately. An error means that the caller's own request was
+    /// not sent.
     pub async fn await_sign_of_life(&self) -> Result<(), AttemptError> {
         let _one_at_a_time = self.pulse().asking.lock().await;
         if self.pulse().is_recent() {
@@ -98,7 +102,8 @@ impl Connection {
 pub(crate) struct Elections {
     /// The newest term that is known to have a leader.
     term: AtomicU64,
-    /// For each address: when the last look ended, and the term of the leader that has replaced the node.
+    /// For each address: when the last look ended, and the term of the leader that has replaced the
+    /// node.
     looks: Mutex<HashMap<String, (Instant, Option<u64>)>>,
 }
 
@@ -113,7 +118,8 @@ impl Elections {
 }
 
 impl Discovery {
-    /// Resolves when the cluster has gone on without the node at `address`, in a later term than `term`.
+    /// Resolves when the cluster has gone on without the node at `address`, in a later term than
+    /// `term`.
     pub async fn gone_on_without(&self, address: &str, term: u64) {
         while self
             .shared_look(address)
@@ -135,7 +141,8 @@ impl Discovery {
         found
     }
 
-    /// Returns the term of the leader, if that is another node, and the one at `address` does not follow it.
+    /// Returns the term of the leader, if that is another node, and the one at `address` does not
+    /// follow it.
     async fn look(&self, address: &str) -> Option<u64> {
         let mut others = self.routing().addresses(false);
         others.retain(|other| other != address);

@@ -1,5 +1,5 @@
-//! Steers reads away from lagging nodes, probes avoided nodes until they recover, and refreshes an idle client's
-//! topology.
+//! Steers reads away from lagging nodes, probes avoided nodes until they recover, and refreshes an
+//! idle client's topology.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,16 @@ use crate::routing::Avoided;
 const PROBE_DELAYS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
 /// A healthy node serves a read within this time.
 const HEALTHY_READ: Duration = Duration::from_millis(500);
-/// How often an idle client refreshes its topology. Otherwise it would lose a cluster whose nodes move one by one.
+/// How often an idle client refreshes its topology. Otherwise it would lose a cluster whose nodes
+/// move one by one.
 const IDLE_FRESH_FOR: Duration = Duration::from_secs(60);
 
 /// A node lags if its local reads may be older than this.
 const MAX_LAG: Duration = Duration::from_secs(3);
 
 impl Client {
-    /// Runs a read, and repeats it on another node if the first one lags. `origin` extracts a response's node and read point.
+    /// Runs a read, and repeats it on another node if the first one lags. `origin` extracts a
+    /// response's node and read point.
     pub(crate) async fn read_recent<T, F: Attempt<T>>(
         &self,
         call: impl Fn(Connection, Duration) -> F,
@@ -48,8 +50,8 @@ impl Client {
             .unwrap_or(first))
     }
 
-    /// Avoids a node that returned stale data, unless the application asked for that node only. Returns whether the
-    /// node is now avoided.
+    /// Avoids a node that returned stale data, unless the application asked for that node only.
+    /// Returns whether the node is now avoided.
     pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
         let is_named = || {
             self.options.read_from == ReadFrom::Endpoints

@@ -1,4 +1,5 @@
-//! Converts Rust's ranges to the protocol's half-open range, in which an empty `end` means "no upper bound".
+//! Converts Rust's ranges to the protocol's half-open range, in which an empty `end` means "no
+//! upper bound".
 
 use std::ops::{self, Bound, RangeBounds};
 
@@ -10,8 +11,8 @@ use crate::raw::range;
 /// The longest key. Nodes reject longer bounds too.
 const MAX_KEY_BYTES: usize = 2048;
 
-/// A range of keys in byte order. Calls accept any range of strings or byte strings in its place: `..`, `"a".."c"`,
-/// `first..=last`. A range that ends before it starts is empty.
+/// A range of keys in byte order. Calls accept any range of strings or byte strings in its place:
+/// `..`, `"a".."c"`, `first..=last`. A range that ends before it starts is empty.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyRange(pub(crate) Range);
 
@@ -23,7 +24,8 @@ impl KeyRange {
 
     /// The keys within any [`RangeBounds`].
     pub fn new<K: AsRef<[u8]>>(bounds: impl RangeBounds<K>) -> KeyRange {
-        // `None` means "after the last possible key": as the start it gives an empty range, as the end an open one.
+        // `None` means "after the last possible key": as the start it gives an empty range, as the
+        // end an open one.
         let start = match bounds.start_bound() {
             Bound::Included(key) => Some(copy(key)),
             Bound::Excluded(key) => successor(key.as_ref()),
@@ -63,7 +65,8 @@ impl From<ops::RangeFull> for KeyRange {
     }
 }
 
-// With `impl RangeBounds<K>` as the argument type, callers would have to spell out `K` for `..` and for `&a..&b`.
+// With `impl RangeBounds<K>` as the argument type, callers would have to spell out `K` for `..` and
+// for `&a..&b`.
 macro_rules! from_bounds {
     ($($bounds:ty),*) => {$(
         impl<K: AsRef<[u8]>> From<$bounds> for KeyRange {

@@ -1,15 +1,18 @@
 #![doc = include_str!("../README.md")]
 //!
 //! # Guarantees
-//! - A transaction is committed ([`Committed`]), not committed, or its outcome is unknown ([`TxnError`]). The client never
-//!   guesses. Dropping the future of a transaction also leaves its outcome unknown.
-//! - After an unknown outcome, the client retries a transaction only if it is read-only, [`Txn::idempotent`], or part of a
-//!   [`Session`], where it runs at most once.
-//! - Concurrent transactions and gets share one stream per connection, which is several times as fast. Share one client.
+//! - A transaction is committed ([`Committed`]), not committed, or its outcome is unknown
+//!   ([`TxnError`]). The client never guesses. Dropping the future of a transaction also leaves its
+//!   outcome unknown.
+//! - After an unknown outcome, the client retries a transaction only if it is read-only,
+//!   [`Txn::idempotent`], or part of a [`Session`], where it runs at most once.
+//! - Concurrent transactions and gets share one stream per connection, which is several times as
+//!   fast. Share one client.
 //! - A slow read is also sent to a second node. Writes go to one node at a time.
 //! - A client stays bound to one cluster, even if another cluster takes over its addresses.
-//! - Every call ends within its deadline ([`Options::deadline`], [`Txn::deadline`]). If a call has to wait for the cluster,
-//!   the client logs the reason within 3 s, and adds it to the final error. [`Client::connect_and_report`] takes a callback.
+//! - Every call ends within its deadline ([`Options::deadline`], [`Txn::deadline`]). If a call has
+//!   to wait for the cluster, the client logs the reason within 3 s, and adds it to the final
+//!   error. [`Client::connect_and_report`] takes a callback.
 
 // Modules, from the API down to the network:
 //
@@ -71,7 +74,8 @@ mod txn_stream_test;
 
 #[cfg_attr(not(feature = "admin"), doc(hidden))]
 pub use admin::Cluster;
-/// The generated protocol messages. Applications do not need them; the `admin` calls take and return them.
+/// The generated protocol messages. Applications do not need them; the `admin` calls take and
+/// return them.
 pub use calamus_proto::v1 as proto;
 pub use calamus_tls::{FileError as TlsFileError, Files as TlsFiles};
 pub use client::{Client, Options, ReadFrom};

@@ -28,7 +28,8 @@ impl Outcome {
     }
 }
 
-/// The result of a committed transaction. If the transaction changed nothing, its reads are still linearizable.
+/// The result of a committed transaction. If the transaction changed nothing, its reads are still
+/// linearizable.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
     #[doc(hidden)]
@@ -39,11 +40,13 @@ pub struct Committed {
     pub guards_held: bool,
     #[doc(hidden)]
     pub results: Vec<OperationResult>,
-    /// True if a retry in a session returned no results, because they were too large for the cluster to store.
+    /// True if a retry in a session returned no results, because they were too large for the
+    /// cluster to store.
     pub results_dropped: bool,
     /// The number of attempts, at least 1.
     pub attempts: u32,
-    /// How many attempts had an unknown outcome. Nonzero only for transactions that are safe to retry.
+    /// How many attempts had an unknown outcome. Nonzero only for transactions that are safe to
+    /// retry.
     pub unknown_attempts: u32,
 }
 
@@ -65,7 +68,8 @@ pub enum OpResult {
     Add { value: i64 },
     /// The key that a put-next wrote, and the number in it.
     PutNext { key: Bytes, number: u64 },
-    /// Whether creating, dropping or renaming a tree, or [`crate::Op::keep_previous`], changed anything.
+    /// Whether creating, dropping or renaming a tree, or [`crate::Op::keep_previous`], changed
+    /// anything.
     Tree { changed: bool },
     /// The number of values that were added to a key of a multi-value tree, or removed.
     ValuesChanged { count: u64 },
@@ -82,7 +86,8 @@ impl Committed {
         })
     }
 
-    /// The result at this index among the operations that ran; `None` past the end, or if the results were dropped.
+    /// The result at this index among the operations that ran; `None` past the end, or if the
+    /// results were dropped.
     pub fn result(&self, operation: usize) -> Option<OpResult> {
         Some(match self.raw_result(operation)?.clone() {
             Kind::Put(put) => OpResult::Put {
@@ -119,7 +124,8 @@ impl Committed {
         })
     }
 
-    /// The value that the get at this index found; `None` if the key is missing or the operation is not a get.
+    /// The value that the get at this index found; `None` if the key is missing or the operation is
+    /// not a get.
     pub fn value(&self, operation: usize) -> Option<&Bytes> {
         let Kind::Get(get) = self.raw_result(operation)? else {
             return None;
@@ -153,7 +159,8 @@ pub(crate) fn nonzero(txn_id: u64) -> Option<u64> {
     (txn_id != 0).then_some(txn_id)
 }
 
-/// The broad class of a [`Failure`]. Only [`TxnError`] shows whether a transaction may have committed.
+/// The broad class of a [`Failure`]. Only [`TxnError`] shows whether a transaction may have
+/// committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FailureKind {

@@ -1,7 +1,9 @@
-//! The low-level API, which takes and returns generated protocol messages, and takes owned bytes without copying them.
+//! The low-level API, which takes and returns generated protocol messages, and takes owned bytes
+//! without copying them.
 //!
-//! The documented API is built on it, and Calamus's own tools use it. It is hidden because a new major version of prost or
-//! tonic changes its types. Version 0.1.0 released it, so it stays available.
+//! The documented API is built on it, and Calamus's own tools use it. It is hidden because a new
+//! major version of prost or tonic changes its types. Version 0.1.0 released it, so it stays
+//! available.
 
 use bytes::Bytes;
 use calamus_proto::v1::guard::Condition;

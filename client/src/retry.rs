@@ -12,8 +12,8 @@ use tonic::{Code, Status};
 
 use crate::outcome::Failure;
 
-/// Exponential backoff between attempts. The upper bound of the delay doubles from `first` to `most`. Jitter keeps
-/// clients that failed together from retrying together.
+/// Exponential backoff between attempts. The upper bound of the delay doubles from `first` to
+/// `most`. Jitter keeps clients that failed together from retrying together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     /// The upper bound of the first delay.
@@ -23,7 +23,8 @@ pub struct Backoff {
 }
 
 impl Default for Backoff {
-    /// From 10 ms, about the duration of an immediate election, to 500 ms, the minimum election timeout.
+    /// From 10 ms, about the duration of an immediate election, to 500 ms, the minimum election
+    /// timeout.
     fn default() -> Self {
         Backoff {
             first: Duration::from_millis(10),
@@ -33,7 +34,8 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// The delay after `failures` consecutive failures (at least 1): between half the bound and the bound.
+    /// The delay after `failures` consecutive failures (at least 1): between half the bound and the
+    /// bound.
     pub(crate) fn wait(&self, failures: u32, rng: &mut impl Rng) -> Duration {
         let doublings = failures.saturating_sub(1).min(20);
         let bound = self.first.saturating_mul(1 << doublings).min(self.most);
@@ -53,13 +55,15 @@ pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
 /// Failure reason: the token has expired or was ended. A new one may work.
 pub(crate) const BAD_TOKEN: &str = "bad_token";
 
-/// Failure reason: the node does not accept the certificate. A new connection may present a renewed one.
+/// Failure reason: the node does not accept the certificate. A new connection may present a renewed
+/// one.
 const BAD_CERTIFICATE: &str = "bad_certificate";
 
 /// Begins the cause of a failure that only other credentials can mend.
 pub(crate) const REFUSED: &str = "refused: ";
 
-/// Failure reasons: the session or its stored result is gone. The outcome is unknown, and retrying cannot help.
+/// Failure reasons: the session or its stored result is gone. The outcome is unknown, and retrying
+/// cannot help.
 pub(crate) const GONE: [&str; 2] = ["no_such_session", "sequence_answered"];
 
 /// A failed attempt, classified for the retry loop.
@@ -154,8 +158,9 @@ impl AttemptError {
         self.leader.is_some() && matches!(self.failure.reason.as_str(), TIMEOUT | UNREACHABLE)
     }
 
-    /// Classifies an error status. A status without an `ErrorDetail` comes from the transport or a proxy. Its outcome
-    /// is unknown, unless it proves that the request was not sent or had no handler.
+    /// Classifies an error status. A status without an `ErrorDetail` comes from the transport or a
+    /// proxy. Its outcome is unknown, unless it proves that the request was not sent or had no
+    /// handler.
     pub fn of(status: &Status, node: &str) -> AttemptError {
         let encoded = status
             .metadata()
@@ -292,7 +297,8 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
 
 const NO_CONNECTION: &str = "no connection in time: the machine is down, or a firewall blocks it";
 
-/// Returns the error that proves a request was not sent: connecting failed, or the connection was already closed.
+/// Returns the error that proves a request was not sent: connecting failed, or the connection was
+/// already closed.
 fn never_sent(status: &Status) -> Option<&(dyn Error + 'static)> {
     sources(status.source())
         .find(|error| error.is::<tonic::ConnectError>() || is_closed_connection(*error))
@@ -304,7 +310,8 @@ pub(crate) fn was_closed(status: &Status) -> bool {
 }
 
 fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
-    // A node that stops in order names the last request that it takes. `h2` fails only the later ones with its GOAWAY.
+    // A node that stops in order names the last request that it takes. `h2` fails only the later
+    // ones with its GOAWAY.
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         return error.is_go_away()
             && error.is_remote()

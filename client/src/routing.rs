@@ -1,4 +1,5 @@
-//! The client's view of the cluster, and the choice of a node for each attempt. This module does no I/O.
+//! The client's view of the cluster, and the choice of a node for each attempt. This module does no
+//! I/O.
 //!
 //! | a node that | is avoided by |
 //! | --- | --- |
@@ -18,7 +19,8 @@ use crate::topology::{KnownNode, Topology};
 
 /// How long a node is suspect after a failure: about the duration of an election.
 pub(crate) const SUSPECT_FOR: Duration = Duration::from_secs(1);
-/// A node is no longer avoided if it has not been probed for this long, which means that the probing runtime has ended.
+/// A node is no longer avoided if it has not been probed for this long, which means that the
+/// probing runtime has ended.
 const PROBED_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,8 +122,8 @@ impl Routing {
         }
     }
 
-    /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all addresses belong to other
-    /// clusters.
+    /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all
+    /// addresses belong to other clusters.
     pub fn pick(
         &mut self,
         from: ReadFrom,
@@ -173,8 +175,8 @@ impl Routing {
         self.addresses(false).iter().any(usable)
     }
 
-    /// Picks a member that is not in `asked`, preferring healthy ones. Returns `None` if `asked` is empty or has all
-    /// members.
+    /// Picks a member that is not in `asked`, preferring healthy ones. Returns `None` if `asked` is
+    /// empty or has all members.
     pub fn pick_except(&self, asked: &[String]) -> Option<String> {
         if asked.is_empty() {
             return None;
@@ -211,7 +213,8 @@ impl Routing {
         before.is_none()
     }
 
-    /// Records a probe of a node. Returns `None` if the node is no longer avoided or no longer known.
+    /// Records a probe of a node. Returns `None` if the node is no longer avoided or no longer
+    /// known.
     pub fn start_probe(&mut self, address: &str) -> Option<Avoided> {
         if !self.addresses(false).iter().any(|known| known == address) {
             return None;
@@ -270,7 +273,8 @@ impl Routing {
         if !its.is_empty() {
             self.foreign.remove(address);
             if ours.is_empty() {
-                // Keep this node until the member list arrives. A client without seeds would otherwise have no address.
+                // Keep this node until the member list arrives. A client without seeds would
+                // otherwise have no address.
                 let this = KnownNode {
                     name: status.name,
                     address: address.to_owned(),
@@ -291,8 +295,9 @@ impl Routing {
             self.confirmed = true;
         }
         let leader = status.leader_address;
-        // Do not trust a suspect leader unless it has won a newer term: a partitioned leader answers probes, but never
-        // completes a call. If it does still lead, the other nodes forward to it.
+        // Do not trust a suspect leader unless it has won a newer term: a partitioned leader
+        // answers probes, but never completes a call. If it does still lead, the other nodes
+        // forward to it.
         let elected = leader == address && status.term > self.term;
         let credible = !leader.is_empty()
             && status.term >= self.term
@@ -334,7 +339,8 @@ mod tests {
         assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Write), "a:1");
         known.stop_avoiding("a:1");
         assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Read), "a:1");
-        // Endpoints are tried in order, then the other members. An avoided node is better than none.
+        // Endpoints are tried in order, then the other members. An avoided node is better than
+        // none.
         for (address, next) in [("b:1", "a:1"), ("a:1", "c:1"), ("c:1", "b:1")] {
             known.avoid(address, Avoided::ByReads);
             assert_eq!(pick(&mut known, ReadFrom::Endpoints, Purpose::Read), next);

@@ -18,7 +18,8 @@ use crate::raw::ReadAs;
 use crate::retry::AttemptError;
 use crate::tree::{KeyValue, ReadInfo};
 
-/// A scan that has not started. Created by [`crate::Tree::scan`]. Awaiting it retries and fails as [`crate::Tree::get`] does.
+/// A scan that has not started. Created by [`crate::Tree::scan`]. Awaiting it retries and fails as
+/// [`crate::Tree::get`] does.
 #[derive(Clone, Debug)]
 #[must_use = "a scan starts only when it is awaited"]
 pub struct Scan {
@@ -82,7 +83,8 @@ impl Entries {
     /// Returns the next entry, or `None` at the end of the range.
     ///
     /// # Errors
-    /// If the connection breaks or stalls. The client does not retry, because a retry would read another snapshot.
+    /// If the connection breaks or stalls. The client does not retry, because a retry would read
+    /// another snapshot.
     pub async fn next_entry(&mut self) -> Result<Option<KeyValue>, ReadError> {
         self.try_next().await
     }
@@ -151,11 +153,12 @@ impl Client {
         self.start_scan(tree.into(), options, false).await
     }
 
-    /// Reads a multi-value tree from one snapshot, with an entry for each value. `limit` counts values.
+    /// Reads a multi-value tree from one snapshot, with an entry for each value. `limit` counts
+    /// values.
     ///
     /// # Errors
-    /// As [`Self::scan`], and with `reverse` or `keys_only`. The reason is `tree_kind` for a plain tree, and on a node of
-    /// a version that lacks this scan.
+    /// As [`Self::scan`], and with `reverse` or `keys_only`. The reason is `tree_kind` for a plain
+    /// tree, and on a node of a version that lacks this scan.
     pub async fn scan_values(
         &self,
         tree: impl Into<String>,

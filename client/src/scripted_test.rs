@@ -1,5 +1,5 @@
-//! A scripted node on a real socket. It has its own runtime, so that stopping it breaks its connections as `kill -9`
-//! does.
+//! A scripted node on a real socket. It has its own runtime, so that stopping it breaks its
+//! connections as `kill -9` does.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpListener};

@@ -1,8 +1,8 @@
-//! The topology file keeps the last known members, so that a client finds its cluster after the configured addresses
-//! are gone.
+//! The topology file keeps the last known members, so that a client finds its cluster after the
+//! configured addresses are gone.
 //!
-//! The file is JSON, and is replaced atomically. Its members and leader are only hints. Its cluster id is binding: a
-//! client that has the file never writes to another cluster.
+//! The file is JSON, and is replaced atomically. Its members and leader are only hints. Its cluster
+//! id is binding: a client that has the file never writes to another cluster.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -114,7 +114,8 @@ impl Topology {
             }
         };
         let mut name = path.file_name().unwrap_or_default().to_owned();
-        // Processes, and clients within one, may share the file, so each save has its own temporary name.
+        // Processes, and clients within one, may share the file, so each save has its own temporary
+        // name.
         name.push(format!(".{:016x}.new", rand::random::<u64>()));
         let temporary = path.with_file_name(name);
         let text = serde_json::to_vec_pretty(self).expect("strings and booleans encode");

@@ -90,10 +90,12 @@ impl Client {
 }
 
 impl Tree {
-    /// Returns a handle whose reads skip the quorum round and may be stale. Reads are linearizable by default.
+    /// Returns a handle whose reads skip the quorum round and may be stale. Reads are linearizable
+    /// by default.
     ///
-    /// With `at_least`, a read waits until a node has applied that position, or the deadline expires. Pass
-    /// [`Committed::position`] to read your own write, or [`ReadInfo::position`] to never see older data than before.
+    /// With `at_least`, a read waits until a node has applied that position, or the deadline
+    /// expires. Pass [`Committed::position`] to read your own write, or [`ReadInfo::position`] to
+    /// never see older data than before.
     #[must_use]
     pub fn local(&self, at_least: Option<Position>) -> Tree {
         let seen = at_least.map(
@@ -168,7 +170,8 @@ impl Tree {
             .keys)
     }
 
-    /// Writes one value. It is not retried after an unknown outcome: see [`Txn::idempotent`] and [`crate::Session`].
+    /// Writes one value. It is not retried after an unknown outcome: see [`Txn::idempotent`] and
+    /// [`crate::Session`].
     ///
     /// # Errors
     /// As [`Client::txn`].
@@ -192,10 +195,12 @@ impl Tree {
             .await
     }
 
-    /// Deletes a range of any size without blocking other writers: `tree.delete_range(.."2020").finish().await?`.
+    /// Deletes a range of any size without blocking other writers:
+    /// `tree.delete_range(.."2020").finish().await?`.
     ///
-    /// The delete runs in key order, in transactions of about 10 ms each, so it is not atomic. Readers see the range
-    /// shrink, and keys written to it meanwhile may be deleted too. [`Op::delete_range`] is the atomic alternative.
+    /// The delete runs in key order, in transactions of about 10 ms each, so it is not atomic.
+    /// Readers see the range shrink, and keys written to it meanwhile may be deleted too.
+    /// [`Op::delete_range`] is the atomic alternative.
     pub fn delete_range(&self, range: impl Into<KeyRange>) -> RangeDelete {
         self.client.delete_range(&self.name, range.into().0)
     }

@@ -41,7 +41,8 @@ impl Guard {
         Guard::new(tree, key, Condition::ValueEquals(copy(value)))
     }
 
-    /// Compares the key's [version](crate::KeyValue::version) with `version`. A missing key compares as version 0.
+    /// Compares the key's [version](crate::KeyValue::version) with `version`. A missing key
+    /// compares as version 0.
     pub fn version(
         tree: impl Into<String>,
         key: impl AsRef<[u8]>,
@@ -77,7 +78,8 @@ impl Guard {
     }
 }
 
-/// An operation, for [`Txn::then`] and [`Txn::or_else`]. It sees the effects of the operations before it.
+/// An operation, for [`Txn::then`] and [`Txn::or_else`]. It sees the effects of the operations
+/// before it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Op(pub(crate) Kind);
 
@@ -114,7 +116,8 @@ impl Op {
         }))
     }
 
-    /// Deletes a range. Blocks other transactions for about 0.1 s per GB, unlike [`crate::Tree::delete_range`].
+    /// Deletes a range. Blocks other transactions for about 0.1 s per GB, unlike
+    /// [`crate::Tree::delete_range`].
     pub fn delete_range(tree: impl Into<String>, range: impl Into<KeyRange>) -> Op {
         Op(Kind::DeleteRange(v1::DeleteRange {
             tree: tree.into(),
@@ -146,7 +149,8 @@ impl Op {
         }))
     }
 
-    /// Adds to a signed 64-bit integer (8 bytes, little endian). A missing key counts as 0. Overflow fails the transaction.
+    /// Adds to a signed 64-bit integer (8 bytes, little endian). A missing key counts as 0.
+    /// Overflow fails the transaction.
     pub fn add(tree: impl Into<String>, key: impl AsRef<[u8]>, amount: i64) -> Op {
         Op(Kind::Add(v1::Add {
             tree: tree.into(),
@@ -155,7 +159,8 @@ impl Op {
         }))
     }
 
-    /// Writes a value under `prefix` followed by the next number (8 bytes, big endian), starting at 1.
+    /// Writes a value under `prefix` followed by the next number (8 bytes, big endian), starting
+    /// at 1.
     pub fn put_next(
         tree: impl Into<String>,
         prefix: impl AsRef<[u8]>,
@@ -178,7 +183,8 @@ impl Op {
         Op(Kind::DropTree(v1::DropTree { tree: tree.into() }))
     }
 
-    /// Sets whether the tree of this name keeps previous values for [`crate::Watch::with_previous`]. It need not exist.
+    /// Sets whether the tree of this name keeps previous values for
+    /// [`crate::Watch::with_previous`]. It need not exist.
     pub fn keep_previous(tree: impl Into<String>, keep: bool) -> Op {
         Op(Kind::KeepPrevious(v1::KeepPrevious {
             tree: tree.into(),
@@ -195,7 +201,8 @@ impl Op {
     }
 }
 
-/// An atomic transaction on any number of trees. Run it with [`crate::Client::txn`] or [`crate::Session::txn`].
+/// An atomic transaction on any number of trees. Run it with [`crate::Client::txn`] or
+/// [`crate::Session::txn`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Txn {
     pub(crate) request: TxnRequest,
@@ -230,8 +237,8 @@ impl Txn {
         self
     }
 
-    /// Declares that running the transaction twice is harmless, so the client retries it after an unknown outcome. The
-    /// second run may overwrite what other clients wrote after the first.
+    /// Declares that running the transaction twice is harmless, so the client retries it after an
+    /// unknown outcome. The second run may overwrite what other clients wrote after the first.
     #[must_use]
     pub fn idempotent(mut self) -> Txn {
         self.idempotent = true;

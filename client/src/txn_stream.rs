@@ -1,6 +1,7 @@
 //! Sends the concurrent transactions and gets of a connection through one `Kv.TxnStream`.
 //!
-//! The stream is only a faster transport for one attempt. The retry loop sees the results of a single call:
+//! The stream is only a faster transport for one attempt. The retry loop sees the results of a
+//! single call:
 //!
 //! | the call | result |
 //! | --- | --- |
@@ -8,13 +9,14 @@
 //! | was sent when the stream ends | a status without a detail, so its outcome is unknown |
 //! | was not sent, because the stream is full, ended or did not open | it is made as a single call instead |
 //!
-//! No call is sent before the node has accepted the stream. Until then it is a single call, unless the program chose
-//! [`OpenStream::Always`]. So a node of version 0.1.0, or a proxy that cannot stream, delays nothing.
+//! No call is sent before the node has accepted the stream. Until then it is a single call, unless
+//! the program chose [`OpenStream::Always`]. So a node of version 0.1.0, or a proxy that cannot
+//! stream, delays nothing.
 //!
 //! A stream is full at [`STREAM_SLOTS`]. A call takes one slot or more, by its size.
 //!
-//! A stream takes calls only for [`LIFETIME`], and then finishes them. This lets a proxy drain its connections, and the
-//! node reclaim idle ones.
+//! A stream takes calls only for [`LIFETIME`], and then finishes them. This lets a proxy drain its
+//! connections, and the node reclaim idle ones.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -111,7 +113,8 @@ impl Connection {
     }
 }
 
-/// Copies keys and values out of the stream's buffer. Otherwise a program that keeps one would keep the whole buffer.
+/// Copies keys and values out of the stream's buffer. Otherwise a program that keeps one would keep
+/// the whole buffer.
 fn detached(mut result: CallResult) -> CallResult {
     let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
     let copy_entry = |entry: &mut Entry| {
@@ -287,7 +290,8 @@ struct StreamTask {
 }
 
 impl StreamTask {
-    /// Runs until the queue is closed and no caller waits. Returns the cause if the stream ends earlier.
+    /// Runs until the queue is closed and no caller waits. Returns the cause if the stream ends
+    /// earlier.
     async fn run(&mut self, mut answers: Streaming<TxnStreamResponse>) -> Result<(), String> {
         let mut accepting = true;
         let mut ticks = interval_at(Instant::now() + LIFETIME, LIFETIME);
@@ -304,7 +308,8 @@ impl StreamTask {
                 message = answers.message() => self.receive(message)?,
                 call = self.calls.recv(), if accepting => match call {
                     Some(first) => {
-                        // Let the other callers that are ready add their calls. The stream may break meanwhile.
+                        // Let the other callers that are ready add their calls. The stream may
+                        // break meanwhile.
                         tokio::task::yield_now().await;
                         if let Some(Err(why)) = answers.message().now_or_never().map(|message| self.receive(message)) {
                             first.hand_back();
@@ -323,7 +328,8 @@ impl StreamTask {
         &mut self,
         message: Result<Option<TxnStreamResponse>, Status>,
     ) -> Result<(), String> {
-        // Keep only the text: a detail or source of the stream's status says nothing about the sent calls.
+        // Keep only the text: a detail or source of the stream's status says nothing about the sent
+        // calls.
         let message = message
             .map_err(|status| status.message().to_owned())?
             .ok_or("the node ended the stream")?;
@@ -365,7 +371,8 @@ impl StreamTask {
     }
 
     fn deliver(&mut self, answer: StreamAnswer) {
-        // A stopping node first freezes. It lets single calls finish, but must cut a stream that stays in use.
+        // A stopping node first freezes. It lets single calls finish, but must cut a stream that
+        // stays in use.
         if let Some(CallResult::Error(error)) = &answer.result
             && error
                 .detail

@@ -65,7 +65,8 @@ impl Guard {
 }
 
 impl Op {
-    /// Adds a value of 1 to 2,048 bytes to a key's set. Creates the tree, as a multi-value tree, if it is missing.
+    /// Adds a value of 1 to 2,048 bytes to a key's set. Creates the tree, as a multi-value tree, if
+    /// it is missing.
     pub fn add_value(
         tree: impl Into<String>,
         key: impl AsRef<[u8]>,
@@ -78,7 +79,8 @@ impl Op {
         }))
     }
 
-    /// Removes a value from a key's set, and the key with its last value. [`Op::delete`] removes all values.
+    /// Removes a value from a key's set, and the key with its last value. [`Op::delete`] removes
+    /// all values.
     pub fn remove_value(
         tree: impl Into<String>,
         key: impl AsRef<[u8]>,
@@ -124,9 +126,11 @@ impl Op {
     }
 }
 
-/// Reads keys and values of a multi-value tree in ascending order, page by page. Created by [`Tree::list_values`].
+/// Reads keys and values of a multi-value tree in ascending order, page by page. Created by
+/// [`Tree::list_values`].
 ///
-/// Each page comes from a snapshot of its own. A value that exists all the time is listed exactly once.
+/// Each page comes from a snapshot of its own. A value that exists all the time is listed exactly
+/// once.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next_page` is awaited"]
 pub struct ValuePages {
@@ -136,7 +140,8 @@ pub struct ValuePages {
 }
 
 impl Tree {
-    /// Lists a range of keys of a multi-value tree, with their values. For one key, pass `key..=key`.
+    /// Lists a range of keys of a multi-value tree, with their values. For one key, pass
+    /// `key..=key`.
     pub fn list_values(&self, keys: impl Into<KeyRange>) -> ValuePages {
         let consistency = self.read.consistency.into();
         let at_least = Some(self.read.at_least);
@@ -170,16 +175,19 @@ impl ValuePages {
         self
     }
 
-    /// Limits a page to this many values. A key without listed values counts as one. No page exceeds about 1 MiB.
+    /// Limits a page to this many values. A key without listed values counts as one. No page
+    /// exceeds about 1 MiB.
     pub fn page_size(mut self, values: NonZeroU32) -> ValuePages {
         self.request.limit = values.get();
         self
     }
 
-    /// Returns the next page, or `None` after the last. The last key of a page may continue on the next. Cancel safe.
+    /// Returns the next page, or `None` after the last. The last key of a page may continue on the
+    /// next. Cancel safe.
     ///
     /// # Errors
-    /// As [`Tree::get`], and if the tree has one value under each key. The next call reads the same page.
+    /// As [`Tree::get`], and if the tree has one value under each key. The next call reads the same
+    /// page.
     pub async fn next_page(&mut self) -> Result<Option<Vec<KeyValues>>, ReadError> {
         if self.done {
             return Ok(None);

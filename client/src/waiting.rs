@@ -140,8 +140,8 @@ impl Discovery {
         }
     }
 
-    /// Runs a diagnosis, unless one is running or has just ended. Reports [`WaitingReason::Slow`] only with
-    /// `report_slow`.
+    /// Runs a diagnosis, unless one is running or has just ended. Reports [`WaitingReason::Slow`]
+    /// only with `report_slow`.
     pub async fn diagnose(self: &Arc<Self>, report_slow: bool) {
         let Ok(mut last) = self.diagnostics.diagnosed_at.try_lock() else {
             return;
@@ -167,7 +167,8 @@ impl Discovery {
                 silent.push(format!("{address}: {why}"));
                 continue;
             }
-            // Ask the first responding node about the others. It may reach nodes that this client cannot.
+            // Ask the first responding node about the others. It may reach nodes that this client
+            // cannot.
             if let Ok(view) = self.status(&address, true, VIEW_TIMEOUT).await {
                 let refused = self
                     .diagnostics
@@ -200,7 +201,8 @@ impl Discovery {
     }
 }
 
-/// Derives the reason from one node's view of the cluster. `refused` is the most recent retryable error.
+/// Derives the reason from one node's view of the cluster. `refused` is the most recent retryable
+/// error.
 fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
     let waiting = |reason, message| Waiting { reason, message };
     let voters = view.members.iter().filter(|member| member.voter);
@@ -219,7 +221,8 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
         let least = tolerates.unsigned_abs();
         let names = missing.join("; ");
         let message = format!(
-            "there is no quorum: {count} of {all} voters do not answer {asked}, and {least} must come back: {names}"
+            "there is no quorum: {count} of {all} voters do not answer {asked}, and {least} must \
+             come back: {names}"
         );
         return waiting(WaitingReason::NoQuorum, message);
     }

@@ -1,4 +1,5 @@
-//! One model for all disks: a file is a byte vector, and its synced content survives a kill or a power cut.
+//! One model for all disks: a file is a byte vector, and its synced content survives a kill or a
+//! power cut.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -410,8 +411,8 @@ fn a_losing_disk_injects_faults() {
     assert_eq!(disk.free_bytes(folder.path()).expect("free"), 1900);
 }
 
-/// A second handle sees what the first one wrote, under a new name too; a new file does not inherit an old one's
-/// changes, even if it gets its inode.
+/// A second handle sees what the first one wrote, under a new name too; a new file does not inherit
+/// an old one's changes, even if it gets its inode.
 #[test]
 fn a_losing_disk_keeps_changes_with_the_file() {
     let folder = tempfile::tempdir().expect("a folder");

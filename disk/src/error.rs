@@ -35,10 +35,12 @@ pub enum StorageError {
         /// What was found, and what was expected.
         what: String,
     },
-    /// A page of the data file is damaged and is not served until repaired. In a cluster, repair is automatic.
+    /// A page of the data file is damaged and is not served until repaired. In a cluster, repair is
+    /// automatic.
     #[error(
-        "page {page} is damaged ({} at byte {offset}): {what}. If the node is part of a cluster, it gets the page from \
-         another node; if that does not help, remove its directory and let it join again",
+        "page {page} is damaged ({} at byte {offset}): {what}. If the node is part of a cluster, \
+         it gets the page from another node; if that does not help, remove its directory and let \
+         it join again",
         file.display()
     )]
     DamagedPage {
@@ -51,10 +53,12 @@ pub enum StorageError {
         /// What was found, and what was expected.
         what: String,
     },
-    /// A journal frame is damaged and is not served until repaired. In a cluster, repair is automatic.
+    /// A journal frame is damaged and is not served until repaired. In a cluster, repair is
+    /// automatic.
     #[error(
-        "frame {log_id} is damaged ({} at byte {offset}): {what}. If the node is part of a cluster, it gets the frame from \
-         another node; if that does not help, remove its directory and let it join again",
+        "frame {log_id} is damaged ({} at byte {offset}): {what}. If the node is part of a \
+         cluster, it gets the frame from another node; if that does not help, remove its \
+         directory and let it join again",
         file.display()
     )]
     DamagedFrame {
@@ -147,8 +151,8 @@ impl StorageError {
         matches!(self, Self::DamagedPage { .. } | Self::DamagedFrame { .. })
     }
 
-    /// Whether a read failed because of a bad sector or a missing device. Other parts of the file may still be
-    /// readable.
+    /// Whether a read failed because of a bad sector or a missing device. Other parts of the file
+    /// may still be readable.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
         use ErrorKind::{
@@ -180,7 +184,8 @@ impl StorageError {
         )
     }
 
-    /// Whether the call may be retried once space is freed. A failed sync never may: the state of the disk is unknown.
+    /// Whether the call may be retried once space is freed. A failed sync never may: the state of
+    /// the disk is unknown.
     #[must_use]
     #[doc(hidden)]
     pub fn wants_space(&self) -> bool {
@@ -210,13 +215,13 @@ impl StorageError {
 pub enum DamagedPart {
     /// A page of the data file.
     Page(PageNumber),
-    /// An unidentified page is stale: the data file does not match the digest of the finished checkpoint. This cannot
-    /// be repaired, so the node must be seeded again.
+    /// An unidentified page is stale: the data file does not match the digest of the finished
+    /// checkpoint. This cannot be repaired, so the node must be seeded again.
     State,
     /// A frame of the journal.
     Frame(LogId),
-    /// A segment header or group block that could not be rebuilt. No frame is lost while the node runs, but after a
-    /// restart the journal would end here.
+    /// A segment header or group block that could not be rebuilt. No frame is lost while the node
+    /// runs, but after a restart the journal would end here.
     Block(JournalPosition),
     /// A slot of `node.meta` or `vote`. It is repaired at once, from the other slot or from memory.
     Slot,

@@ -1,12 +1,13 @@
 //! Named fail points: deliberate bugs that prove that the tests can fail.
 //!
-//! Code asks `fail_points.is_set("checkpoint.no_data_sync")` where the bug would be. Each name has a test that sets it and
-//! expects a check to fail, so a misspelled name fails that test. Without the feature `mutants` no fail point is ever set,
-//! and the compiler removes the branch.
+//! Code asks `fail_points.is_set("checkpoint.no_data_sync")` where the bug would be. Each name has
+//! a test that sets it and expects a check to fail, so a misspelled name fails that test. Without
+//! the feature `mutants` no fail point is ever set, and the compiler removes the branch.
 
 use std::sync::LazyLock;
 
-/// The fail points that are set. Options carry them, so tests in one process do not affect each other.
+/// The fail points that are set. Options carry them, so tests in one process do not affect each
+/// other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailPoints(&'static str);
 

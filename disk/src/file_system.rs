@@ -1,4 +1,5 @@
-//! Detects file systems with weaker guarantees than ext4 and XFS, and the names that a new volume may contain.
+//! Detects file systems with weaker guarantees than ext4 and XFS, and the names that a new volume
+//! may contain.
 //!
 //! `docs/operations/disk-full.md` describes the same limits for operators.
 
@@ -30,8 +31,8 @@ const VOLUME_NAMES: [&str; 20] = [
     ".Trashes",
 ];
 
-/// Whether a new volume may contain this name, like `lost+found` on ext4. A directory with only such names counts as
-/// empty. Calamus never opens or removes them, since that often requires root.
+/// Whether a new volume may contain this name, like `lost+found` on ext4. A directory with only
+/// such names counts as empty. Calamus never opens or removes them, since that often requires root.
 #[must_use]
 pub fn belongs_to_file_system(name: &str) -> bool {
     VOLUME_NAMES.contains(&name)
@@ -86,29 +87,33 @@ impl Limit {
     fn words(self) -> &'static str {
         match self {
             Self::CopiesOnWrite => {
-                "which takes new space for each write: a full disk stalls even the deletes that ext4 and XFS still accept. \
-                 Nothing is lost, and writes resume when space is freed. Set a quota for the other users of that disk"
+                "which takes new space for each write: a full disk stalls even the deletes that \
+                 ext4 and XFS still accept. Nothing is lost, and writes resume when space is \
+                 freed. Set a quota for the other users of that disk"
             }
             Self::Network => {
-                "a disk of another machine: this node stalls while that machine is unreachable. A full disk may show only \
-                 as a failed sync, which takes the node out of the consensus. Do not share such a disk between nodes"
+                "a disk of another machine: this node stalls while that machine is unreachable. A \
+                 full disk may show only as a failed sync, which takes the node out of the \
+                 consensus. Do not share such a disk between nodes"
             }
             Self::Program => {
-                "which another program implements: if that program does not pass syncs to a disk, a power cut may lose \
-                 acknowledged writes"
+                "which another program implements: if that program does not pass syncs to a disk, \
+                 a power cut may lose acknowledged writes"
             }
             Self::ShortFiles => {
                 "whose files have 4 GiB at most: a larger database does not fit. Use ext4 or XFS"
             }
             Self::Memory => "which is memory: a reboot erases all data. Use it only for tests",
             Self::Container => {
-                "the writable layer of a container: removing the container erases all data. Mount a volume there"
+                "the writable layer of a container: removing the container erases all data. Mount \
+                 a volume there"
             }
         }
     }
 }
 
-/// A log message about the limits of the file system that holds `path`. Returns `None` if no limit is known.
+/// A log message about the limits of the file system that holds `path`. Returns `None` if no limit
+/// is known.
 #[must_use]
 pub fn file_system_limits(path: &Path) -> Option<String> {
     let (name, limit) = look_up(kind(path)?)?;

@@ -4,7 +4,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// The number of buckets. Bucket `n` holds the values above 2^(n-1), up to 2^n; the last also holds all larger ones.
+/// The number of buckets. Bucket `n` holds the values above 2^(n-1), up to 2^n; the last also holds
+/// all larger ones.
 pub const BUCKETS: usize = 32;
 
 /// A histogram that many threads may record into.
@@ -65,7 +66,8 @@ impl Distribution {
         }
     }
 
-    /// Estimates the value below which `share` (0 to 1) of all values lie, within a factor of two. `None` without values.
+    /// Estimates the value below which `share` (0 to 1) of all values lie, within a factor of two.
+    /// `None` without values.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let mut rank = share * self.count() as f64;

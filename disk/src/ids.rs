@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// No term, log index or txn id ever reaches this value. Parsers reject larger values, so `next` cannot overflow.
+/// No term, log index or txn id ever reaches this value. Parsers reject larger values, so `next`
+/// cannot overflow.
 pub const NEVER_REACHED: u64 = 1 << 62;
 
 /// The size of a page, in bytes.
@@ -39,7 +40,8 @@ number!(
     PageNumber(u32)
 );
 number!(
-    /// The number of a transaction that changed something. Consecutive from 1; 0 is the empty database.
+    /// The number of a transaction that changed something. Consecutive from 1; 0 is the empty
+    /// database.
     TxnId(u64)
 );
 number!(
@@ -55,16 +57,18 @@ number!(
     Generation(u64)
 );
 number!(
-    /// A node's id in the consensus. It is chosen at random when the node's directory is created, and never reused.
+    /// A node's id in the consensus. It is chosen at random when the node's directory is created,
+    /// and never reused.
     RaftId(u64)
 );
 number!(
-    /// Identifies the restore that a database descends from. It is 1 at first; the first record after a restore sets a
-    /// random value.
+    /// Identifies the restore that a database descends from. It is 1 at first; the first record
+    /// after a restore sets a random value.
     Timeline(u64)
 );
 number!(
-    /// A byte position in the whole journal: segment number times segment size plus offset in the segment.
+    /// A byte position in the whole journal: segment number times segment size plus offset in the
+    /// segment.
     JournalPosition(u64)
 );
 
@@ -93,7 +97,8 @@ wide!(
     DatabaseId
 );
 wide!(
-    /// The id of a cluster, stored in `node.meta` and sent with every message. A restore creates a new id.
+    /// The id of a cluster, stored in `node.meta` and sent with every message. A restore creates a
+    /// new id.
     ClusterId
 );
 wide!(

@@ -1,7 +1,7 @@
 //! The file system interface of Calamus, with the identifiers and errors that all layers share.
 //!
-//! The engine accesses a node's directory only through [`Disk`] and [`DiskFile`]. Tests can therefore replace
-//! [`RealDisk`] with a disk that tears, loses or corrupts writes.
+//! The engine accesses a node's directory only through [`Disk`] and [`DiskFile`]. Tests can
+//! therefore replace [`RealDisk`] with a disk that tears, loses or corrupts writes.
 //!
 //! | item | purpose |
 //! | --- | --- |
@@ -18,11 +18,12 @@
 //! # What a disk must guarantee
 //!
 //! - A 512-byte sector is written atomically.
-//! - Data written before a successful `sync_data` survives a crash. Of later writes, any subset of sectors may survive.
+//! - Data written before a successful `sync_data` survives a crash. Of later writes, any subset of
+//!   sectors may survive.
 //! - Creating, removing or renaming a file is durable after `sync_dir` of its directory.
 //!
-//! After a failed `sync_data`, earlier writes may stay readable and yet never reach the disk. A later successful sync
-//! does not cover them, even in another process.
+//! After a failed `sync_data`, earlier writes may stay readable and yet never reach the disk. A
+//! later successful sync does not cover them, even in another process.
 //!
 //! Only the items that `calamus-engine` re-exports at its root are stable.
 
@@ -67,10 +68,12 @@ pub use sim::{
 pub use wrapper::{DiskInFront, FileInFront};
 pub use write_behind::WriteBehind;
 
-/// The block size of the disk and the page cache. Only a sector of a block is guaranteed to be written atomically.
+/// The block size of the disk and the page cache. Only a sector of a block is guaranteed to be
+/// written atomically.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// The largest cached write of data that later changes piecemeal. It equals one page of the data file.
+/// The largest cached write of data that later changes piecemeal. It equals one page of the data
+/// file.
 pub const FOLIO_BYTES: usize = 8192;
 
 /// How to open a file. Exhaustive: every [`Disk`] must support all modes.
@@ -113,14 +116,15 @@ pub trait Disk: Send + Sync + 'static {
     fn remove_dir_all(&self, path: &Path) -> Result<(), StorageError>;
     /// Makes the names in a directory durable.
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError>;
-    /// Locks a directory exclusively until the guard is dropped. Returns `None` if it is already locked.
+    /// Locks a directory exclusively until the guard is dropped. Returns `None` if it is already
+    /// locked.
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError>;
     /// Like [`Self::lock`], for a process that only reads. Also works on a read-only file system.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         self.lock(path)
     }
-    /// Locks an existing file until the guard is dropped, or the process ends. Returns `None` if another lock is in the
-    /// way. It changes nothing, so it also works on a read-only file system.
+    /// Locks an existing file until the guard is dropped, or the process ends. Returns `None` if
+    /// another lock is in the way. It changes nothing, so it also works on a read-only file system.
     ///
     /// A disk without locks grants every request. That is the default.
     fn lock_file(
@@ -139,21 +143,22 @@ pub trait Disk: Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// The path that the file was opened with.
     fn path(&self) -> &Path;
-    /// Reads into `buffer` from `offset`. Returns the bytes read, which are fewer only at the end of the file.
+    /// Reads into `buffer` from `offset`. Returns the bytes read, which are fewer only at the end
+    /// of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError>;
-    /// Like [`Self::read_at`], but bypasses the page cache if possible, to see what the disk really holds. `offset`
-    /// must be a multiple of [`BLOCK_BYTES`].
+    /// Like [`Self::read_at`], but bypasses the page cache if possible, to see what the disk really
+    /// holds. `offset` must be a multiple of [`BLOCK_BYTES`].
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.read_at(buffer, offset)
     }
     /// Writes all `parts` consecutively at `offset`, as one positioned write.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError>;
-    /// Writes bulk data, bypassing the page cache if possible. This avoids evicting cached pages, and building up dirty
-    /// pages that delay other syncs. Offset and length must be multiples of [`BLOCK_BYTES`]. Durability still requires
-    /// a sync.
+    /// Writes bulk data, bypassing the page cache if possible. This avoids evicting cached pages,
+    /// and building up dirty pages that delay other syncs. Offset and length must be multiples of
+    /// [`BLOCK_BYTES`]. Durability still requires a sync.
     ///
-    /// The fallback writes [`FOLIO_BYTES`] at a time. The page cache keeps one write in one folio, and later writes
-    /// back the whole folio for any change.
+    /// The fallback writes [`FOLIO_BYTES`] at a time. The page cache keeps one write in one folio,
+    /// and later writes back the whole folio for any change.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         write_in_folios(bytes, offset, |parts, at| self.write_at(parts, at))
     }
@@ -169,8 +174,9 @@ pub trait DiskFile: Send + Sync + 'static {
     fn set_len(&self, length: u64) -> Result<(), StorageError>;
     /// Deallocates a range, which then reads as zeros. The length does not change.
     fn punch(&self, offset: u64, length: u64) -> Result<(), StorageError>;
-    /// Maps the first `length` bytes, shared and read-only. The map may extend past the end of the file, but must not
-    /// be touched there. It may be shorter if address space is limited. Returns `None` if this disk cannot map files.
+    /// Maps the first `length` bytes, shared and read-only. The map may extend past the end of the
+    /// file, but must not be touched there. It may be shorter if address space is limited. Returns
+    /// `None` if this disk cannot map files.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError>;
 
     /// Writes zeros so that later small writes to the range are as cheap as possible.
@@ -178,14 +184,14 @@ pub trait DiskFile: Send + Sync + 'static {
         write_zeros_in_parts(offset, length, |parts, at| self.write_at(parts, at))
     }
 
-    /// Extends the file with allocated, unwritten space that reads as zeros. Later writes to it never run out of space,
-    /// but are slower than after [`Self::write_zeros`].
+    /// Extends the file with allocated, unwritten space that reads as zeros. Later writes to it
+    /// never run out of space, but are slower than after [`Self::write_zeros`].
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         self.write_zeros(offset, length)
     }
 
-    /// The bytes of disk that the file takes, without its holes. `None` if this disk has no sparse files, so that
-    /// [`Self::set_len`] takes space for the whole length.
+    /// The bytes of disk that the file takes, without its holes. `None` if this disk has no sparse
+    /// files, so that [`Self::set_len`] takes space for the whole length.
     fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
         Ok(None)
     }
@@ -244,8 +250,8 @@ pub fn join(directory: &Path, parts: &[&str]) -> PathBuf {
         .fold(directory.to_path_buf(), |path, part| path.join(part))
 }
 
-/// Durably creates a directory and its missing parents. Also makes the deepest existing directory durable, because a
-/// killed process may have just created it.
+/// Durably creates a directory and its missing parents. Also makes the deepest existing directory
+/// durable, because a killed process may have just created it.
 pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
     let mut unsynced = Vec::new();
     let mut existing = None;

@@ -1,8 +1,9 @@
 //! The list of mapped files, which turns a faulting address into an error message.
 //!
-//! The SIGBUS handler in `mmap.rs` may read it on any thread at any time, so [`describe`] neither locks nor allocates.
-//! The list only grows, entries are reused but never freed, and all fields are atomic. The faulting map's entry cannot
-//! change, because the faulting thread borrows the map. Any other entry is skipped if its sequence number changes.
+//! The SIGBUS handler in `mmap.rs` may read it on any thread at any time, so [`describe`] neither
+//! locks nor allocates. The list only grows, entries are reused but never freed, and all fields are
+//! atomic. The faulting map's entry cannot change, because the faulting thread borrows the map. Any
+//! other entry is skipped if its sequence number changes.
 
 use std::io::{Cursor, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -103,9 +104,10 @@ pub(crate) fn describe(address: usize, buffer: &mut [u8; LINE_BYTES]) -> Option<
     }
     let _ = writeln!(
         line,
-        " cannot be read (SIGBUS at byte {offset}): the disk failed, or the file was cut short. The process ends. Check the \
-         disk, and start it again: a node of a cluster repairs the damage from its peers. For an embedded database, run \
-         `calamus check DIR`, then restore a backup or run `calamus salvage`"
+        " cannot be read (SIGBUS at byte {offset}): the disk failed, or the file was cut short. \
+         The process ends. Check the disk, and start it again: a node of a cluster repairs the \
+         damage from its peers. For an embedded database, run `calamus check DIR`, then restore a \
+         backup or run `calamus salvage`"
     );
     let length = line.position() as usize;
     buffer.get(..length)

@@ -12,8 +12,8 @@ use crate::BLOCK_BYTES;
 use crate::ids::{PAGE_BYTES, PageNumber};
 use crate::map_fault::{self, LINE_BYTES, Listed};
 
-/// A read-only memory map that may be longer than its file. It is opaque outside the engine, because only the engine
-/// knows which pages are safe to read.
+/// A read-only memory map that may be longer than its file. It is opaque outside the engine,
+/// because only the engine knows which pages are safe to read.
 pub struct FileMap {
     /// Before `map`, so that it is dropped first.
     _listed: Listed,
@@ -21,16 +21,18 @@ pub struct FileMap {
 }
 
 impl FileMap {
-    /// Maps the first `length` bytes of `file`. A fault in the map ends the process, with a line that names `path`.
+    /// Maps the first `length` bytes of `file`. A fault in the map ends the process, with a line
+    /// that names `path`.
     ///
     /// # Errors
     /// Errors of `mmap`, and `OutOfMemory` if `length` exceeds the address space.
     pub(crate) fn new(file: &std::fs::File, path: &Path, length: u64) -> std::io::Result<Self> {
         let length = usize::try_from(length).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
-        // SAFETY: the map is shared and read-only. The file belongs to this process as long as the map lives (the
-        // store that the map is part of holds the directory's lock), and bytes of it change only by the checkpointer,
-        // which by contract never touches a page that a live reader may hold a slice of. Bytes beyond the end of the
-        // file are reached only through `page`, whose contract forbids it.
+        // SAFETY: the map is shared and read-only. The file belongs to this process as long as the
+        // map lives (the store that the map is part of holds the directory's lock), and bytes of it
+        // change only by the checkpointer, which by contract never touches a page that a live
+        // reader may hold a slice of. Bytes beyond the end of the file are reached only through
+        // `page`, whose contract forbids it.
         let map = unsafe { MmapOptions::new().len(length).map(file)? };
         handle_bus_errors();
         Ok(Self {
@@ -45,8 +47,8 @@ impl FileMap {
         self.map.len() as u64
     }
 
-    /// Whether all of a page is in memory, so that touching it reads nothing from the disk. Also `true` if the kernel
-    /// does not tell.
+    /// Whether all of a page is in memory, so that touching it reads nothing from the disk. Also
+    /// `true` if the kernel does not tell.
     #[doc(hidden)]
     #[must_use]
     pub fn is_resident(&self, number: PageNumber) -> bool {
@@ -55,8 +57,8 @@ impl FileMap {
             .as_ptr()
             .wrapping_add(number.0 as usize * PAGE_BYTES);
         let mut states = [1; PAGE_BYTES / BLOCK_BYTES as usize];
-        // SAFETY: the kernel checks the range and does not touch it. It writes one byte per memory page, and no memory
-        // page is smaller than a block.
+        // SAFETY: the kernel checks the range and does not touch it. It writes one byte per memory
+        // page, and no memory page is smaller than a block.
         unsafe { libc::mincore(start.cast_mut().cast(), PAGE_BYTES, states.as_mut_ptr()) };
         states.iter().all(|state| state & 1 == 1)
     }
@@ -86,8 +88,8 @@ static FORMER: OnceLock<libc::sigaction> = OnceLock::new();
 fn handle_bus_errors() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        // SAFETY: all zeros is a valid `sigaction`, with an empty mask. The pointers are to locals, or null where that is
-        // allowed. The handler has the signature that `SA_SIGINFO` asks for.
+        // SAFETY: all zeros is a valid `sigaction`, with an empty mask. The pointers are to locals,
+        // or null where that is allowed. The handler has the signature that `SA_SIGINFO` asks for.
         unsafe {
             let (mut former, mut action): (libc::sigaction, libc::sigaction) = std::mem::zeroed();
             libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut former);
@@ -101,12 +103,14 @@ fn handle_bus_errors() {
     });
 }
 
-/// Reports a fault in a mapped data file and exits, which recovery treats as a crash. Continuing is impossible, because
-/// the reader already holds a slice of the page. Any other SIGBUS goes to the previous handler. Async-signal-safe.
+/// Reports a fault in a mapped data file and exits, which recovery treats as a crash. Continuing is
+/// impossible, because the reader already holds a slice of the page. Any other SIGBUS goes to the
+/// previous handler. Async-signal-safe.
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     /// An unread log must not keep the process alive.
     const LOG_WAIT_MILLIS: c_int = 2000;
-    // SAFETY: the kernel passes a valid `info`. A positive code means a fault, which has an address.
+    // SAFETY: the kernel passes a valid `info`. A positive code means a fault, which has an
+    // address.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
     let mut buffer = [0; LINE_BYTES];
     if let Some(line) = address.and_then(|address| map_fault::describe(address, &mut buffer)) {
@@ -128,7 +132,8 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
     let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| {
         (former.sa_sigaction, former.sa_flags)
     });
-    // SAFETY: a handler other than the two constants is a function, and its flags determine its signature.
+    // SAFETY: a handler other than the two constants is a function, and its flags determine its
+    // signature.
     unsafe {
         if flags & libc::SA_RESETHAND != 0 {
             libc::signal(signal, libc::SIG_DFL);

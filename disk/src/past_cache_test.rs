@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::{BLOCK_BYTES, CountingDisk, Disk, OpenMode, RealDisk};
 
-/// A direct write never goes through a read-only handle, or to another file that has taken the name. A write that needs
-/// several system calls is complete and counts once.
+/// A direct write never goes through a read-only handle, or to another file that has taken the
+/// name. A write that needs several system calls is complete and counts once.
 #[test]
 fn direct_writes_reach_only_the_file_opened_for_writing() {
     const BLOCK: usize = BLOCK_BYTES as usize;

@@ -1,7 +1,8 @@
 //! Creates files and directories that only their owner can use.
 //!
-//! The mode is part of the system call that creates the file, so no other user can open it even for a moment. A umask
-//! only takes rights away. Nothing here changes the mode of a file or directory that exists.
+//! The mode is part of the system call that creates the file, so no other user can open it even for
+//! a moment. A umask only takes rights away. Nothing here changes the mode of a file or directory
+//! that exists.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -21,7 +22,8 @@ pub fn options() -> OpenOptions {
     options
 }
 
-/// Creates an empty private file for writing. A file of that name is removed first, because its mode may be wider.
+/// Creates an empty private file for writing. A file of that name is removed first, because its
+/// mode may be wider.
 ///
 /// # Errors
 /// If the old file cannot be removed, or the new one cannot be created.

@@ -1,4 +1,5 @@
-//! A limit on bytes per second. It reads no clock and never sleeps, so both threads and async tasks can use it.
+//! A limit on bytes per second. It reads no clock and never sleeps, so both threads and async tasks
+//! can use it.
 
 use std::time::Duration;
 

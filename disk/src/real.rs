@@ -1,21 +1,21 @@
 //! The real file system.
 //!
-//! [`OpenMode::Read`] opens a file read-only, so no bug can write through that handle. Short and interrupted system
-//! calls are continued here, so callers need no loops.
+//! [`OpenMode::Read`] opens a file read-only, so no bug can write through that handle. Short and
+//! interrupted system calls are continued here, so callers need no loops.
 //!
 //! # Direct I/O
 //!
-//! The journal writes with `O_DIRECT`, so its sync only flushes the device and need not find and write dirty pages.
-//! With three writers on one machine, a write and its sync took:
+//! The journal writes with `O_DIRECT`, so its sync only flushes the device and need not find and
+//! write dirty pages. With three writers on one machine, a write and its sync took:
 //!
 //! | size | direct | cached |
 //! | --- | --- | --- |
 //! | 4 KiB | 74 to 129 us | 126 to 137 us |
 //! | 1 MiB | 0.6 ms | 1.5 ms |
 //!
-//! Offset, length and memory must be aligned, so bytes other than zeros are copied once into an aligned buffer. Cached
-//! reads stay coherent, because the kernel invalidates the written range. If a file system rejects direct I/O, cached
-//! I/O is used instead.
+//! Offset, length and memory must be aligned, so bytes other than zeros are copied once into an
+//! aligned buffer. Cached reads stay coherent, because the kernel invalidates the written range. If
+//! a file system rejects direct I/O, cached I/O is used instead.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Error, ErrorKind, IoSlice};
@@ -164,8 +164,8 @@ impl Disk for RealDisk {
         )
     }
 
-    /// If the lock file is not writable, a shared lock keeps nodes out just as well. If it is missing, no node is
-    /// running.
+    /// If the lock file is not writable, a shared lock keeps nodes out just as well. If it is
+    /// missing, no node is running.
     fn lock_to_read(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         use io::ErrorKind::{
             NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull,
@@ -216,7 +216,8 @@ impl Disk for RealDisk {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
             .map_err(|error| StorageError::io(path, 0, "statvfs", &error.into()))?;
         if stat.f_blocks == 0 {
-            // ramfs, an unlimited tmpfs and some FUSE file systems report no size. That does not mean full.
+            // ramfs, an unlimited tmpfs and some FUSE file systems report no size. That does not
+            // mean full.
             return Err(StorageError::io(
                 path,
                 0,
@@ -286,8 +287,8 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
-/// Whether the file system or a sandbox does not support `fallocate`. If the file itself is at fault, the fallback
-/// write reports that.
+/// Whether the file system or a sandbox does not support `fallocate`. If the file itself is at
+/// fault, the fallback write reports that.
 fn is_unsupported(error: Errno) -> bool {
     [
         Errno::OPNOTSUPP,
@@ -342,8 +343,8 @@ impl DiskFile for RealFile {
         write_fully(parts, offset, some).map_err(|(at, error)| self.failed(at, "write", &error))
     }
 
-    /// Falls back to cached writes if the path now names another file. A read-only handle also falls back, and then
-    /// fails.
+    /// Falls back to cached writes if the path now names another file. A read-only handle also
+    /// falls back, and then fails.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
         if let Some(direct) = self.write_past_cache.get_or_init(|| self.reopen_direct())
             && direct
@@ -405,8 +406,9 @@ impl DiskFile for RealFile {
         }
     }
 
-    /// Uses direct I/O if possible, and otherwise writes 4 KiB at a time. The page cache keeps one write in one folio,
-    /// so after zeroing in 1 MiB pieces every journal sync would write back 1 MiB.
+    /// Uses direct I/O if possible, and otherwise writes 4 KiB at a time. The page cache keeps one
+    /// write in one folio, so after zeroing in 1 MiB pieces every journal sync would write back
+    /// 1 MiB.
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         let mut done = 0;
         if let (Some(direct), Some(aligned)) = (self.reopen_direct(), aligned_zeros()) {
@@ -430,8 +432,8 @@ impl DiskFile for RealFile {
         Ok(())
     }
 
-    /// Maps less if address space is limited (39-bit kernels, `ulimit -v`). Returns `None` if the file system cannot
-    /// map.
+    /// Maps less if address space is limited (39-bit kernels, `ulimit -v`). Returns `None` if the
+    /// file system cannot map.
     fn map(&self, length: u64) -> Result<Option<FileMap>, StorageError> {
         map_within_limits(length, |length| {
             FileMap::new(&self.file, &self.path, length)
@@ -443,8 +445,8 @@ impl DiskFile for RealFile {
 /// With less address space than this, the file is not mapped: the rest of the process needs it.
 const SMALLEST_MAP_BYTES: u64 = 1 << 30;
 
-/// Maps `length` bytes, or else half of the largest possible map. The other half is left for heap, stacks and other
-/// maps.
+/// Maps `length` bytes, or else half of the largest possible map. The other half is left for heap,
+/// stacks and other maps.
 fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::Result<Option<T>> {
     let is_too_long = |error: &io::Error| {
         error.kind() == io::ErrorKind::OutOfMemory
@@ -476,13 +478,15 @@ fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::
 const CALL_BYTES: usize = 2 << 20;
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// The idle buffers for direct writes. All files share them, because the first use of a huge page is slow.
+/// The idle buffers for direct writes. All files share them, because the first use of a huge page
+/// is slow.
 static BUFFERS: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
 
 /// Maps a zeroed buffer of twice [`CALL_BYTES`], which contains one aligned huge page.
 fn map_buffer() -> Option<MmapMut> {
     let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
-    // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages work too.
+    // The kernel pins a huge page at once, and hands it to the device in one piece. Small pages
+    // work too.
     let _ = buffer.advise(Advice::HugePage);
     Some(buffer)
 }
@@ -509,8 +513,8 @@ fn open_direct(options: &mut OpenOptions, path: &Path) -> Option<File> {
     options.custom_flags(flags).open(path).ok()
 }
 
-/// Reads directly from the block-aligned `offset`; the kernel flushes dirty pages of the range first. Returns `None` if
-/// direct reads are not supported.
+/// Reads directly from the block-aligned `offset`; the kernel flushes dirty pages of the range
+/// first. Returns `None` if direct reads are not supported.
 fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
     let mut memory = vec![0; buffer.len().next_multiple_of(BLOCK) + BLOCK];
     let start = memory.as_ptr().align_offset(BLOCK);
@@ -522,7 +526,8 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<Option
             Ok(0) => break,
             Ok(more) => got += more,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            // The device needs a larger alignment, or a short read at the end of the file left the offset unaligned.
+            // The device needs a larger alignment, or a short read at the end of the file left the
+            // offset unaligned.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && got == 0 => {
                 return Ok(None);
             }
@@ -554,8 +559,8 @@ impl DirectFile {
             && !self.refused.load(Ordering::Relaxed)
     }
 
-    /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller must then repeat the
-    /// whole write through the cache.
+    /// Writes all `parts` at `offset`. Returns `false` if direct I/O is not possible; the caller
+    /// must then repeat the whole write through the cache.
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<bool> {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         if !self.accepts(offset, length) {
@@ -601,7 +606,8 @@ impl DirectFile {
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
         match self.file.write_all_at(bytes, offset) {
             Ok(()) => Ok(true),
-            // The device needs a larger alignment, or the file system accepts `O_DIRECT` only on open.
+            // The device needs a larger alignment, or the file system accepts `O_DIRECT` only on
+            // open.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -616,7 +622,8 @@ impl DirectFile {
     }
 }
 
-/// Calls `some` until `buffer` is full or the file ends. Returns the bytes read, or the error with its offset.
+/// Calls `some` until `buffer` is full or the file ends. Returns the bytes read, or the error with
+/// its offset.
 pub(super) fn read_fully(
     buffer: &mut [u8],
     offset: u64,
@@ -635,7 +642,8 @@ pub(super) fn read_fully(
     Ok(done)
 }
 
-/// Calls `some` until all `parts` are written. An error comes with its offset; all earlier bytes were written.
+/// Calls `some` until all `parts` are written. An error comes with its offset; all earlier bytes
+/// were written.
 pub(super) fn write_fully(
     parts: &[IoSlice<'_>],
     offset: u64,

@@ -1,7 +1,8 @@
 //! Wrappers that override some calls of a disk or file and forward the rest.
 //!
-//! Every [`DiskInFront`] is a [`Disk`], and every [`FileInFront`] is a [`DiskFile`]. By default, zeroing and direct
-//! writes go through the wrapper's own `write_at`, so overriding that method intercepts all writes.
+//! Every [`DiskInFront`] is a [`Disk`], and every [`FileInFront`] is a [`DiskFile`]. By default,
+//! zeroing and direct writes go through the wrapper's own `write_at`, so overriding that method
+//! intercepts all writes.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -12,7 +13,8 @@ use crate::{Disk, DiskFile, FileMap, LockMode, OpenMode, write_in_folios, write_
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// Defines methods that forward to the wrapped value (`inner`) or to another trait of `self` (`via`).
+/// Defines methods that forward to the wrapped value (`inner`) or to another trait of `self`
+/// (`via`).
 macro_rules! forward {
     (inner; $(fn $name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {$(
         /// Forwards to the wrapped value.

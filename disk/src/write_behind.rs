@@ -1,11 +1,12 @@
 //! Writes a file on a background thread, with direct I/O, while the caller produces the next bytes.
 //!
-//! A direct write blocks until the disk is done, which would idle a caller that also reads and hashes. Cached writes
-//! only look faster: gigabytes of dirty pages delay the final sync, and every other sync on that disk.
+//! A direct write blocks until the disk is done, which would idle a caller that also reads and
+//! hashes. Cached writes only look faster: gigabytes of dirty pages delay the final sync, and every
+//! other sync on that disk.
 //!
 //! Pieces are written in order, and the first failure stops all writing. They are in the file once
-//! [`WriteBehind::wait`] succeeds, and durable after a later sync. Memory use is [`WAITING`] queued pieces, plus the
-//! pieces being written and filled.
+//! [`WriteBehind::wait`] succeeds, and durable after a later sync. Memory use is [`WAITING`] queued
+//! pieces, plus the pieces being written and filled.
 
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -45,8 +46,8 @@ impl WriteBehind {
         }
     }
 
-    /// Queues whole blocks for [`DiskFile::write_past_cache`]. Blocks while the queue is full. The error may come from
-    /// an earlier piece.
+    /// Queues whole blocks for [`DiskFile::write_past_cache`]. Blocks while the queue is full. The
+    /// error may come from an earlier piece.
     pub fn write(&mut self, bytes: Bytes, offset: u64) -> Result<(), StorageError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());

@@ -1,11 +1,12 @@
 //! Generates JSON documents of 1 KiB to 4 MiB from a seed.
 //!
-//! A document depends only on the seed and its number, on every machine and in every run. A reader can therefore verify
-//! a value without having stored it. Sizes are roughly log-normal, like those of real documents: about half are below 9
-//! KiB, and one in a few hundred is above 1 MiB.
+//! A document depends only on the seed and its number, on every machine and in every run. A reader
+//! can therefore verify a value without having stored it. Sizes are roughly log-normal, like those
+//! of real documents: about half are below 9 KiB, and one in a few hundred is above 1 MiB.
 //!
-//! To stay reproducible, the generator uses only integers and basic float arithmetic. A crate's random stream may
-//! change between versions, and C library functions may round differently between machines.
+//! To stay reproducible, the generator uses only integers and basic float arithmetic. A crate's
+//! random stream may change between versions, and C library functions may round differently between
+//! machines.
 
 /// The minimum size of a document, in bytes.
 pub const LEAST_BYTES: usize = 1 << 10;
@@ -101,7 +102,8 @@ pub fn document(seed: u64, number: u64) -> Document {
     }
 }
 
-/// Appends words until `text` has `length` bytes. The words are ASCII, so the last one can be truncated anywhere.
+/// Appends words until `text` has `length` bytes. The words are ASCII, so the last one can be
+/// truncated anywhere.
 fn fill(text: &mut String, length: usize, random: &mut Random) {
     while text.len() < length {
         // Take several words from each random number, to generate megabytes quickly.
@@ -120,7 +122,8 @@ fn fill(text: &mut String, length: usize, random: &mut Random) {
 
 fn draw_size(random: &mut Random) -> usize {
     loop {
-        // The sum of twelve uniform numbers is nearly normal, with mean 6 and variance 1 (Irwin and Hall).
+        // The sum of twelve uniform numbers is nearly normal, with mean 6 and variance 1 (Irwin and
+        // Hall).
         let normal = (0..12).map(|_| random.unit()).sum::<f64>() - 6.0;
         let log2 = MEDIAN_LOG2 + SPREAD_LOG2 * normal;
         if !(10.0..22.0).contains(&log2) {
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_seed_never_change() {
-        // FNV-1a over the first documents. A different hash means that saved seeds no longer reproduce their data.
+        // FNV-1a over the first documents. A different hash means that saved seeds no longer
+        // reproduce their data.
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for byte in Documents::new(42)
             .take(50)

@@ -1,5 +1,5 @@
-//! Injects faults into a cluster under load, and checks that the cluster keeps its guarantees. `calamus drill` and the
-//! fault tests use this crate. `calamus-harness` runs the processes.
+//! Injects faults into a cluster under load, and checks that the cluster keeps its guarantees.
+//! `calamus drill` and the fault tests use this crate. `calamus-harness` runs the processes.
 //!
 //! Each module uses only those above it:
 //!

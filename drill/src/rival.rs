@@ -1,8 +1,9 @@
 //! Runs the `kill-leader` scenario against etcd, for comparison.
 //!
-//! The writers match the clients of a drill in number, rate, attempt timeout and backoff. After a failed attempt a
-//! writer switches to the next member. Every write has its own key, so a retry is harmless. The result is the same too:
-//! the longest time without an acknowledged write after each kill.
+//! The writers match the clients of a drill in number, rate, attempt timeout and backoff. After a
+//! failed attempt a writer switches to the next member. Every write has its own key, so a retry is
+//! harmless. The result is the same too: the longest time without an acknowledged write after each
+//! kill.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Kills the leader of a temporary etcd cluster `rounds` times, while `writers` clients send a total of `rate` writes
-/// per second. Returns the write gaps.
+/// Kills the leader of a temporary etcd cluster `rounds` times, while `writers` clients send a
+/// total of `rate` writes per second. Returns the write gaps.
 ///
 /// # Errors
 /// If etcd is not installed or does not recover.

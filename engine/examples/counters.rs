@@ -2,8 +2,9 @@
 //!
 //!     cargo run -p calamus-engine --example counters [DIRECTORY]
 //!
-//! An increment reads and writes in one transaction. Transactions run one after the other, and concurrent transactions
-//! share a sync. The closure returns an error of the application to roll back.
+//! An increment reads and writes in one transaction. Transactions run one after the other, and
+//! concurrent transactions share a sync. The closure returns an error of the application to roll
+//! back.
 
 use std::error::Error;
 use std::path::Path;

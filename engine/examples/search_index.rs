@@ -8,10 +8,11 @@
 //! totals     "texts", "words" -> how many there are
 //! ```
 //!
-//! `postings` is a multi-value tree. The postings of a word are sorted by document and counted, so a search knows how
-//! rare a word is without reading them. A rare word takes a few bytes of a shared page, and a common word gets its own
-//! tree. One transaction updates a text and all its index entries. Ranking uses BM25 (Robertson, Walker, Jones,
-//! Hancock-Beaulieu, Gatford: Okapi at TREC-3, 1994).
+//! `postings` is a multi-value tree. The postings of a word are sorted by document and counted, so
+//! a search knows how rare a word is without reading them. A rare word takes a few bytes of a
+//! shared page, and a common word gets its own tree. One transaction updates a text and all its
+//! index entries. Ranking uses BM25 (Robertson, Walker, Jones, Hancock-Beaulieu, Gatford: Okapi at
+//! TREC-3, 1994).
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -50,8 +51,8 @@ fn words(text: &str) -> BTreeMap<String, u64> {
     found
 }
 
-/// The occurrence of a word in a text. The document is encoded first, so that postings sort by it. Ranking uses the
-/// other fields.
+/// The occurrence of a word in a text. The document is encoded first, so that postings sort by it.
+/// Ranking uses the other fields.
 #[derive(Clone, Copy)]
 struct Posting {
     document: u64,

@@ -2,8 +2,9 @@
 //!
 //!     cargo run -p calamus-engine --example time_series [NEW DIRECTORY]
 //!
-//! A key is the sensor's name, a zero byte and the big-endian time, so a sensor's measurements are contiguous and in
-//! time order. One transaction writes a measurement and its rollups, so they always agree.
+//! A key is the sensor's name, a zero byte and the big-endian time, so a sensor's measurements are
+//! contiguous and in time order. One transaction writes a measurement and its rollups, so they
+//! always agree.
 
 use std::error::Error;
 use std::ops::Range;

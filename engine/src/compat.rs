@@ -1,7 +1,7 @@
 //! The names and paths of the first release.
 //!
-//! The compiler does not yet warn about deprecated re-exports. Type aliases would warn, but they would break tuple
-//! constructors and imports of enum variants.
+//! The compiler does not yet warn about deprecated re-exports. Type aliases would warn, but they
+//! would break tuple constructors and imports of enum variants.
 
 #[deprecated(note = "use `care::verify`")]
 pub use crate::care::verify::{CheckReport, Problem, ProblemKind, Progress};

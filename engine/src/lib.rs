@@ -1,5 +1,6 @@
-//! The storage engine of Calamus: B+trees over memory-mapped, multi-version pages, and one sequential journal that can
-//! serve as a consensus log. It does not depend on Raft, tokio or gRPC, and works on its own as an embedded database.
+//! The storage engine of Calamus: B+trees over memory-mapped, multi-version pages, and one
+//! sequential journal that can serve as a consensus log. It does not depend on Raft, tokio or gRPC,
+//! and works on its own as an embedded database.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -44,37 +45,43 @@
 //!
 //! # Using it
 //!
-//! Most programs need only the names on this page. A [`Database`] runs transactions ([`Txn`]) and opens snapshots
-//! ([`Snapshot`]); both read through a [`Tree`]. `engine/examples` has counters, a time series and a search index.
+//! Most programs need only the names on this page. A [`Database`] runs transactions ([`Txn`]) and
+//! opens snapshots ([`Snapshot`]); both read through a [`Tree`]. `engine/examples` has counters, a
+//! time series and a search index.
 //!
-//! - Keys have 1 to [`MAX_KEY_BYTES`] bytes and sort bytewise. Values have up to [`MAX_VALUE_BYTES`] bytes, and tree
-//!   names up to [`MAX_NAME_BYTES`]. Each entry records the transaction that wrote it.
-//! - A multi-value tree ([`Txn::create_multi_tree`]) stores a sorted set of values per key. These values have the length
-//!   limits of keys.
-//! - One transaction writes at a time. Any number of snapshots read concurrently and never wait. A long-lived snapshot
-//!   keeps old pages in memory, and expires when they exceed a limit.
-//! - Each operation has its own error type: [`OpenError`], [`WriteError`], [`BatchError`], [`ReadError`]. Damaged data is
-//!   reported and never served. A panic means a bug in the caller or in this crate.
-//! - Only one process can open a directory. [`care::check_directory`] verifies a closed directory, and
-//!   [`care::salvage()`] copies the readable parts of a damaged one.
-//! - [`Database::open_with`] takes [`EngineOptions`] and any [`Disk`]. A consensus layer uses [`replica`] instead.
+//! - Keys have 1 to [`MAX_KEY_BYTES`] bytes and sort bytewise. Values have up to
+//!   [`MAX_VALUE_BYTES`] bytes, and tree names up to [`MAX_NAME_BYTES`]. Each entry records the
+//!   transaction that wrote it.
+//! - A multi-value tree ([`Txn::create_multi_tree`]) stores a sorted set of values per key. These
+//!   values have the length limits of keys.
+//! - One transaction writes at a time. Any number of snapshots read concurrently and never wait. A
+//!   long-lived snapshot keeps old pages in memory, and expires when they exceed a limit.
+//! - Each operation has its own error type: [`OpenError`], [`WriteError`], [`BatchError`],
+//!   [`ReadError`]. Damaged data is reported and never served. A panic means a bug in the caller or
+//!   in this crate.
+//! - Only one process can open a directory. [`care::check_directory`] verifies a closed directory,
+//!   and [`care::salvage()`] copies the readable parts of a damaged one.
+//! - [`Database::open_with`] takes [`EngineOptions`] and any [`Disk`]. A consensus layer uses
+//!   [`replica`] instead.
 //!
 //! # What is stable
 //!
-//! Versions follow Cargo's semver rules: 0.2 may break users of 0.1, but 0.1.1 may not. The promise covers these items,
-//! with their public methods, fields, variants and documented behaviour:
+//! Versions follow Cargo's semver rules: 0.2 may break users of 0.1, but 0.1.1 may not. The promise
+//! covers these items, with their public methods, fields, variants and documented behaviour:
 //! - the types, traits and constants on this page, and those directly in [`replica`] and [`tree`];
-//! - the items that the first release had at the crate root. Their old paths are hidden and deprecated, but still work.
+//! - the items that the first release had at the crate root. Their old paths are hidden and
+//!   deprecated, but still work.
 //!
 //! It does not cover:
 //! - other items and module paths, which are for tools and tests;
 //! - bounds on unlisted traits such as [`tree::btree::PageSource`], and implementations of them;
 //! - other hidden items, the feature `mutants`, the wording of errors and logs, and default values.
 //!
-//! Errors, and types that may grow, are `non_exhaustive`: create options with `default` and set their fields, and give
-//! each `match` a wildcard arm. An exhaustive enum documents why it is exhaustive. New methods of [`Disk`] and
-//! [`replica::DiskFile`] get a default body. [`replica::Payload`] exposes `bytes` 1, so upgrading that crate is a breaking
-//! change. A patch release never raises the minimum Rust version.
+//! Errors, and types that may grow, are `non_exhaustive`: create options with `default` and set
+//! their fields, and give each `match` a wildcard arm. An exhaustive enum documents why it is
+//! exhaustive. New methods of [`Disk`] and [`replica::DiskFile`] get a default body.
+//! [`replica::Payload`] exposes `bytes` 1, so upgrading that crate is a breaking change. A patch
+//! release never raises the minimum Rust version.
 //!
 //! File formats have their own versions: see `docs/formats.md`.
 //!
@@ -100,13 +107,16 @@
 //!
 //! # The write path
 //!
-//! 1. [`replica::Engine::begin_batch`] opens a [`Batch`] on the newest staged state. Transactions run in it one after the
-//!    other, on private copies of pages (`txn/write.rs`).
-//! 2. [`Batch::seal`] encodes the changed pages as a record, and stages their versions (`txn/seal.rs`).
-//! 3. With its log id, the record becomes a [`replica::Frame`]. [`replica::Engine::append`] queues it, and the journal
-//!    writes and syncs all queued frames together. A [`Database`] does this on the committing thread.
-//! 4. The frame is committed when a quorum has it, or for a [`Database`] when it is durable. [`replica::Engine::apply`]
-//!    then publishes the staged versions. A follower builds the versions from the record (`store/apply.rs`).
+//! 1. [`replica::Engine::begin_batch`] opens a [`Batch`] on the newest staged state. Transactions
+//!    run in it one after the other, on private copies of pages (`txn/write.rs`).
+//! 2. [`Batch::seal`] encodes the changed pages as a record, and stages their versions
+//!    (`txn/seal.rs`).
+//! 3. With its log id, the record becomes a [`replica::Frame`]. [`replica::Engine::append`] queues
+//!    it, and the journal writes and syncs all queued frames together. A [`Database`] does this on
+//!    the committing thread.
+//! 4. The frame is committed when a quorum has it, or for a [`Database`] when it is durable.
+//!    [`replica::Engine::apply`] then publishes the staged versions. A follower builds the versions
+//!    from the record (`store/apply.rs`).
 //! 5. In the background, a checkpoint copies applied versions into the data file.
 
 #![warn(missing_docs)]

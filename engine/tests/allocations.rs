@@ -1,4 +1,5 @@
-//! Reads do not allocate: warm gets, scans, and opening and dropping a reader. Nor does each small transaction.
+//! Reads do not allocate: warm gets, scans, and opening and dropping a reader. Nor does each small
+//! transaction.
 
 #![allow(unsafe_code, reason = "a global allocator is unsafe to implement")]
 
@@ -14,8 +15,8 @@ thread_local! {
     static COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
-// SAFETY: every call is forwarded unchanged to the system allocator. Counting does not allocate, because the counter
-// has a constant initialiser and no destructor.
+// SAFETY: every call is forwarded unchanged to the system allocator. Counting does not allocate,
+// because the counter has a constant initialiser and no destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         COUNT.with(|count| count.set(count.get() + 1));

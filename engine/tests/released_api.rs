@@ -1,4 +1,5 @@
-//! The time series example of the first release. It must keep building and running, so do not update its calls.
+//! The time series example of the first release. It must keep building and running, so do not
+//! update its calls.
 #![allow(deprecated)]
 
 use std::error::Error;

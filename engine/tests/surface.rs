@@ -1,5 +1,5 @@
-//! The public names of the crate: the documented root, and every root name of the first release. Removing a name breaks
-//! the build of this file.
+//! The public names of the crate: the documented root, and every root name of the first release.
+//! Removing a name breaks the build of this file.
 #![allow(deprecated)]
 
 use std::error::Error;

@@ -11,7 +11,8 @@ use crate::error::Refusal;
 use crate::span::Span;
 use crate::store::layout::key_fits;
 
-/// Checks an operation. A transaction may have `max_ops` entries in each list, and a nested one gets what is left.
+/// Checks an operation. A transaction may have `max_ops` entries in each list, and a nested one
+/// gets what is left.
 pub(crate) fn operation(request: &Request, max_ops: usize) -> Result<(), Refusal> {
     shape(request, max_ops)?;
     if let Request::RequestTxn(txn) = request {
@@ -113,7 +114,8 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Fails if a key is put twice, or put and deleted. The two branches of a nested transaction exclude each other.
+/// Fails if a key is put twice, or put and deleted. The two branches of a nested transaction
+/// exclude each other.
 fn writes_of(branch: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
     let mut writes = Writes::default();
     let requests = branch

@@ -47,8 +47,10 @@ refusals! {
     ResourceExhausted {
         NO_SPACE = "mvcc: database space exceeded",
         TOO_MANY_REQUESTS = "too many requests",
-        READS_TOO_MUCH = "a transaction that writes may read 250,000 keys or 256 MiB; read outside of it",
-        RESPONSE_TOO_LARGE = "the response is too large; read the range in pages, and outside of a transaction that writes",
+        READS_TOO_MUCH = "a transaction that writes may read 250,000 keys or 256 MiB; read \
+                          outside of it",
+        RESPONSE_TOO_LARGE = "the response is too large; read the range in pages, and outside of \
+                              a transaction that writes",
     }
     FailedPrecondition {
         LEASE_EXISTS = "lease already exists",
@@ -69,7 +71,8 @@ refusals! {
         NOT_LEADER = "not leader",
         BAD_TRANSFEREE = "bad leader transferee",
         LEASE_CHANGED = "the keys of the lease have changed",
-        IN_USE = "the cluster already has keys or leases of etcd; import into a new cluster, or first remove them with `etcdctl del --prefix ''` and `etcdctl lease revoke`",
+        IN_USE = "the cluster already has keys or leases of etcd; import into a new cluster, or \
+                  first remove them with `etcdctl del --prefix ''` and `etcdctl lease revoke`",
         OTHER_IMPORT = "this import is not running: another one has begun, or it has finished",
     }
     Unavailable {
@@ -78,7 +81,8 @@ refusals! {
         TIMEOUT = "request timed out",
         LEADER_FAILED = "request timed out, possibly due to previous leader failure",
         UNHEALTHY = "unhealthy cluster",
-        IMPORTING = "an import is running, or was interrupted; run `calamus etcd import` to its end",
+        IMPORTING = "an import is running, or was interrupted; run `calamus etcd import` to its \
+                     end",
         DELETING = "a large delete is being completed",
     }
     PermissionDenied {

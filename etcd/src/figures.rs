@@ -27,7 +27,8 @@ pub struct Figures {
 pub struct ProposalCounts {
     /// The writes that wait for their outcome.
     pub pending: u64,
-    /// The writes that have ended without a decision of the leader: they timed out, or their client left.
+    /// The writes that have ended without a decision of the leader: they timed out, or their client
+    /// left.
     pub failed: u64,
 }
 

@@ -1,7 +1,8 @@
 //! What all services share: snapshots, calls of the layer, and their retries.
 //!
-//! etcd's clients do not send a write again. So a node holds it over a failover, and sends it to the new leader if it is
-//! certain that the old one has not committed it. A client sees an error only if that is unknown, or after [`PATIENCE`].
+//! etcd's clients do not send a write again. So a node holds it over a failover, and sends it to
+//! the new leader if it is certain that the old one has not committed it. A client sees an error
+//! only if that is unknown, or after [`PATIENCE`].
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -32,7 +33,8 @@ const READ_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write is tried again.
 const PATIENCE: Duration = Duration::from_secs(7);
 const PAUSE: Duration = Duration::from_millis(20);
-/// A token is judged when its stream opens, which is at most this long before its first watcher is created.
+/// A token is judged when its stream opens, which is at most this long before its first watcher is
+/// created.
 const TOKEN_CHECK_AGE: Duration = Duration::from_secs(1);
 /// The reads that may run on threads of their own at once.
 const LONG_READS: usize = 16;
@@ -49,11 +51,13 @@ pub struct Options {
     pub max_learners: usize,
     /// How often an idle watcher that has asked for it is told the revision.
     pub progress_interval: Duration,
-    /// The node's least election timeout. After about ten without a quorum, clients that require a leader are told so.
+    /// The node's least election timeout. After about ten without a quorum, clients that require a
+    /// leader are told so.
     pub election_timeout: Duration,
     /// `http` or `https`, for the members' URLs.
     pub scheme: &'static str,
-    /// This node's URLs for etcd's clients, separated by commas, if they are not the node's own address.
+    /// This node's URLs for etcd's clients, separated by commas, if they are not the node's own
+    /// address.
     pub url: Option<String>,
     /// Where a snapshot is built. It needs twice the size of the keys and values.
     pub scratch: PathBuf,
@@ -86,8 +90,8 @@ struct Shared {
     leadership: watch::Receiver<Leadership>,
     hub: Hub,
     proposals: Proposals,
-    /// The newest transaction that this node has acknowledged. etcd's members have applied what they acknowledge, so
-    /// local reads wait for it.
+    /// The newest transaction that this node has acknowledged. etcd's members have applied what
+    /// they acknowledge, so local reads wait for it.
     acknowledged: AtomicU64,
     long_reads: Arc<Semaphore>,
     quorum: Quorum,
@@ -125,7 +129,8 @@ impl Snapshot {
 }
 
 impl Etcd {
-    /// The node must have been started with an [`EtcdLayer`]. The caller runs [`Self::run`] beside the services.
+    /// The node must have been started with an [`EtcdLayer`]. The caller runs [`Self::run`] beside
+    /// the services.
     pub fn new(node: &Node, host: Arc<dyn Host>, options: Options) -> Etcd {
         let identity = node.engine().identity();
         let ids = ResponseHeader {
@@ -148,7 +153,8 @@ impl Etcd {
         }))
     }
 
-    /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this node's URL.
+    /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this
+    /// node's URL.
     pub async fn run(&self) -> Infallible {
         tokio::join!(
             self.hub().run(self),
@@ -216,7 +222,8 @@ impl Etcd {
         } else {
             Consistency::Linearizable
         };
-        // As soon as etcd gives up, so that a client with a deadline still has time for another node.
+        // As soon as etcd gives up, so that a client with a deadline still has time for another
+        // node.
         let limit = Instant::now() + READ_PATIENCE + 2 * self.options().election_timeout;
         let mut deadline = Some(limit);
         loop {
@@ -284,7 +291,8 @@ impl Etcd {
         done.map_err(|error| Status::internal(format!("the read has not ended: {error}")))?
     }
 
-    /// Runs a command that the caller is allowed to by the leader's policy, and waits until its revision is visible.
+    /// Runs a command that the caller is allowed to by the leader's policy, and waits until its
+    /// revision is visible.
     pub(crate) async fn call(&self, permit: &Permit, command: Command) -> Result<Reply, Status> {
         let mut request = Request::from(command);
         let reply = loop {
@@ -386,10 +394,12 @@ impl Etcd {
         permit.check(|rights| rights.has(privilege)).map(drop)
     }
 
-    /// Returns `refusal` if a new watcher is to be cancelled with it, which its client takes as final.
+    /// Returns `refusal` if a new watcher is to be cancelled with it, which its client takes as
+    /// final.
     ///
     /// # Errors
-    /// Fails if this node may only lack the newest users and rights. That ends the stream, and the client opens another.
+    /// Fails if this node may only lack the newest users and rights. That ends the stream, and the
+    /// client opens another.
     pub(crate) fn refusal_of_watcher(&self, refusal: Status) -> Result<Status, Status> {
         if refusal.code() == Code::Unavailable {
             return Err(refusal);
@@ -413,7 +423,8 @@ impl Etcd {
         )))
     }
 
-    /// Returns whether the call has the metadata `hasleader`. Such a call waits for the end of an election.
+    /// Returns whether the call has the metadata `hasleader`. Such a call waits for the end of an
+    /// election.
     ///
     /// # Errors
     /// Fails for such a call if this node finds no leader, or its consensus has stopped.
@@ -431,7 +442,8 @@ impl Etcd {
         }
     }
 
-    /// Resolves when a stream must end: when the consensus stops, or without a leader if it `requires_leader`.
+    /// Resolves when a stream must end: when the consensus stops, or without a leader if it
+    /// `requires_leader`.
     pub(crate) async fn stream_end(&self, requires_leader: bool) -> Status {
         tokio::select! {
             biased;
@@ -440,8 +452,8 @@ impl Etcd {
         }
     }
 
-    /// Resolves when this node seems to be cut off, to an error after which etcd's Go client tries its next endpoint.
-    /// See [`crate::Wording::can_be_dismissed`].
+    /// Resolves when this node seems to be cut off, to an error after which etcd's Go client tries
+    /// its next endpoint. See [`crate::Wording::can_be_dismissed`].
     pub async fn dismissal(&self) -> Status {
         self.0.quorum.dismisses().await;
         Status::unavailable("this member reaches no leader; try another member")
@@ -478,7 +490,8 @@ impl Etcd {
     }
 }
 
-/// Repeats an attempt on `node` for up to 7 s, while it fails for a passing reason and has changed nothing.
+/// Repeats an attempt on `node` for up to 7 s, while it fails for a passing reason and has changed
+/// nothing.
 ///
 /// # Errors
 /// Fails with the last error, in etcd's words.

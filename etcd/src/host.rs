@@ -26,7 +26,8 @@ pub trait Host: Send + Sync + 'static {
     /// Adds the users and roles of a snapshot. It may be called again with the same ones.
     async fn import_accounts(&self, accounts: Accounts) -> Result<(), Status>;
 
-    /// Says that this node has applied all that was committed when it started, and so knows the users.
+    /// Says that this node has applied all that was committed when it started, and so knows the
+    /// users.
     fn note_caught_up(&self) {}
 
     /// Changes the member of this name, through the leader.
@@ -66,11 +67,11 @@ pub trait Rights {
 
 /// The caller of one call.
 pub trait Visitor: Send + Sync + 'static {
-    /// Checks the caller by the policy that this node has applied, and returns the txn id that wrote it, or 0. `allows` is
-    /// asked only if the caller's rights are limited.
+    /// Checks the caller by the policy that this node has applied, and returns the txn id that
+    /// wrote it, or 0. `allows` is asked only if the caller's rights are limited.
     ///
-    /// A node may lag. So a read is checked *after* its snapshot is opened, and a write carries the returned number to
-    /// the leader, which refuses it if the policy has changed.
+    /// A node may lag. So a read is checked *after* its snapshot is opened, and a write carries the
+    /// returned number to the leader, which refuses it if the policy has changed.
     ///
     /// # Errors
     /// Fails if the caller is unknown, or if `allows` says no.

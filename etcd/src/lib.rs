@@ -1,10 +1,12 @@
 //! etcd's v3 API on Calamus. `docs/operations/etcd.md` says how to use it, and what differs.
 //!
-//! [`EtcdLayer`] runs the writes on the leader. [`Etcd`] serves the calls on any node: it checks a request, sends a write
-//! to the layer, and answers reads and watches from its own copy of the trees. The [`Host`] supplies what is not about
-//! keys: who may do what, and changes of the membership. It also serves `Auth`, because the users are its own.
+//! [`EtcdLayer`] runs the writes on the leader. [`Etcd`] serves the calls on any node: it checks a
+//! request, sends a write to the layer, and answers reads and watches from its own copy of the
+//! trees. The [`Host`] supplies what is not about keys: who may do what, and changes of the
+//! membership. It also serves `Auth`, because the users are its own.
 //!
-//! A module depends only on the modules listed after it, except that [`Etcd`] holds the hub of `watch`.
+//! A module depends only on the modules listed after it, except that [`Etcd`] holds the hub of
+//! `watch`.
 //!
 //! | module | role |
 //! | --- | --- |
@@ -49,10 +51,12 @@ pub use store::KEYS;
 pub use store::layout::key_fits;
 pub use wording::Wording;
 
-/// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by it.
+/// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by
+/// it.
 pub const VERSION: &str = "3.6.0";
 
-/// What a client of Calamus' own API sees of an entry of `tree`. In [`KEYS`], that is the value without its revisions.
+/// What a client of Calamus' own API sees of an entry of `tree`. In [`KEYS`], that is the value
+/// without its revisions.
 #[must_use]
 pub fn value_of(tree: &str, mut stored: Bytes) -> Bytes {
     if tree == KEYS {

@@ -1,7 +1,8 @@
 //! Whether this node has a leader, for the calls that require one (the metadata `hasleader`).
 //!
-//! etcd's clients end a watch or a session for good when they are told "no leader". So an election must be over before
-//! a node says that, and the node should not say it to a client that has a healthier member to turn to.
+//! etcd's clients end a watch or a session for good when they are told "no leader". So an election
+//! must be over before a node says that, and the node should not say it to a client that has a
+//! healthier member to turn to.
 //!
 //! | without a leader for | a new call | an open stream |
 //! | --- | --- | --- |
@@ -9,10 +10,12 @@
 //! | about five | waits | continues, but etcd's Go client is sent to another member |
 //! | about ten | is told "no leader" | ends with "no leader" |
 //!
-//! A node that is cut off cannot know whether the others have a leader. It therefore tells the Go client "no leader" only
-//! once that client keeps coming back, which shows that no other member serves it.
+//! A node that is cut off cannot know whether the others have a leader. It therefore tells the Go
+//! client "no leader" only once that client keeps coming back, which shows that no other member
+//! serves it.
 //!
-//! Only time in which this node has looked for a leader counts. A node that has just started or thawed gets the full time.
+//! Only time in which this node has looked for a leader counts. A node that has just started or
+//! thawed gets the full time.
 
 use std::time::Duration;
 
@@ -22,13 +25,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the search lasts until [`Contact::Adrift`], in election timeouts. It begins after one of them.
+/// How long the search lasts until [`Contact::Adrift`], in election timeouts. It begins after one
+/// of them.
 const ADRIFT_AFTER: u32 = 4;
-/// The same until [`Contact::Leaderless`]. The slowest failover, of a leader that only sends, takes nine in all.
+/// The same until [`Contact::Leaderless`]. The slowest failover, of a leader that only sends, takes
+/// nine in all.
 const LEADERLESS_AFTER: u32 = 9;
 /// How long clients must keep coming back until they are told that there is no leader.
 const INSISTENCE: Duration = Duration::from_secs(2);
-/// A client with no other member is back within this time. The Go client pauses for at most half a second.
+/// A client with no other member is back within this time. The Go client pauses for at most half a
+/// second.
 const RETURN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The stages of a search for a leader, in their order.
@@ -63,7 +69,8 @@ impl Quorum {
         Duration::from_micros(self.node.local_point().age_micros) < self.election_timeout
     }
 
-    /// The stage at this moment. The background task may still wait for a leader that has been replaced.
+    /// The stage at this moment. The background task may still wait for a leader that has been
+    /// replaced.
     pub fn contact(&self) -> Contact {
         let published = *self.contact.borrow();
         if published == Contact::Led || self.is_up_to_date() {

@@ -65,7 +65,8 @@ impl Etcd {
         }
     }
 
-    /// As in etcd, a user may renew a lease only if it may write its keys. Otherwise it could keep a dead holder's lock.
+    /// As in etcd, a user may renew a lease only if it may write its keys. Otherwise it could keep
+    /// a dead holder's lock.
     pub(crate) async fn check_renewal(&self, permit: &Permit, id: i64) -> Result<(), Status> {
         if permit.writes_everything() {
             return Ok(());
@@ -105,8 +106,9 @@ impl Etcd {
         checked.await?
     }
 
-    /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the lease's owner could no longer
-    /// revoke it. No data depends on this, so the first keys are enough.
+    /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the
+    /// lease's owner could no longer revoke it. No data depends on this, so the first keys are
+    /// enough.
     fn may_join_lease(&self, rights: &dyn Rights, id: i64) -> bool {
         let keys = || {
             self.applied()

@@ -1,9 +1,11 @@
 //! Words errors so that etcd's Go client continues after a condition that passes.
 //!
-//! That client decides by an error's code and exact text. `wording_test.rs` has its rules, and a table of all errors.
+//! That client decides by an error's code and exact text. `wording_test.rs` has its rules, and a
+//! table of all errors.
 //!
 //! - It ends a watch for good on any code but UNAVAILABLE and INTERNAL.
-//! - It signs in for each new stream. If that fails with one of etcd's own texts, the watch ends whatever the code is.
+//! - It signs in for each new stream. If that fails with one of etcd's own texts, the watch ends
+//!   whatever the code is.
 //! - It sends a write again only after an error with the text [`NO_CONNECTION`].
 
 use tonic::codegen::http::HeaderMap;
@@ -22,7 +24,8 @@ const RESUMED_CALLS: [&str; 3] = [
     "/etcdserverpb.Auth/Authenticate",
 ];
 
-/// How the errors of one call of etcd's API are worded. The host applies it to every error, also to its own refusals.
+/// How the errors of one call of etcd's API are worded. The host applies it to every error, also to
+/// its own refusals.
 #[derive(Clone, Copy, Debug)]
 pub struct Wording {
     is_resumed: bool,

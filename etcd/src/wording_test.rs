@@ -1,7 +1,8 @@
 //! What etcd's Go client 3.6 does with each error that a node returns.
 //!
-//! [`GoClient`] restates the rules of `retry_interceptor.go`, `retry.go`, `watch.go`, `lease.go` and `client.go` in
-//! `go.etcd.io/etcd/client/v3`. [`TABLE`] says what they lead to. A new error needs a row there.
+//! [`GoClient`] restates the rules of `retry_interceptor.go`, `retry.go`, `watch.go`, `lease.go`
+//! and `client.go` in `go.etcd.io/etcd/client/v3`. [`TABLE`] says what they lead to. A new error
+//! needs a row there.
 
 use calamus_replication::error::{TxnError, reason};
 
@@ -19,7 +20,8 @@ enum Reaction {
     GivesUp,
 }
 
-/// In this order: a read, a write, a watch, `KeepAlive`, `KeepAliveOnce`, and the sign-in before a watch.
+/// In this order: a read, a write, a watch, `KeepAlive`, `KeepAliveOnce`, and the sign-in before a
+/// watch.
 type Reactions = [Reaction; 6];
 
 const WRITE: usize = 1;
@@ -51,12 +53,14 @@ const TABLE: &[(Reactions, &[Refusal])] = &[
     (PASSING, &[Refusal::IMPORTING, Refusal::DELETING]),
     // A change of the members would cost the quorum at this moment.
     (PASSING, &[Refusal::UNHEALTHY]),
-    // Only for a caller that requires a leader, and only when an election would be over. See `quorum.rs`.
+    // Only for a caller that requires a leader, and only when an election would be over. See
+    // `quorum.rs`.
     ([Retries, GivesUp, GivesUp, GivesUp, GivesUp, GivesUp], &[Refusal::NO_LEADER]),
     (AT_A_LIMIT, &[
         Refusal::TOO_MANY_REQUESTS, Refusal::NO_SPACE, Refusal::READS_TOO_MUCH, Refusal::RESPONSE_TOO_LARGE,
     ]),
-    // A stream has a new token. A node that may lack its user ends the stream instead: see `Etcd::refusal_of_watcher`.
+    // A stream has a new token. A node that may lack its user ends the stream instead: see
+    // `Etcd::refusal_of_watcher`.
     ([SignsIn, SignsIn, GivesUp, Retries, GivesUp, GivesUp], &[
         Refusal::INVALID_TOKEN, Refusal::USER_EMPTY, Refusal::OLD_POLICY,
     ]),
@@ -93,7 +97,8 @@ const OWN_WORDS: &[(Reactions, &[Code])] = &[
     (AT_A_LIMIT, &[Code::ResourceExhausted]),
     // A storage failure.
     ([GivesUp, GivesUp, Retries, Retries, Retries, Retries], &[Code::Internal]),
-    // The client repeats even a write. So only a call that may run twice may fail like this, as a change of members does.
+    // The client repeats even a write. So only a call that may run twice may fail like this, as a
+    // change of members does.
     ([Retries, Retries, GivesUp, Retries, GivesUp, Retries], &[Code::DeadlineExceeded, Code::Cancelled]),
     (FINAL, &[
         Code::Unknown, Code::InvalidArgument, Code::NotFound, Code::AlreadyExists, Code::PermissionDenied,

@@ -53,7 +53,8 @@ impl Plan {
     }
 }
 
-/// A cluster. Nodes are numbered from 0, and node k is named n(k+1). Dropping it kills the nodes and removes their files.
+/// A cluster. Nodes are numbered from 0, and node k is named n(k+1). Dropping it kills the nodes
+/// and removes their files.
 ///
 /// Every method that waits fails if a node exits by itself, or after [`LIMIT`].
 pub struct Cluster {
@@ -67,7 +68,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster on [controlled disks](Cluster::control_disks) and waits until all nodes vote and serve.
+    /// Starts a cluster on [controlled disks](Cluster::control_disks) and waits until all nodes
+    /// vote and serve.
     ///
     /// # Errors
     /// If a node does not start or the cluster does not form.
@@ -78,7 +80,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Creates a cluster of stopped nodes on real disks. The caller can adjust them before it calls [`Cluster::form`].
+    /// Creates a cluster of stopped nodes on real disks. The caller can adjust them before it calls
+    /// [`Cluster::form`].
     ///
     /// # Errors
     /// If the directory cannot be created or there is no free port.
@@ -98,8 +101,9 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Puts all current and future nodes on disks that accept faults and lose unsynced writes in a kill. On a real disk
-    /// `kill -9` proves nothing about syncs, because the kernel keeps the writes of a killed process.
+    /// Puts all current and future nodes on disks that accept faults and lose unsynced writes in a
+    /// kill. On a real disk `kill -9` proves nothing about syncs, because the kernel keeps the
+    /// writes of a killed process.
     ///
     /// # Errors
     /// If a control file cannot be written.
@@ -119,7 +123,8 @@ impl Cluster {
                 .iter()
                 .map(|node| (node.name(), node.address()))
                 .collect();
-            // Bytes in flight at a cut arrive when it heals, however late. That is the harder case for the nodes.
+            // Bytes in flight at a cut arrive when it heals, however late. That is the harder case
+            // for the nodes.
             self.links = Some(ProxyMesh::start(&nodes, AtHeal::Deliver).await?);
         }
         self.first_start(0, None, &[])?;
@@ -214,8 +219,8 @@ impl Cluster {
 /// Starting and stopping nodes.
 ///
 /// # Errors
-/// These methods fail if the operating system rejects a step: starting or signalling a process, reserving a port, or
-/// changing a file.
+/// These methods fail if the operating system rejects a step: starting or signalling a process,
+/// reserving a port, or changing a file.
 impl Cluster {
     fn command(&self, node: usize) -> std::process::Command {
         let Plan {
@@ -263,7 +268,8 @@ impl Cluster {
         Ok(self.nodes.len() - 1)
     }
 
-    /// Starts a node without a database. It joins through `host`, or else bootstraps. `flags` apply to this start only.
+    /// Starts a node without a database. It joins through `host`, or else bootstraps. `flags` apply
+    /// to this start only.
     pub fn first_start(&mut self, node: usize, host: Option<usize>, flags: &[&str]) -> Result<()> {
         let address = |node: usize| self.nodes[node].address();
         let mut command = self.command(node);
@@ -306,8 +312,8 @@ impl Cluster {
         self.nodes[node].kill();
     }
 
-    /// Kills all nodes at once, by first freezing them within microseconds of each other. Killing them in turn would give
-    /// the last ones time to sync the writes that they have acknowledged.
+    /// Kills all nodes at once, by first freezing them within microseconds of each other. Killing
+    /// them in turn would give the last ones time to sync the writes that they have acknowledged.
     pub async fn kill_all(&mut self) -> Result<()> {
         self.nodes
             .iter()
@@ -329,7 +335,8 @@ impl Cluster {
         self.nodes[node].terminate(signal, LIMIT).await
     }
 
-    /// Wipes a node that was removed from the cluster, and excludes it from all later waits and comparisons.
+    /// Wipes a node that was removed from the cluster, and excludes it from all later waits and
+    /// comparisons.
     pub fn forget(&mut self, node: usize) -> Result<()> {
         self.wipe(node)?;
         self.nodes[node].retired = true;
@@ -367,7 +374,8 @@ impl Cluster {
         join_all(self.nodes.iter().map(Node::status)).await
     }
 
-    /// The leader with the highest term. A partitioned node may still consider itself the leader of an older term.
+    /// The leader with the highest term. A partitioned node may still consider itself the leader of
+    /// an older term.
     pub async fn leader_now(&self) -> Option<usize> {
         let term = |status: Option<NodeStatus>| {
             Some(status.filter(|status| status.role() == Role::Leader)?.term)
@@ -415,7 +423,8 @@ impl Cluster {
         self.ready(node).await
     }
 
-    /// Waits until every member votes, serves, has no damage and has caught up. Returns the time waited.
+    /// Waits until every member votes, serves, has no damage and has caught up. Returns the time
+    /// waited.
     pub async fn redundant(&mut self) -> Result<Duration> {
         let began = Instant::now();
         self.until(
@@ -449,7 +458,8 @@ impl Cluster {
 
 /// Verifying the cluster at the end of a run.
 impl Cluster {
-    /// Waits until all members have applied their whole log, up to the same index. Returns that index and the digest.
+    /// Waits until all members have applied their whole log, up to the same index. Returns that
+    /// index and the digest.
     ///
     /// # Errors
     /// If the wait fails or the digests differ.
@@ -516,7 +526,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Shuts the cluster down, checks each member's directory and compares the data files. Returns their number.
+    /// Shuts the cluster down, checks each member's directory and compares the data files. Returns
+    /// their number.
     ///
     /// # Errors
     /// The first failed step or difference.
@@ -551,7 +562,8 @@ impl Cluster {
     }
 }
 
-/// Whether nodes with these applied indexes count as caught up with each other while writes continue.
+/// Whether nodes with these applied indexes count as caught up with each other while writes
+/// continue.
 pub fn caught_up(mut applied: impl Iterator<Item = u64> + Clone) -> bool {
     let newest = applied.clone().max().unwrap_or(0);
     applied.all(|index| index + CAUGHT_UP_ENTRIES >= newest)

@@ -1,4 +1,5 @@
-//! Checks and compares the files of stopped nodes. Nodes that stopped at the same entry have identical data files.
+//! Checks and compares the files of stopped nodes. Nodes that stopped at the same entry have
+//! identical data files.
 
 use std::fs::File;
 use std::io::{BufReader, Read};

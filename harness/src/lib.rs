@@ -1,4 +1,5 @@
-//! Starts, breaks and compares clusters of real processes. `calamus dev`, drills, tests and benchmarks all use it.
+//! Starts, breaks and compares clusters of real processes. `calamus dev`, drills, tests and
+//! benchmarks all use it.
 //!
 //! Each module uses only those above it:
 //!
@@ -15,7 +16,8 @@
 //! | [`secure`] | gives a cluster certificates and access control |
 //! | [`etcd`] | an etcd cluster, for comparisons |
 //!
-//! The harness knows a node only by its command line, its gRPC services and its files, so it can run any release.
+//! The harness knows a node only by its command line, its gRPC services and its files, so it can
+//! run any release.
 
 mod cluster;
 pub mod compare;

@@ -53,7 +53,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a stopped node with a free port, the directory `home/name` and the log `home/name.log`.
+    /// Creates a stopped node with a free port, the directory `home/name` and the log
+    /// `home/name.log`.
     ///
     /// # Errors
     /// If there is no free port.
@@ -127,7 +128,8 @@ impl Node {
         !self.retired
     }
 
-    /// From its next start, runs the node on a disk that obeys [`Node::set_disk`] and loses unsynced writes in a kill.
+    /// From its next start, runs the node on a disk that obeys [`Node::set_disk`] and loses
+    /// unsynced writes in a kill.
     ///
     /// # Errors
     /// If the control file cannot be written.
@@ -136,7 +138,8 @@ impl Node {
         self.set_disk(DiskFault::default())
     }
 
-    /// Replaces the faults of the node's disk. The node reads them from a control file four times a second.
+    /// Replaces the faults of the node's disk. The node reads them from a control file four times a
+    /// second.
     ///
     /// # Errors
     /// If the control file cannot be written.

@@ -1,10 +1,11 @@
 //! Loopback ports that stay free while their node is down.
 //!
-//! Binding port 0 yields an ephemeral port. While the node is down, an outgoing connection can take that port and block
-//! the restart. This module therefore picks random ports below the ephemeral range, and never the same one twice.
+//! Binding port 0 yields an ephemeral port. While the node is down, an outgoing connection can take
+//! that port and block the restart. This module therefore picks random ports below the ephemeral
+//! range, and never the same one twice.
 //!
-//! Tests run in several processes at once. To reserve a TCP port against the others, a process holds the UDP port of the
-//! same number. The kernel releases it when the process exits.
+//! Tests run in several processes at once. To reserve a TCP port against the others, a process
+//! holds the UDP port of the same number. The kernel releases it when the process exits.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -28,7 +29,8 @@ fn range() -> std::ops::Range<u16> {
         .next()
         .and_then(|text| text.parse().ok())
         .unwrap_or(32_768_u16);
-    // If the ephemeral range starts low, fall back to high ports, although they may be ephemeral too.
+    // If the ephemeral range starts low, fall back to high ports, although they may be ephemeral
+    // too.
     if lowest > 12_000 {
         10_000..lowest
     } else {
@@ -38,8 +40,8 @@ fn range() -> std::ops::Range<u16> {
 
 fn reserve(port: u16) -> io::Result<UdpSocket> {
     let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
-    // Bind without listening. A child that another thread forks right now briefly shares this socket, and a shared
-    // listener would block the port.
+    // Bind without listening. A child that another thread forks right now briefly shares this
+    // socket, and a shared listener would block the port.
     let probe = TcpSocket::new_v4()?;
     probe.set_reuseaddr(true)?;
     probe.bind(reservation.local_addr()?)?;

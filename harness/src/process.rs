@@ -1,8 +1,9 @@
 //! Child processes that do not outlive their parent.
 //!
-//! Dropping a [`Process`] kills the child, even a frozen one. If the parent dies instead, the kernel kills every
-//! Calamus node, because a node requests that when `CALAMUS_PARENT` is set. Other programs do not. The kernel treats
-//! the forking *thread* as the parent, so one thread that never exits forks all children.
+//! Dropping a [`Process`] kills the child, even a frozen one. If the parent dies instead, the
+//! kernel kills every Calamus node, because a node requests that when `CALAMUS_PARENT` is set.
+//! Other programs do not. The kernel treats the forking *thread* as the parent, so one thread that
+//! never exits forks all children.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -79,7 +80,8 @@ impl Process {
     /// If the program cannot be started or the log cannot be opened.
     pub fn spawn(mut command: Command, log: &Path) -> io::Result<Self> {
         let output = File::options().create(true).append(true).open(log)?;
-        // In its own process group the child misses Ctrl-C, so the parent can stop its children in order.
+        // In its own process group the child misses Ctrl-C, so the parent can stop its children in
+        // order.
         command
             .stdout(output.try_clone()?)
             .stderr(output)
@@ -87,7 +89,8 @@ impl Process {
         Self::spawn_redirected(command, log)
     }
 
-    /// Starts a command whose output the caller has already redirected. [`Process::log_tail`] reads `log`.
+    /// Starts a command whose output the caller has already redirected. [`Process::log_tail`] reads
+    /// `log`.
     ///
     /// # Errors
     /// If the program cannot be started.
@@ -184,7 +187,8 @@ impl Process {
     }
 }
 
-/// The state of a process according to `/proc`: `T` if frozen, `Z` if not yet reaped, `None` if gone.
+/// The state of a process according to `/proc`: `T` if frozen, `Z` if not yet reaped, `None` if
+/// gone.
 pub fn state(process: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The state follows the program name, which is in parentheses and can contain any character.

@@ -1,4 +1,5 @@
-//! TLS and access control for a [`Cluster`]. Its certificates are in `certs` beside the nodes' directories.
+//! TLS and access control for a [`Cluster`]. Its certificates are in `certs` beside the nodes'
+//! directories.
 
 use std::path::PathBuf;
 
@@ -54,7 +55,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes all current and future nodes require TLS, and [`Cluster::form`] turn access control on.
+    /// Makes all current and future nodes require TLS, and [`Cluster::form`] turn access control
+    /// on.
     pub fn secure(&mut self) -> Result<()> {
         self.call_with(self.certify_user(ADMIN)?.dialer().clone())?;
         (0..self.nodes().len()).try_for_each(|node| self.certify_node(node))

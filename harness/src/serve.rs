@@ -4,10 +4,12 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-/// The subcommand that runs a normal node. `drill-node` takes the same flags and also accepts disk faults.
+/// The subcommand that runs a normal node. `drill-node` takes the same flags and also accepts disk
+/// faults.
 pub const SERVE: &[&str] = &["serve"];
 
-/// Extends `program` to run the node in `directory`. A node that already has a database needs no other flag.
+/// Extends `program` to run the node in `directory`. A node that already has a database needs no
+/// other flag.
 pub fn command(
     mut program: Command,
     subcommand: &[impl AsRef<OsStr>],
@@ -17,7 +19,8 @@ pub fn command(
     program
 }
 
-/// Returns the flags of a node's first start. The node joins the cluster at `join`, or else bootstraps a new one.
+/// Returns the flags of a node's first start. The node joins the cluster at `join`, or else
+/// bootstraps a new one.
 pub fn first_start<'a>(name: &'a str, listen: &'a str, join: Option<&'a str>) -> Vec<&'a str> {
     match join {
         Some(host) => vec!["--name", name, "--listen", listen, "--join", host],

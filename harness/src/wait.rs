@@ -3,7 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-/// The default timeout. A healthy cluster needs less for any step, even on a slow machine under load.
+/// The default timeout. A healthy cluster needs less for any step, even on a slow machine under
+/// load.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
 /// The interval and the timeout of a polling loop: `while !done() { wait.pause().await?; }`.
@@ -15,7 +16,8 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Starts a wait that polls every 10 ms for at most [`LIMIT`]. `condition` appears in the timeout error.
+    /// Starts a wait that polls every 10 ms for at most [`LIMIT`]. `condition` appears in the
+    /// timeout error.
     pub fn until(condition: impl Into<String>) -> Wait {
         Wait {
             condition: condition.into(),

@@ -1,4 +1,5 @@
-//! A separate test program, because a fork briefly shares the sockets that the proxy tests expect to be closed.
+//! A separate test program, because a fork briefly shares the sockets that the proxy tests expect
+//! to be closed.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! The codec of all calls: tonic's protobuf codec with buffers that fit their messages.
 //!
-//! tonic starts each call with two buffers of 8 KiB, and doubles the send buffer while it encodes. That copies a large
-//! message about twice.
+//! tonic starts each call with two buffers of 8 KiB, and doubles the send buffer while it encodes.
+//! That copies a large message about twice.
 
 use std::marker::PhantomData;
 

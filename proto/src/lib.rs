@@ -1,9 +1,10 @@
-//! The gRPC messages and services of Calamus, generated from `proto/calamus/`. Applications use `calamus-client`.
+//! The gRPC messages and services of Calamus, generated from `proto/calamus/`. Applications use
+//! `calamus-client`.
 //!
 //! # Compatibility
-//! RPCs and field numbers never change. A type that is marked `non_exhaustive` may gain fields or cases: begin with its
-//! `default()`, and assign the fields. All other types never change. A method that is added to a service trait has a
-//! default body that returns `UNIMPLEMENTED`.
+//! RPCs and field numbers never change. A type that is marked `non_exhaustive` may gain fields or
+//! cases: begin with its `default()`, and assign the fields. All other types never change. A method
+//! that is added to a service trait has a default body that returns `UNIMPLEMENTED`.
 //!
 //! ```
 //! let request = calamus_proto::v1::GetRequest { tree: "birds".into(), key: "wren".into(), ..Default::default() };
@@ -11,7 +12,8 @@
 
 mod codec;
 
-/// The services for clients: `Kv`, `Ranges`, `Values`, `Leases`, `Watch`, `Cluster`, `Backup`, `Auth` and `Monitor`.
+/// The services for clients: `Kv`, `Ranges`, `Values`, `Leases`, `Watch`, `Cluster`, `Backup`,
+/// `Auth` and `Monitor`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
@@ -119,18 +121,21 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// The binary metadata key that carries the [`v1::ErrorDetail`] of an error status.
 pub const ERROR_DETAIL_METADATA: &str = "calamus-error-bin";
 
-/// The optional metadata key for the id of the cluster that a call is meant for, as in `NodeStatus`. A node of another
-/// cluster rejects the call with the reason `other_cluster`.
+/// The optional metadata key for the id of the cluster that a call is meant for, as in
+/// `NodeStatus`. A node of another cluster rejects the call with the reason `other_cluster`.
 pub const CLUSTER_METADATA: &str = "calamus-cluster";
 
 /// The metadata key for a token from `Auth.SignIn`. Its value is `Bearer TOKEN`.
 pub const TOKEN_METADATA: &str = "authorization";
 
-/// The metadata key that makes a `Kv.Scan` read a multi-value tree, with an entry for each value. Its value is ignored.
+/// The metadata key that makes a `Kv.Scan` read a multi-value tree, with an entry for each value.
+/// Its value is ignored.
 pub const SCAN_VALUES_METADATA: &str = "calamus-scan-values";
 
-/// The metadata key that marks a `Cluster.Status` call as a search for the leader, which every user may make.
+/// The metadata key that marks a `Cluster.Status` call as a search for the leader, which every user
+/// may make.
 pub const ROUTING_METADATA: &str = "calamus-routing";
 
-/// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its envelope.
+/// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its
+/// envelope.
 pub const MAX_MESSAGE_BYTES: usize = (16 << 20) + (1 << 20);

@@ -1,13 +1,13 @@
 //! The interface through which the merger, reads and forwarding use Raft.
 //!
 //! The durability of acknowledged writes depends on this contract of [`Consensus`]:
-//! - `propose` appends records in call order, but may refuse one and accept the next. A caller whose records build on
-//!   each other must handle that.
-//! - `Refused` means that the record was never appended anywhere and never will be. Any other failure, including a
-//!   dropped sender, is `Unknown`.
+//! - `propose` appends records in call order, but may refuse one and accept the next. A caller
+//!   whose records build on each other must handle that.
+//! - `Refused` means that the record was never appended anywhere and never will be. Any other
+//!   failure, including a dropped sender, is `Unknown`.
 //! - `Applied` is sent after the local engine has applied the entry.
-//! - `Leading` is published only after a read index in that term has succeeded and the leader's first entry is applied.
-//!   The applied state then includes every commit of earlier leaders.
+//! - `Leading` is published only after a read index in that term has succeeded and the leader's
+//!   first entry is applied. The applied state then includes every commit of earlier leaders.
 
 use std::time::Duration;
 
@@ -130,13 +130,13 @@ pub enum ReadIndexError {
 
 /// The consensus operations. The module documentation states their contract.
 pub trait Consensus: Send + Sync + 'static {
-    /// Queues a record for exactly this term, in call order. It never blocks and may be called from outside the
-    /// runtime. The caller must bound the number and size of records in flight. A dropped sender means
-    /// [`Proposed::Unknown`].
+    /// Queues a record for exactly this term, in call order. It never blocks and may be called from
+    /// outside the runtime. The caller must bound the number and size of records in flight. A
+    /// dropped sender means [`Proposed::Unknown`].
     fn propose(&self, term: Term, payload: Payload) -> oneshot::Receiver<Proposed>;
 
-    /// Runs a new quorum round and returns the log id that must be applied before a read is served. With a term, this
-    /// node must lead that term. With `None`, a follower asks the leader.
+    /// Runs a new quorum round and returns the log id that must be applied before a read is served.
+    /// With a term, this node must lead that term. With `None`, a follower asks the leader.
     fn read_index(
         &self,
         term: Option<Term>,
@@ -149,16 +149,18 @@ pub trait Consensus: Send + Sync + 'static {
     /// Subscribes to this node's leadership state.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// The last known space level of the best quorum that includes this node. Does not access the disk.
+    /// The last known space level of the best quorum that includes this node. Does not access the
+    /// disk.
     fn quorum_space(&self) -> QuorumSpace;
 
-    /// The size of the largest frame that enough other nodes have space for to complete a quorum, in bytes, as last
-    /// known. Does not access the disk.
+    /// The size of the largest frame that enough other nodes have space for to complete a quorum,
+    /// in bytes, as last known. Does not access the disk.
     fn quorum_frame_limit(&self) -> u64 {
         u64::MAX
     }
 
-    /// How long a recent entry took to become durable on this node, if it has. Only for the log of slow writes.
+    /// How long a recent entry took to become durable on this node, if it has. Only for the log of
+    /// slow writes.
     fn sync_time(&self, _log_id: LogId) -> Option<std::time::Duration> {
         None
     }
@@ -173,6 +175,6 @@ pub struct QuorumSpace {
     pub node: String,
 }
 
-/// Work on more pages than this takes at least a millisecond, or a hundred times as long from disk. The merger and the
-/// state machine move such work to a blocking thread.
+/// Work on more pages than this takes at least a millisecond, or a hundred times as long from disk.
+/// The merger and the state machine move such work to a blocking thread.
 pub(crate) const MANY_PAGES: u64 = 512;

@@ -80,7 +80,8 @@ pub mod reason {
         STORAGE = "storage";
         /// The reader was expired to free memory.
         READER_EXPIRED = "reader_expired";
-        /// The node has restarted and has not yet reapplied all entries that it knew to be committed.
+        /// The node has restarted and has not yet reapplied all entries that it knew to be
+        /// committed.
         RECOVERING = "recovering";
         /// The node has not yet applied the transaction that the read requires.
         BEHIND = "behind";
@@ -193,7 +194,8 @@ impl TxnError {
         }
     }
 
-    /// The transaction may have been committed. Not retryable, because a retry could execute it twice.
+    /// The transaction may have been committed. Not retryable, because a retry could execute it
+    /// twice.
     pub fn unknown(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             outcome: Outcome::Unknown,
@@ -225,7 +227,8 @@ impl TxnError {
             }
             None => Self::not_committed(
                 reason::NO_LEADER,
-                "no leader is known to this node: an election may be running, or a quorum is missing; send it again shortly",
+                "no leader is known to this node: an election may be running, or a quorum is \
+                 missing; send it again shortly",
             ),
         }
     }
@@ -244,7 +247,8 @@ impl TxnError {
             ReadIndexError::Timeout { .. } => Self::not_committed(
                 reason::TIMEOUT,
                 format!(
-                    "there is no read point: {error}; nothing was changed, send it again when a quorum is up"
+                    "there is no read point: {error}; nothing was changed, send it again when a \
+                     quorum is up"
                 ),
             ),
             ReadIndexError::Stopped { .. } => Self::not_committed(

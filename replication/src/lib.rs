@@ -1,4 +1,5 @@
-//! Replication for Calamus: the engine's journal serves as the Raft log. [`Node`] is the entry point.
+//! Replication for Calamus: the engine's journal serves as the Raft log. [`Node`] is the entry
+//! point.
 //!
 //! A module depends only on the modules listed after it.
 //!
@@ -18,20 +19,25 @@
 //!
 //! # A write on the leader
 //!
-//! 1. [`Node::txn`] passes the transaction to the merger, which validates and queues it (`leader/merger/mod.rs`).
-//! 2. The merger executes all queued transactions as one batch and seals it into a record (`leader/merger/stage.rs`).
+//! 1. [`Node::txn`] passes the transaction to the merger, which validates and queues it
+//!    (`leader/merger/mod.rs`).
+//! 2. The merger executes all queued transactions as one batch and seals it into a record
+//!    (`leader/merger/stage.rs`).
 //! 3. `Core::propose` passes the record to openraft (`raft/core.rs`).
-//! 4. The log store encodes the record as a frame and appends it to the journal (`raft/log_store.rs`). The network
-//!    client concurrently sends the same bytes to the followers (`raft/client.rs`).
-//! 5. Once the frame is durable on a quorum, the state machine applies it (`raft/state_machine.rs`).
+//! 4. The log store encodes the record as a frame and appends it to the journal
+//!    (`raft/log_store.rs`). The network client concurrently sends the same bytes to the followers
+//!    (`raft/client.rs`).
+//! 5. Once the frame is durable on a quorum, the state machine applies it
+//!    (`raft/state_machine.rs`).
 //! 6. The merger receives the outcome and answers the client (`leader/merger/worker.rs`).
 //!
 //! # A frame on a follower
 //!
-//! 1. The service checks the sender, the checksums, the chain value and the free space (`node/service.rs`).
+//! 1. The service checks the sender, the checksums, the chain value and the free space
+//!    (`node/service.rs`).
 //! 2. The log store appends the frame unchanged. The follower acknowledges it after the sync.
-//! 3. A later request reports the commit, and the state machine applies the frame's page changes. A follower never
-//!    executes a transaction.
+//! 3. A later request reports the commit, and the state machine applies the frame's page changes. A
+//!    follower never executes a transaction.
 
 pub mod cluster;
 mod compat;

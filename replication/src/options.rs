@@ -1,4 +1,5 @@
-//! The configuration of a node. Every openraft option is set explicitly, so that new defaults cannot change behaviour.
+//! The configuration of a node. Every openraft option is set explicitly, so that new defaults
+//! cannot change behaviour.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,13 +15,14 @@ use crate::leader::merger::MergerOptions;
 /// The replication settings of a node.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// The upper bound is the leader's lease. A follower campaigns after the lease plus a random value from this range
-    /// without contact. The default is 500 to 1000 ms, because a 300 ms lease made leaders refuse writes during 400 ms
-    /// syncs.
+    /// The upper bound is the leader's lease. A follower campaigns after the lease plus a random
+    /// value from this range without contact. The default is 500 to 1000 ms, because a 300 ms lease
+    /// made leaders refuse writes during 400 ms syncs.
     pub election_timeout: Range<Duration>,
     /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// The limit of unacknowledged frames per follower, in bytes. One frame may always be in flight.
+    /// The limit of unacknowledged frames per follower, in bytes. One frame may always be in
+    /// flight.
     pub unacknowledged_bytes: usize,
     /// The timeout for each response on the append stream.
     pub answer_limit: Duration,
@@ -32,7 +34,8 @@ pub struct NodeConfig {
     pub seed_keep: Duration,
     /// How much journal a seeding may retain on its source and on the leader, in bytes.
     pub seed_hold_bytes: u64,
-    /// The combined rate limit of all seed streams from this node, in bytes per second; 0 means unlimited.
+    /// The combined rate limit of all seed streams from this node, in bytes per second; 0 means
+    /// unlimited.
     pub seed_bytes_per_second: u64,
     /// A learner is promoted once it lags by at most this many entries.
     pub promotion_lag_entries: u64,
@@ -44,7 +47,8 @@ pub struct NodeConfig {
     pub reach: Reach,
     /// The merger's options.
     pub merger: MergerOptions,
-    /// Faults to inject, so that tests can prove that they detect them. The default comes from `CALAMUS_MUTANTS`.
+    /// Faults to inject, so that tests can prove that they detect them. The default comes from
+    /// `CALAMUS_MUTANTS`.
     ///
     /// | name | fault |
     /// | --- | --- |
@@ -106,17 +110,20 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         election_timeout_min: millis(config.election_timeout.start),
         election_timeout_max: millis(config.election_timeout.end),
         heartbeat_interval: millis(config.heartbeat_interval),
-        // Heartbeats are never suppressed by other traffic: followers learn the commit index from them.
+        // Heartbeats are never suppressed by other traffic: followers learn the commit index from
+        // them.
         heartbeat_min_interval: Some(0),
         // openraft does not enforce these; `raft::snapshot` does.
         install_snapshot_timeout: millis(config.seed_stall_limit),
         send_snapshot_timeout: 0,
-        // These count entries. The log reader bounds the bytes per request, and the pump those per stream.
+        // These count entries. The log reader bounds the bytes per request, and the pump those per
+        // stream.
         max_payload_entries: 300,
         max_append_entries: Some(4096),
         // Only blocks `add_learner(blocking)`, which we do not use: promotion is in `membership`.
         replication_lag_threshold: 5000,
-        // The engine schedules checkpoints. A snapshot only declares a finished one; see `trimming`.
+        // The engine schedules checkpoints. A snapshot only declares a finished one; see
+        // `trimming`.
         snapshot_policy: SnapshotPolicy::Never,
         // Unused: a snapshot is an instruction and has no chunks.
         snapshot_max_chunk_size: 1 << 20,
@@ -148,17 +155,19 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         reset_backoff_on_transfer_leader: Some(true),
         // Never resume replication silently to a follower that has lost acknowledged entries.
         allow_log_reversion: Some(false),
-        // By default, a restarted leader resumes its term. If it lost the end of its log, it could then propose a
-        // second entry with the same (term, index).
+        // By default, a restarted leader resumes its term. If it lost the end of its log, it could
+        // then propose a second entry with the same (term, index).
         enable_leader_restore: Some(config.fail_points().is_set("enable_leader_restore")),
     }
     .validate()
 }
 
-/// How to reach the other nodes: with or without TLS, and at addresses that override or supplement the membership.
+/// How to reach the other nodes: with or without TLS, and at addresses that override or supplement
+/// the membership.
 ///
-/// Overrides are for tests, which put a relay between two nodes to slow down or break that link. They apply to every
-/// connection that this node opens to a named peer, and do not affect advertised addresses.
+/// Overrides are for tests, which put a relay between two nodes to slow down or break that link.
+/// They apply to every connection that this node opens to a named peer, and do not affect
+/// advertised addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reach {
     overrides: Arc<BTreeMap<String, String>>,
@@ -167,7 +176,8 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Takes a map from node names to the addresses (`host:port`) to use instead of the advertised ones.
+    /// Takes a map from node names to the addresses (`host:port`) to use instead of the advertised
+    /// ones.
     #[must_use]
     pub fn new(overrides: BTreeMap<String, String>) -> Self {
         Self {
@@ -182,7 +192,8 @@ impl Reach {
         Self { dialer, ..self }
     }
 
-    /// Adds addresses (`host:port`) at which to look for other members. They are needed when all nodes have moved.
+    /// Adds addresses (`host:port`) at which to look for other members. They are needed when all
+    /// nodes have moved.
     #[must_use]
     pub fn with_members_at(mut self, addresses: Vec<String>) -> Self {
         self.members_at.extend(addresses);

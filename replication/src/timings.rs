@@ -1,7 +1,8 @@
-//! Where a write's time goes: the way of the latest frames, the round trips to peers, and the log of slow work.
+//! Where a write's time goes: the way of the latest frames, the round trips to peers, and the log
+//! of slow work.
 //!
-//! Nothing here decides anything. The log store, the network client and the state machine report to `Timings`, and
-//! only metrics and log lines read it.
+//! Nothing here decides anything. The log store, the network client and the state machine report to
+//! `Timings`, and only metrics and log lines read it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -189,7 +190,8 @@ impl Timings {
             .unwrap_or_default()
     }
 
-    /// How long ago the frame at `index` was appended, to a second. For a frame older than all records, their age.
+    /// How long ago the frame at `index` was appended, to a second. For a frame older than all
+    /// records, their age.
     pub fn age(&self, index: LogIndex) -> Duration {
         let recent = self.recent.lock();
         let exact = recent
@@ -207,7 +209,8 @@ impl Timings {
     }
 }
 
-/// Decides which slow work gets a line in the log: at most one a second. By default, nothing is slow.
+/// Decides which slow work gets a line in the log: at most one a second. By default, nothing is
+/// slow.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     limit_micros: AtomicU64,

@@ -15,7 +15,8 @@ pub enum Exit {
     Usage = 2,
     /// The outcome is unknown: the change may have committed, or may still commit.
     Unknown = 3,
-    /// The command ran and its result is negative: the key is missing, the guards failed, or the check found damage.
+    /// The command ran and its result is negative: the key is missing, the guards failed, or the
+    /// check found damage.
     No = 4,
 }
 
@@ -50,7 +51,8 @@ impl Failure {
         }
     }
 
-    /// A failure to obtain a resource from the operating system, such as a thread or a signal handler.
+    /// A failure to obtain a resource from the operating system, such as a thread or a signal
+    /// handler.
     pub(crate) fn resource_limit(what: &str, error: std::io::Error) -> Failure {
         Failure::new(what, error, "check the limits of this user (`ulimit -a`)")
     }

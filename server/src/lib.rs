@@ -23,8 +23,9 @@
 //! failure     exit codes and user-facing errors
 //! ```
 //!
-//! `cli` uses all other modules, and none uses `cli`. `serve` uses `startup` and `services`, which do not use each
-//! other. `web` uses `services`, and both use `monitor`. These use `access`, `backup` and `watch`.
+//! `cli` uses all other modules, and none uses `cli`. `serve` uses `startup` and `services`, which
+//! do not use each other. `web` uses `services`, and both use `monitor`. These use `access`,
+//! `backup` and `watch`.
 
 mod access;
 pub mod backup;

@@ -1,13 +1,16 @@
-//! The `calamus` binary and its allocator. All other code lives in the library so that tests can use it.
+//! The `calamus` binary and its allocator. All other code lives in the library so that tests can
+//! use it.
 
 use std::ffi::{c_int, c_long};
 use std::process::ExitCode;
 
-// A request makes many small allocations; the system's allocator takes a tenth of a busy node's time.
+// A request makes many small allocations; the system's allocator takes a tenth of a busy node's
+// time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// `mi_option_purge_delay` of `mimalloc.h`: the milliseconds until free memory goes back to the kernel.
+/// `mi_option_purge_delay` of `mimalloc.h`: the milliseconds until free memory goes back to the
+/// kernel.
 const PURGE_DELAY: c_int = 15;
 
 // The `mimalloc` crate links these functions, but does not expose them.
@@ -22,8 +25,9 @@ unsafe extern "C" {
 }
 
 fn main() -> ExitCode {
-    // Each checkpoint frees memory that the next writes need again. After the default of a second, the kernel would
-    // take it back and zero it again, which costs a tenth of the rate of large puts.
+    // Each checkpoint frees memory that the next writes need again. After the default of a second,
+    // the kernel would take it back and zero it again, which costs a tenth of the rate of large
+    // puts.
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         #[expect(unsafe_code, reason = "as above")]
         // SAFETY: the option exists, and no other thread runs yet.

@@ -1,6 +1,7 @@
 //! SIGHUP: reads the configuration file again, and takes up what can change while the node runs.
 //!
-//! A file with any error changes nothing. Certificates need no signal: see `access/certificates.rs`.
+//! A file with any error changes nothing. Certificates need no signal: see
+//! `access/certificates.rs`.
 
 use std::convert::Infallible;
 use std::time::Duration;

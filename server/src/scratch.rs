@@ -6,8 +6,8 @@
 //!   work/                       the contents
 //! ```
 //!
-//! Each new directory first removes the abandoned ones beside it: those of this user whose marker is not locked. A
-//! directory without the marker is never removed, whatever its name.
+//! Each new directory first removes the abandoned ones beside it: those of this user whose marker
+//! is not locked. A directory without the marker is never removed, whatever its name.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -38,7 +38,8 @@ impl ScratchDir {
         // The marker gets its name only once it is locked.
         let unnamed = directory.path().join("new");
         let marker = private::create_file(&unnamed)?;
-        // On a file system without locks, no other process can lock the marker either, so none removes the directory.
+        // On a file system without locks, no other process can lock the marker either, so none
+        // removes the directory.
         let _ = marker.try_lock();
         fs::rename(unnamed, directory.path().join(MARKER))?;
         Ok(ScratchDir {
@@ -79,7 +80,8 @@ fn remove(path: &Path, marker: Option<File>) {
     }
 }
 
-/// Removes the directories with this prefix that dead processes have left in `parent`, as far as that is possible.
+/// Removes the directories with this prefix that dead processes have left in `parent`, as far as
+/// that is possible.
 pub(crate) fn remove_abandoned(parent: &Path, prefix: &str) {
     let Ok(entries) = fs::read_dir(parent) else {
         return;

@@ -8,8 +8,8 @@
 //! | `backup:TARGET` | the newest chain in one of this node's backup targets, then any node |
 //! | `backup:URL` | the same, from a directory or bucket; only for `serve`, because clients must not choose paths |
 //!
-//! If the preferred source fails, the node falls back to the sources that the leader offers. The preference is stored
-//! in `DIR/seed-from` until the node is seeded, so it survives a restart.
+//! If the preferred source fails, the node falls back to the sources that the leader offers. The
+//! preference is stored in `DIR/seed-from` until the node is seeded, so it survives a restart.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -74,8 +74,8 @@ impl FromStr for PreferredSource {
             Some(("backup", place)) if place.contains('/') => Ok(Self::Place(place.parse()?)),
             Some(("backup", name)) => Ok(Self::Target(node_name(name)?)),
             _ => Err(format!(
-                "`{text}` is not a seed source; use `any`, `leader`, `node:NAME`, or `backup:TARGET` with a target \
-                 from the node's configuration"
+                "`{text}` is not a seed source; use `any`, `leader`, `node:NAME`, or \
+                 `backup:TARGET` with a target from the node's configuration"
             )),
         }
     }
@@ -125,7 +125,8 @@ impl SeedPreference {
             return Ok(());
         };
         let source = String::from_utf8_lossy(&bytes).trim().to_owned();
-        // The configuration may have changed since the file was written. That must not prevent a start.
+        // The configuration may have changed since the file was written. That must not prevent a
+        // start.
         if let Err(why) = source.parse().and_then(|source| self.take(node, &source)) {
             warn!(
                 source,

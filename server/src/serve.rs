@@ -10,13 +10,15 @@
 //! Shutdown, on a signal (`process/signals.rs`):
 //! 1. A running backup saves its progress.
 //! 2. Health changes to NOT_SERVING.
-//! 3. A leader transfers leadership if the signal asks for it. That needs the listener, for the successor's calls.
-//! 4. The listeners close. Clients get GOAWAY, and finish their calls while the node still works (`services/drain.rs`).
+//! 3. A leader transfers leadership if the signal asks for it. That needs the listener, for the
+//!    successor's calls.
+//! 4. The listeners close. Clients get GOAWAY, and finish their calls while the node still works
+//!    (`services/drain.rs`).
 //! 5. The node stops and closes its files.
 //! 6. The connections of the peers close.
 //!
-//! If the consensus stops, for example after a failed sync, the node logs that once. It keeps serving local reads and
-//! handling signals until it can restart (`process/restart.rs`).
+//! If the consensus stops, for example after a failed sync, the node logs that once. It keeps
+//! serving local reads and handling signals until it can restart (`process/restart.rs`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -66,7 +68,8 @@ pub const PID_FILE: &str = "pid";
 
 /// How often a node logs that it is not ready yet.
 const READY_LIMIT: Duration = Duration::from_secs(10);
-/// The minimum time between leadership transfers caused by a lack of descriptors. All nodes may have the same problem.
+/// The minimum time between leadership transfers caused by a lack of descriptors. All nodes may
+/// have the same problem.
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a backup may take to save its progress at shutdown.
 const BACKUP_LIMIT: Duration = Duration::from_secs(2);
@@ -74,17 +77,19 @@ const BACKUP_LIMIT: Duration = Duration::from_secs(2);
 const SUCCESSOR_LIMIT: Duration = Duration::from_millis(500);
 /// How long connections may take to close after the node has stopped.
 const DRAIN: Duration = Duration::from_millis(500);
-/// The idle time before a keep-alive ping, and the timeout for its response. It tolerates a briefly suspended process.
+/// The idle time before a keep-alive ping, and the timeout for its response. It tolerates a briefly
+/// suspended process.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// The HTTP/2 flow control window per stream; a connection gets four times as much. Values reach 8 MiB, and hundreds of
-/// clients must not exhaust the memory.
+/// The HTTP/2 flow control window per stream; a connection gets four times as much. Values reach
+/// 8 MiB, and hundreds of clients must not exhaust the memory.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The maximum size of an incoming HTTP/2 frame. The default of 16 KiB splits large values and batches into many
-/// frames, each with its own overhead.
+/// The maximum size of an incoming HTTP/2 frame. The default of 16 KiB splits large values and
+/// batches into many frames, each with its own overhead.
 const FRAME_BYTES: u32 = 256 << 10;
 
-const EXPOSED: &str = "this node listens beyond loopback and takes connections without TLS: any host that reaches its \
-                       port can read and change all data; see docs/operations/security.md";
+const EXPOSED: &str = "this node listens beyond loopback and takes connections without TLS: any \
+                       host that reaches its port can read and change all data; see \
+                       docs/operations/security.md";
 
 /// Runs a node until it receives a shutdown signal.
 pub fn run(config: &NodeConfig, gate: FaultGate) -> Result<(), Failure> {
@@ -118,7 +123,8 @@ pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), F
 }
 
 async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
-    // Install the handlers first, so that a signal during a long recovery does not kill the process.
+    // Install the handlers first, so that a signal during a long recovery does not kill the
+    // process.
     let mut signals = ShutdownSignals::new()?;
     let ended = run_node(config, gate, &mut signals).await;
     let pause = restart::pause_after_failure().filter(|_| !signals.received);
@@ -309,8 +315,8 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
     Node::start_with_layers(engine, replication, etcd::layers(config)).await.map_err(|error| {
         let next = match error {
             NodeError::RolledBack(_) => {
-                "this directory must never be used again: remove it, and start the node with its --name and --join; \
-                 its peers then seed it"
+                "this directory must never be used again: remove it, and start the node with its \
+                 --name and --join; its peers then seed it"
             }
             _ => "run `calamus check DIR`",
         };
@@ -318,8 +324,8 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
     })
 }
 
-/// Transfers leadership if this node cannot accept connections. Otherwise its heartbeats would keep it leader while no
-/// write can reach it.
+/// Transfers leadership if this node cannot accept connections. Otherwise its heartbeats would keep
+/// it leader while no write can reach it.
 async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
     loop {
         connections.unable_to_accept().await;
@@ -371,8 +377,8 @@ fn start_server(
         // Detects clients that vanish without closing their connection, and frees their resources.
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
-        // Cancelled calls never end a connection. They cannot pile up: the server takes all new calls after each turn of
-        // reading, and tokio bounds that turn.
+        // Cancelled calls never end a connection. They cannot pile up: the server takes all new
+        // calls after each turn of reading, and tokio bounds that turn.
         .http2_max_pending_accept_reset_streams(Some(usize::MAX))
         .http2_max_local_error_reset_streams(Some(usize::MAX));
     Ok(tokio::spawn(drain.serve(
@@ -420,8 +426,8 @@ impl LocalMember<'_> {
         loop {
             match self.node.wait_ready(READY_LIMIT).await {
                 Ok(()) => break,
-                // The node will never be ready. This error returns immediately, so retrying would starve signal
-                // handling.
+                // The node will never be ready. This error returns immediately, so retrying would
+                // starve signal handling.
                 Err(NodeError::Stopped(_)) => return self.monitor().await,
                 Err(error) => warn!(why = %error, "not ready yet"),
             }
@@ -457,7 +463,8 @@ impl LocalMember<'_> {
         }
     }
 
-    /// Keeps the health status current until the consensus stops, then restarts the process as soon as possible.
+    /// Keeps the health status current until the consensus stops, then restarts the process as soon
+    /// as possible.
     async fn monitor(&self) -> Result<(), Failure> {
         let mut leadership = self.node.leadership();
         let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
@@ -501,7 +508,8 @@ async fn shut_down(
         let resigns = hand_over && node.leads() && has_successors;
         if resigns {
             node.resign(true).await;
-            // After this read the successor has its connections to this node, which the last calls of clients need.
+            // After this read the successor has its connections to this node, which the last calls
+            // of clients need.
             let _ =
                 tokio::time::timeout(SUCCESSOR_LIMIT, node.read(Consistency::Linearizable)).await;
         }

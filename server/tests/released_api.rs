@@ -1,4 +1,5 @@
-//! The server stays compatible with the release c825240: its Rust API, its command line and the files it wrote.
+//! The server stays compatible with the release c825240: its Rust API, its command line and the
+//! files it wrote.
 //!
 //! `fixtures/create.sh` describes the fixtures and creates them with the released binary.
 
@@ -245,7 +246,8 @@ fn a_released_directory_session_file_and_topology_file_work() {
     let dir = temp.path();
     let address = ports::free_address().unwrap();
     run(dir, "check node");
-    // A start contacts the stored address, and another process may own that port now. Replace it first.
+    // A start contacts the stored address, and another process may own that port now. Replace it
+    // first.
     let (engine, _) = Engine::open(
         Arc::new(RealDisk::new()),
         &dir.join("node"),

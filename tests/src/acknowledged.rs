@@ -8,9 +8,9 @@
 //! | not committed, and not retried | nothing |
 //! | unknown | the value or nothing |
 //!
-//! Each client also increments its own counter, and never retries an increment with an unknown outcome. The counter
-//! must be at least the number of acknowledged increments, and may exceed it only by the number of unknown ones. This
-//! detects transactions that run twice.
+//! Each client also increments its own counter, and never retries an increment with an unknown
+//! outcome. The counter must be at least the number of acknowledged increments, and may exceed it
+//! only by the number of unknown ones. This detects transactions that run twice.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -122,7 +122,8 @@ impl Ledger {
             let held = entry.map(|entry| (entry.version, entry.value.len()));
             assert!(
                 right,
-                "{node}, key {key:?}: expected {expected:?}, found (version, bytes) {held:?}, hash {hash:?}"
+                "{node}, key {key:?}: expected {expected:?}, found (version, bytes) {held:?}, \
+                 hash {hash:?}"
             );
         }
         for entry in found {
@@ -343,8 +344,8 @@ impl LoadClient {
         }
     }
 
-    /// Writes a document. The client retries an idempotent write after an unknown outcome, and returns the txn id of
-    /// the last attempt.
+    /// Writes a document. The client retries an idempotent write after an unknown outcome, and
+    /// returns the txn id of the last attempt.
     async fn write(&self, key: &Bytes, value: Bytes, idempotent: bool) -> Expected {
         let hash = xxh3_128(&value);
         loop {
@@ -352,7 +353,8 @@ impl LoadClient {
             let txn = if idempotent { txn.idempotent() } else { txn };
             match self.client.txn(txn).await {
                 Ok(done) => {
-                    // An attempt of unknown outcome may yet be applied after the one that was acknowledged.
+                    // An attempt of unknown outcome may yet be applied after the one that was
+                    // acknowledged.
                     let version = (done.unknown_attempts == 0).then_some(done.txn_id);
                     return Expected::Value { hash, version };
                 }

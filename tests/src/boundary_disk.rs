@@ -1,4 +1,5 @@
-//! A disk wrapper that calls a hook before every change, that is, at every point where a power cut matters.
+//! A disk wrapper that calls a hook before every change, that is, at every point where a power cut
+//! matters.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -7,8 +8,9 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode};
 
-/// Receives the name and the path of the next operation: `create`, `write`, `extend` (a write past the end), `sync`,
-/// `grow`, `shrink`, `punch`, `rename`, `remove`, `create directory`, `remove directory` or `sync directory`.
+/// Receives the name and the path of the next operation: `create`, `write`, `extend` (a write past
+/// the end), `sync`, `grow`, `shrink`, `punch`, `rename`, `remove`, `create directory`,
+/// `remove directory` or `sync directory`.
 pub type Hook = Arc<dyn Fn(&'static str, &Path) + Send + Sync>;
 
 /// Calls the hook, then forwards the operation.

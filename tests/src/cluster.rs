@@ -1,7 +1,8 @@
-//! The harness's cluster, adapted for tests: failures panic, and every test ends with [`Cluster::close`].
+//! The harness's cluster, adapted for tests: failures panic, and every test ends with
+//! [`Cluster::close`].
 //!
-//! If a cluster is dropped without being closed, its logs are printed and its files are kept. `CALAMUS_TEST_KEEP=1`
-//! always keeps the files.
+//! If a cluster is dropped without being closed, its logs are printed and its files are kept.
+//! `CALAMUS_TEST_KEEP=1` always keeps the files.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -276,7 +277,8 @@ impl Cluster {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Sends a put to this node only, which executes or forwards it. Returns the txn id or the node's error.
+    /// Sends a put to this node only, which executes or forwards it. Returns the txn id or the
+    /// node's error.
     pub async fn put_to(
         &self,
         node: usize,
@@ -329,8 +331,9 @@ impl Cluster {
         must(self.inner.equal_states().await)
     }
 
-    /// Ends a test. Asserts that every node holds every acknowledged write, reaches the same state and shuts down
-    /// cleanly. Then asserts that the directories are clean, and that their data files and frames are identical.
+    /// Ends a test. Asserts that every node holds every acknowledged write, reaches the same state
+    /// and shuts down cleanly. Then asserts that the directories are clean, and that their data
+    /// files and frames are identical.
     pub async fn close(mut self, ledger: &Ledger) {
         for node in 0..self.len() {
             self.ready(node).await;

@@ -1,8 +1,9 @@
 //! Compares the directories of stopped nodes.
 //!
-//! After a clean shutdown at the same applied index, the data files must be identical. After a kill, the directories
-//! are replayed in memory to a common log entry, and their digests are recomputed from the pages and compared. In both
-//! cases, frames that two nodes share must be identical.
+//! After a clean shutdown at the same applied index, the data files must be identical. After a
+//! kill, the directories are replayed in memory to a common log entry, and their digests are
+//! recomputed from the pages and compared. In both cases, frames that two nodes share must be
+//! identical.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -50,8 +51,9 @@ pub fn frames(journal: &Path) -> BTreeMap<LogIndex, FrameInfo> {
         .collect()
 }
 
-/// Asserts that the directories are clean and that their data files and shared frames are identical. The nodes must
-/// have shut down cleanly at the same applied index. Returns the number of frames compared.
+/// Asserts that the directories are clean and that their data files and shared frames are
+/// identical. The nodes must have shut down cleanly at the same applied index. Returns the number
+/// of frames compared.
 ///
 /// # Panics
 /// At the first difference.
@@ -143,9 +145,9 @@ impl CrashState {
     }
 }
 
-/// Compares the directories of killed nodes in pairs. Up to their last common entry, the frames must be identical and
-/// must replay to the same digest. Returns the number of pairs replayed. A pair is skipped if one node's log ends
-/// before the other's checkpoint.
+/// Compares the directories of killed nodes in pairs. Up to their last common entry, the frames
+/// must be identical and must replay to the same digest. Returns the number of pairs replayed. A
+/// pair is skipped if one node's log ends before the other's checkpoint.
 ///
 /// # Panics
 /// At the first difference.
@@ -229,7 +231,8 @@ fn digest_at(directory: &Path, index: LogIndex) -> Digest {
     digest
 }
 
-/// Flips a bit in a byte of the data file, in the middle of a page that is in use. Returns the page.
+/// Flips a bit in a byte of the data file, in the middle of a page that is in use. Returns the
+/// page.
 ///
 /// # Panics
 /// When the file cannot be read or written.
@@ -257,8 +260,8 @@ pub fn damage_a_page(directory: &Path) -> PageNumber {
     panic!("{} has no page but the first two", path.display());
 }
 
-/// Flips a payload bit in a frame in the middle of a node's journal, and returns the frame's log id. The node may be
-/// running, but must be idle.
+/// Flips a payload bit in a frame in the middle of a node's journal, and returns the frame's log
+/// id. The node may be running, but must be idle.
 ///
 /// # Panics
 /// When the journal cannot be read or written, or holds no frame with a payload.

@@ -25,8 +25,8 @@ struct GateState {
     waiting: usize,
 }
 
-/// Reopens the gate when dropped, even if a test fails or returns early. Otherwise the blocked threads, and the
-/// engine's shutdown, would hang forever.
+/// Reopens the gate when dropped, even if a test fails or returns early. Otherwise the blocked
+/// threads, and the engine's shutdown, would hang forever.
 pub struct Closed<'a>(&'a Gate);
 
 impl Gate {

@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
 
-/// Marks a node's certificate: as its organisational unit, beside the node's name as the common name, or as the common
-/// name of a certificate that all nodes share. Other certificates of the same authority cannot act as nodes.
+/// Marks a node's certificate: as its organisational unit, beside the node's name as the common
+/// name, or as the common name of a certificate that all nodes share. Other certificates of the
+/// same authority cannot act as nodes.
 pub const NODE_MARK: &str = "calamus-node";
 
 /// How long before its expiry a certificate is reported.
@@ -85,7 +86,8 @@ impl Certificate {
         Some(certificate)
     }
 
-    /// Parses a certificate that its holder presents. It then names a node or a user, even if it is marked `CA:TRUE`.
+    /// Parses a certificate that its holder presents. It then names a node or a user, even if it is
+    /// marked `CA:TRUE`.
     pub(crate) fn parse_holder(der: &[u8]) -> Option<Certificate> {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         Certificate::of_holder(&parsed)

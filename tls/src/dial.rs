@@ -26,7 +26,8 @@ pub fn buffered<T: AsyncRead>(socket: T) -> BufReader<T> {
     BufReader::with_capacity(32 << 10, socket)
 }
 
-/// The source of a connection error that a retry cannot mend: the other side has no acceptable certificate.
+/// The source of a connection error that a retry cannot mend: the other side has no acceptable
+/// certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Rejected(pub(crate) String);
@@ -59,7 +60,8 @@ impl PartialEq for Dialer {
 impl Eq for Dialer {}
 
 impl Dialer {
-    /// Connects with TLS. A client reads its files again for each connection; a node calls [`Tls::reload`] itself.
+    /// Connects with TLS. A client reads its files again for each connection; a node calls
+    /// [`Tls::reload`] itself.
     #[must_use]
     pub fn new(tls: Tls) -> Dialer {
         Dialer {
@@ -77,8 +79,8 @@ impl Dialer {
         }
     }
 
-    /// Connects without TLS to a node that does not speak it. An attacker on the network can force that, so this is only
-    /// for the time in which a cluster moves to TLS.
+    /// Connects without TLS to a node that does not speak it. An attacker on the network can force
+    /// that, so this is only for the time in which a cluster moves to TLS.
     #[must_use]
     pub fn or_plain(self) -> Dialer {
         Dialer {
@@ -121,7 +123,8 @@ impl Dialer {
         }
     }
 
-    /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add TLS a second time.
+    /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add
+    /// TLS a second time.
     fn with_origin(&self, endpoint: Endpoint) -> Endpoint {
         match endpoint
             .uri()

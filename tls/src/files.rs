@@ -11,7 +11,8 @@ use x509_parser::parse_x509_crl;
 use crate::certificate::Certificate;
 use crate::der::SEQUENCE;
 
-/// The name of the trusted authorities' file in a directory. The three names are those of a Kubernetes TLS secret.
+/// The name of the trusted authorities' file in a directory. The three names are those of a
+/// Kubernetes TLS secret.
 pub const AUTHORITIES: &str = "ca.crt";
 /// The name of the holder's certificate in a directory.
 pub const CERTIFICATE: &str = "tls.crt";
@@ -41,7 +42,8 @@ impl Files {
         }
     }
 
-    /// Asks no caller for a certificate. Outgoing connections trust the authorities of the operating system.
+    /// Asks no caller for a certificate. Outgoing connections trust the authorities of the
+    /// operating system.
     #[must_use]
     pub fn without_authorities() -> Files {
         Files {
@@ -173,7 +175,8 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     Ok(bytes)
 }
 
-/// Returns a warning if users other than its owner may read this secret. Root may share a file with a group.
+/// Returns a warning if users other than its owner may read this secret. Root may share a file with
+/// a group.
 #[must_use]
 pub fn exposure(path: &Path) -> Option<String> {
     #[cfg(unix)]
@@ -191,7 +194,8 @@ pub fn exposure(path: &Path) -> Option<String> {
     None
 }
 
-/// PEM is ASCII, so dropping all other bytes removes a byte order mark and decodes UTF-16. Lines are trimmed.
+/// PEM is ASCII, so dropping all other bytes removes a byte order mark and decodes UTF-16. Lines
+/// are trimmed.
 fn pem_text(bytes: &[u8]) -> String {
     let text: String = bytes
         .iter()
@@ -205,7 +209,8 @@ fn pem_text(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// The error for a file without a `wanted` section. `tool` is the OpenSSL command that converts one.
+/// The error for a file without a `wanted` section. `tool` is the OpenSSL command that converts
+/// one.
 fn not_found(path: &Path, bytes: &[u8], wanted: &str, tool: &str) -> FileError {
     let text = pem_text(bytes);
     let shown = path.display();
@@ -222,7 +227,8 @@ fn not_found(path: &Path, bytes: &[u8], wanted: &str, tool: &str) -> FileError {
         [0x30, 0x80..=0x84 | 0x2e | 0x41 | 0x77, ..] => (
             "it is binary DER or PKCS #12, not PEM".to_owned(),
             format!(
-                "convert it with `openssl {tool} -inform der -in {shown}` or `openssl pkcs12 -nodes -in {shown}`"
+                "convert it with `openssl {tool} -inform der -in {shown}` or `openssl pkcs12 \
+                 -nodes -in {shown}`"
             ),
         ),
         _ if text.is_empty() => ("it is empty".to_owned(), "copy the file again".to_owned()),
@@ -263,7 +269,8 @@ pub fn certificates(
         .collect()
 }
 
-/// Parses the revocation lists in the contents of `path`, and returns their serial numbers without leading zeros.
+/// Parses the revocation lists in the contents of `path`, and returns their serial numbers without
+/// leading zeros.
 pub(crate) fn revoked_serials(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>, FileError> {
     let unusable = || {
         let next = "pass a whole list in PEM or DER, as `openssl ca -gencrl` writes it";

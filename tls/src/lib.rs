@@ -1,4 +1,5 @@
-//! Certificates and TLS connections, for nodes and clients. Applications use `calamus_client::Credentials`.
+//! Certificates and TLS connections, for nodes and clients. Applications use
+//! `calamus_client::Credentials`.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -13,7 +14,8 @@
 //! | `dial` | [`Dialer`]: opens gRPC channels, with or without TLS |
 //! | `pki` | an authority in a directory (feature `pki`) |
 //!
-//! Connections use TLS 1.3 or 1.2, and never resume a session: every handshake checks the current files.
+//! Connections use TLS 1.3 or 1.2, and never resume a session: every handshake checks the current
+//! files.
 
 #![warn(missing_docs)]
 

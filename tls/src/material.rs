@@ -40,8 +40,8 @@ impl Tls {
     /// Reads and checks the files.
     ///
     /// # Errors
-    /// If a file is unreadable or malformed, the key belongs to another certificate, or a certificate has expired. For
-    /// a node, also if its peers would reject the certificate.
+    /// If a file is unreadable or malformed, the key belongs to another certificate, or a
+    /// certificate has expired. For a node, also if its peers would reject the certificate.
     pub fn load(files: Files, role: Role) -> Result<Tls, FileError> {
         Tls::load_for(files, role.into(), Rules::default())
     }
@@ -62,7 +62,8 @@ impl Tls {
         self.0.lock().expect("no panic while held").clone()
     }
 
-    /// Reads the files again, and takes them up if they have changed and pass `check`. Returns whether it did.
+    /// Reads the files again, and takes them up if they have changed and pass `check`. Returns
+    /// whether it did.
     ///
     /// # Errors
     /// As [`Tls::load`], or the error of `check`. The earlier contents stay in use.
@@ -186,9 +187,9 @@ impl Material {
         let holder = &own.chain[0].holder;
         if !holder.is_node() {
             let next = format!(
-                "use the files from `calamus pki node`; another authority must issue the subject OU={NODE_MARK}, \
-                 CN=<the node's name>, or CN={NODE_MARK} for all nodes; for the certificates of an etcd, use \
-                 --peer-cert-file and --cert-file"
+                "use the files from `calamus pki node`; another authority must issue the subject \
+                 OU={NODE_MARK}, CN=<the node's name>, or CN={NODE_MARK} for all nodes; for the \
+                 certificates of an etcd, use --peer-cert-file and --cert-file"
             );
             return Err(FileError::new(
                 path,
@@ -199,7 +200,8 @@ impl Material {
         for side in [Side::Server, Side::Client] {
             if let Err(why) = self.check(&own.key.cert, side, SystemTime::now()) {
                 let next = format!(
-                    "check that {} holds its authority and that intermediate certificates follow it, or have it issued again",
+                    "check that {} holds its authority and that intermediate certificates follow \
+                     it, or have it issued again",
                     authorities.display()
                 );
                 return Err(FileError::new(path, why, next));
@@ -220,7 +222,8 @@ impl Material {
         self.own.as_ref().map(|own| &own.chain[0])
     }
 
-    /// The certificate that expires first among the holder's, the intermediate ones and their authority's.
+    /// The certificate that expires first among the holder's, the intermediate ones and their
+    /// authority's.
     #[must_use]
     pub fn first_to_expire(&self) -> Option<&Certificate> {
         let mut all = Vec::new();
@@ -265,14 +268,16 @@ impl Material {
         Err(FileError::new(path, why, next))
     }
 
-    /// The configuration for accepting connections; `None` for a client. Except for [`Duty::Server`] it lets any
-    /// certificate through, so the caller must pass the client's to [`Self::check_client`].
+    /// The configuration for accepting connections; `None` for a client. Except for
+    /// [`Duty::Server`] it lets any certificate through, so the caller must pass the client's to
+    /// [`Self::check_client`].
     #[must_use]
     pub fn server_config(&self) -> Option<Arc<ServerConfig>> {
         self.server_config.clone()
     }
 
-    /// Checks the chain that a client presented at the time `at`, and returns the client's certificate.
+    /// Checks the chain that a client presented at the time `at`, and returns the client's
+    /// certificate.
     ///
     /// # Errors
     /// Why the chain does not lead to a trusted authority, is revoked, or has no allowed name.
@@ -284,7 +289,8 @@ impl Material {
         self.check(chain, Side::Client, at)
     }
 
-    /// Whether a trusted authority has issued this chain for a client, even if it is revoked or has no allowed name.
+    /// Whether a trusted authority has issued this chain for a client, even if it is revoked or has
+    /// no allowed name.
     #[must_use]
     pub fn knows_client(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> bool {
         let Some((first, rest)) = chain.split_first() else {
@@ -345,7 +351,8 @@ impl Own {
                     "it is the key of another certificate than {}",
                     certificate.display()
                 ),
-                "copy both files from the same place; a holder's certificate comes first in its file",
+                "copy both files from the same place; a holder's certificate comes first in its \
+                 file",
             )),
             Err(error) => Err(FileError::new(certificate, error, "have it issued again")),
         }

@@ -6,9 +6,9 @@
 //! DIR/NAME/           all that one node or user needs: ca.crt, tls.crt, tls.key
 //! ```
 //!
-//! Each file is replaced atomically. `ca.crt` gains an authority before `ca.key` changes, and a holder's key changes
-//! before its certificate. So an interrupted command can be repeated, and a reader that sees a new key beside the old
-//! certificate keeps its earlier files.
+//! Each file is replaced atomically. `ca.crt` gains an authority before `ca.key` changes, and a
+//! holder's key changes before its certificate. So an interrupted command can be repeated, and a
+//! reader that sees a new key beside the old certificate keeps its earlier files.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -62,14 +62,16 @@ impl Authority {
             .iter()
             .find(|file| file.exists())
         {
-            let next = "add to it with `calamus pki node` or `calamus pki user`, or choose another directory";
+            let next = "add to it with `calamus pki node` or `calamus pki user`, or choose another \
+                 directory";
             return Err(FileError::new(file, "there is an authority already", next));
         }
         create_dir(dir)?;
         Authority::begin(dir, &[], expires)
     }
 
-    /// Writes a new authority that is trusted beside `earlier` ones. The newest comes first in the file.
+    /// Writes a new authority that is trusted beside `earlier` ones. The newest comes first in the
+    /// file.
     fn begin(dir: &Path, earlier: &[u8], expires: SystemTime) -> Result<Authority, FileError> {
         let key = generate_key(dir)?;
         let id: String = key
@@ -153,8 +155,8 @@ impl Authority {
         &self.certificate
     }
 
-    /// Writes a new key and certificate for a node, replacing earlier ones, and returns their directory. The name
-    /// [`NODE_MARK`] gives a certificate that all nodes can share.
+    /// Writes a new key and certificate for a node, replacing earlier ones, and returns their
+    /// directory. The name [`NODE_MARK`] gives a certificate that all nodes can share.
     ///
     /// # Errors
     /// If a host or the name is invalid, a user has that name, or a file cannot be written.
@@ -184,7 +186,8 @@ impl Authority {
         self.issue(name, true, params)
     }
 
-    /// Writes a new key and certificate for a user, replacing earlier ones, and returns their directory.
+    /// Writes a new key and certificate for a user, replacing earlier ones, and returns their
+    /// directory.
     ///
     /// # Errors
     /// If the name is invalid, a node has that name, or a file cannot be written.
@@ -274,7 +277,8 @@ impl Authority {
         Ok(names)
     }
 
-    /// Replaces this authority with a new one. Every `ca.crt` then trusts both; no holder's certificate changes.
+    /// Replaces this authority with a new one. Every `ca.crt` then trusts both; no holder's
+    /// certificate changes.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -291,7 +295,8 @@ impl Authority {
         for name in self.holders()? {
             let dir = self.dir.join(name);
             if Holder::Authority(read_holder(&dir)?.issuer) != self.certificate.holder {
-                let next = "run `calamus pki renew` and hand out the new files first, or remove that directory";
+                let next = "run `calamus pki renew` and hand out the new files first, or remove that \
+                     directory";
                 return Err(FileError::new(
                     &dir.join(CERTIFICATE),
                     "an older authority has signed it",
@@ -330,7 +335,8 @@ pub fn check_name(name: &str) -> Result<String, String> {
         && !name.starts_with('.')
         && !name.contains(|c: char| c == '/' || c.is_control())
         && ![AUTHORITIES, AUTHORITY_KEY].contains(&name);
-    let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the authority's files";
+    let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the authority's \
+         files";
     if is_usable {
         Ok(name.to_owned())
     } else {
@@ -352,7 +358,8 @@ pub fn check_host(host: &str) -> Result<String, String> {
     }
 }
 
-/// Loads a key in any of its encodings. rcgen reads only PKCS #8, which is a wrapper around the other two.
+/// Loads a key in any of its encodings. rcgen reads only PKCS #8, which is a wrapper around the
+/// other two.
 fn key_pair(key: &PrivateKeyDer<'_>) -> Option<KeyPair> {
     const VERSION_0: &[u8] = &[0x02, 0x01, 0x00];
     let algorithms = match key {
@@ -391,7 +398,8 @@ fn pem(der: &CertificateDer<'_>) -> String {
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)
 }
 
-/// An ECDSA key on P-256, which every TLS library takes. P-384, the default of rcgen, slows handshakes and so failovers.
+/// An ECDSA key on P-256, which every TLS library takes. P-384, the default of rcgen, slows
+/// handshakes and so failovers.
 fn generate_key(dir: &Path) -> Result<KeyPair, FileError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| cannot_sign(dir, &error))
 }

@@ -1,4 +1,5 @@
-//! The cryptography of all connections: that of `ring`, and ECDSA on P-521, which `ring` lacks and etcd takes.
+//! The cryptography of all connections: that of `ring`, and ECDSA on P-521, which `ring` lacks and
+//! etcd takes.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -39,7 +40,8 @@ pub(crate) static PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| {
     let mut all = ring.signature_verification_algorithms.all.to_vec();
     all.extend([&P521_SHA256 as Algorithm, &P521_SHA384, &P521_SHA512]);
 
-    // TLS 1.3 uses the first algorithm of a scheme. In TLS 1.2 a scheme names only the hash, and any curve fits it.
+    // TLS 1.3 uses the first algorithm of a scheme. In TLS 1.2 a scheme names only the hash, and
+    // any curve fits it.
     let mut mapping: Vec<(SignatureScheme, &[Algorithm])> = Vec::new();
     for (scheme, algorithms) in ring.signature_verification_algorithms.mapping {
         let mut algorithms = algorithms.to_vec();
@@ -91,7 +93,8 @@ impl SignatureVerificationAlgorithm for P521 {
     ) -> Result<(), InvalidSignature> {
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        // ECDSA reads the hash as a number, so leading zeros do not change it. The library refuses short hashes.
+        // ECDSA reads the hash as a number, so leading zeros do not change it. The library refuses
+        // short hashes.
         let hash = digest::digest(self.hash, message);
         let mut padded = [0; digest::SHA512_OUTPUT_LEN];
         padded[digest::SHA512_OUTPUT_LEN - hash.as_ref().len()..].copy_from_slice(hash.as_ref());

@@ -16,9 +16,11 @@ pub enum Duty {
     Client,
     /// As [`Role::Node`].
     Node,
-    /// It accepts and calls peers whose certificates have no mark. A peer that it calls must be valid for its host.
+    /// It accepts and calls peers whose certificates have no mark. A peer that it calls must be
+    /// valid for its host.
     Peer,
-    /// It only accepts connections. If it trusts authorities, the handshake fails without a certificate of theirs.
+    /// It only accepts connections. If it trusts authorities, the handshake fails without a
+    /// certificate of theirs.
     Server,
 }
 
@@ -37,7 +39,8 @@ impl From<Role> for Duty {
 pub struct Rules {
     /// Unless this is empty, its certificate must have one of these common names.
     pub allowed_names: Vec<String>,
-    /// Unless this is empty, its certificate must be valid for one of these host names or IP addresses.
+    /// Unless this is empty, its certificate must be valid for one of these host names or IP
+    /// addresses.
     pub allowed_hosts: Vec<String>,
     /// The versions and cipher suites that it may choose from.
     pub protocols: Protocols,
@@ -64,8 +67,9 @@ impl Default for Protocols {
 }
 
 impl Protocols {
-    /// Chooses the versions from `min` to `max`. If `suites` has names, as Go spells them, TLS 1.2 uses only those
-    /// suites. As in Go, the names do not limit TLS 1.3. Suites with CBC, RC4 or RSA key exchange are never used.
+    /// Chooses the versions from `min` to `max`. If `suites` has names, as Go spells them, TLS 1.2
+    /// uses only those suites. As in Go, the names do not limit TLS 1.3. Suites with CBC, RC4 or
+    /// RSA key exchange are never used.
     ///
     /// # Errors
     /// If a name is unknown, or nothing is left to choose from.

@@ -1,12 +1,14 @@
-//! Lets webpki check two kinds of certificate that etcd takes and that webpki refuses for their form alone: X.509
-//! version 1, and a holder's certificate that is marked `CA:TRUE`.
+//! Lets webpki check two kinds of certificate that etcd takes and that webpki refuses for their
+//! form alone: X.509 version 1, and a holder's certificate that is marked `CA:TRUE`.
 //!
-//! webpki gets a *stand-in*: the same certificate as version 3, or marked `CA:FALSE`. Its dates, names, usages, issuer
-//! and key are those of the original, so webpki makes all its checks. Where webpki verifies the signature of the
-//! stand-in, [`OverOriginal`] verifies it over the original bytes instead.
+//! webpki gets a *stand-in*: the same certificate as version 3, or marked `CA:FALSE`. Its dates,
+//! names, usages, issuer and key are those of the original, so webpki makes all its checks. Where
+//! webpki verifies the signature of the stand-in, [`OverOriginal`] verifies it over the original
+//! bytes instead.
 //!
-//! So a stand-in passes only if an authority has signed its original. It cannot serve as an intermediate certificate
-//! either, because webpki refuses an issuer that is not marked `CA:TRUE`, and a holder that is.
+//! So a stand-in passes only if an authority has signed its original. It cannot serve as an
+//! intermediate certificate either, because webpki refuses an issuer that is not marked `CA:TRUE`,
+//! and a holder that is.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -135,7 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// The signature covers `signed_originally`, so a stand-in must never say anything else about its holder.
+    /// The signature covers `signed_originally`, so a stand-in must never say anything else about
+    /// its holder.
     #[test]
     fn damage_never_panics_and_a_stand_in_keeps_its_subject_and_key() {
         let mut parameters = CertificateParams::new(["localhost".to_owned()]).unwrap();

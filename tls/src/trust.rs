@@ -1,4 +1,5 @@
-//! Whether the other side's certificate is trusted: its chain, the revocation list and the lists of allowed names.
+//! Whether the other side's certificate is trusted: its chain, the revocation list and the lists of
+//! allowed names.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -98,7 +99,8 @@ impl Trust {
         Ok(())
     }
 
-    /// The names that tell a client which certificate to present. Without any, it presents the one that it has.
+    /// The names that tell a client which certificate to present. Without any, it presents the one
+    /// that it has.
     pub fn hints(&self) -> Vec<DistinguishedName> {
         if self.pinned.is_empty() {
             self.roots.subjects()

@@ -1,10 +1,12 @@
 //! The checks within a handshake.
 //!
-//! On its own port, a node completes the handshake with any client that holds the key of the certificate it presents,
-//! and checks the chain afterwards ([`crate::Material::check_client`]). A TLS alert could not tell the client what is
-//! wrong, and in TLS 1.3 it would arrive after the client has sent its request.
+//! On its own port, a node completes the handshake with any client that holds the key of the
+//! certificate it presents, and checks the chain afterwards ([`crate::Material::check_client`]). A
+//! TLS alert could not tell the client what is wrong, and in TLS 1.3 it would arrive after the
+//! client has sent its request.
 //!
-//! With [`Duty::Server`] the handshake itself fails, as it does on etcd. etcd's clients then use another member.
+//! With [`Duty::Server`] the handshake itself fails, as it does on etcd. etcd's clients then use
+//! another member.
 
 use std::sync::Arc;
 
@@ -82,9 +84,10 @@ macro_rules! signature_checks {
     };
 }
 
-/// A client checks a node's host name. A node checks instead that its peer is a node: peers move, and are found by
-/// their IP addresses, and every message between nodes names its recipient. Without the mark of a node, only the host
-/// name tells a peer from other holders of the authority's certificates.
+/// A client checks a node's host name. A node checks instead that its peer is a node: peers move,
+/// and are found by their IP addresses, and every message between nodes names its recipient.
+/// Without the mark of a node, only the host name tells a peer from other holders of the
+/// authority's certificates.
 #[derive(Debug)]
 pub(crate) struct NodeCheck {
     pub trust: Arc<Trust>,
@@ -109,7 +112,8 @@ impl ServerCertVerifier for NodeCheck {
             Duty::Node => format!("belongs to {}, not to a node", parsed.holder),
             _ if is_valid_for(own, host) => return Ok(ServerCertVerified::assertion()),
             _ => format!(
-                "is valid for {}, not for {}; use such an address, or add this one with `calamus pki node`",
+                "is valid for {}, not for {}; use such an address, or add this one with `calamus \
+                 pki node`",
                 parsed.host_list(),
                 host.to_str()
             ),

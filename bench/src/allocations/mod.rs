@@ -1,9 +1,10 @@
 //! Counts the allocations and copied bytes of a transaction on the leader of three nodes.
 //!
-//! The counts cover the leader's whole process: the way from the socket to the journal, but also replication, the answer
-//! and checkpoints. A reallocation counts as an allocation and a copy. *Copied* means passed to `memcpy` or `memmove`,
-//! which includes pages and moves of large futures. It excludes the kernel's copies, and short ones that the compiler
-//! inlines. Compare only libraries of one profile. Counting slows the nodes, so no rate is reported.
+//! The counts cover the leader's whole process: the way from the socket to the journal, but also
+//! replication, the answer and checkpoints. A reallocation counts as an allocation and a copy.
+//! *Copied* means passed to `memcpy` or `memmove`, which includes pages and moves of large futures.
+//! It excludes the kernel's copies, and short ones that the compiler inlines. Compare only
+//! libraries of one profile. Counting slows the nodes, so no rate is reported.
 
 // Declared for rustfmt. `link` compiles it.
 #[cfg(false)]
@@ -36,11 +37,13 @@ const MARK: f64 = 0.5;
 /// Options of `allocations`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AllocationsArgs {
-    /// The server library, such as target/release/libcalamus_server.rlib, built by the current rustc. One built for LTO
-    /// takes minutes to link. By default it is built from this source tree with `--release`.
+    /// The server library, such as target/release/libcalamus_server.rlib, built by the current
+    /// rustc. One built for LTO takes minutes to link. By default it is built from this source tree
+    /// with `--release`.
     #[arg(long, value_name = "RLIB")]
     library: Option<PathBuf>,
-    /// The server library of another release, to compare with. Without streams, it gets single calls in both rows.
+    /// The server library of another release, to compare with. Without streams, it gets single
+    /// calls in both rows.
     #[arg(long, value_name = "RLIB")]
     baseline: Option<PathBuf>,
     /// Seconds per row.
@@ -118,8 +121,8 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
         let [allocations, allocated_bytes, copied_bytes] =
             [0, 1, 2].map(|counter| (after[counter] - before[counter]) / measured.answered as f64);
         let text = format!(
-            "{system:<8} {}, {way:<13} {allocations:>6.1} allocations of {allocated_bytes:>6.0} B in all, \
-             {copied_bytes:>6.0} B copied, a transaction on the leader",
+            "{system:<8} {}, {way:<13} {allocations:>6.1} allocations of {allocated_bytes:>6.0} B \
+             in all, {copied_bytes:>6.0} B copied, a transaction on the leader",
             WORKLOAD.name
         );
         let value = json!({

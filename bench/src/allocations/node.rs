@@ -1,5 +1,6 @@
-//! The `calamus` binary, with counters in the allocator and around `memcpy` and `memmove`. It is a program of its own,
-//! which `calamus-bench allocations` links to the server library of any release.
+//! The `calamus` binary, with counters in the allocator and around `memcpy` and `memmove`. It is a
+//! program of its own, which `calamus-bench allocations` links to the server library of any
+//! release.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::io::Write;
@@ -12,7 +13,8 @@ static ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static COPIED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The default `realloc` allocates and copies, so the counts do not depend on an allocator's luck in growing in place.
+/// The default `realloc` allocates and copies, so the counts do not depend on an allocator's luck
+/// in growing in place.
 struct Counting;
 
 #[global_allocator]
@@ -33,7 +35,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-// The linker's `--wrap=NAME` sends calls of NAME to `__wrap_NAME`, and calls of `__real_NAME` to the C library.
+// The linker's `--wrap=NAME` sends calls of NAME to `__wrap_NAME`, and calls of `__real_NAME` to
+// the C library.
 unsafe extern "C" {
     fn __real_memmove(to: *mut u8, from: *const u8, bytes: usize) -> *mut u8;
 }

@@ -1,7 +1,7 @@
 //! Measures the time to add an empty node to a loaded two-node cluster, compared with etcd.
 //!
-//! The time includes the join request and the process start. It ends when the new node has caught up with the leader
-//! and serves a local read of the last key.
+//! The time includes the join request and the process start. It ends when the new node has caught
+//! up with the leader and serves a local read of the last key.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Compares backup and restore of an embedded engine with a file copy on the same disk. Also measures the size of an
-//! incremental backup and the effect of a backup on concurrent writers.
+//! Compares backup and restore of an embedded engine with a file copy on the same disk. Also
+//! measures the size of an incremental backup and the effect of a backup on concurrent writers.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -148,8 +148,8 @@ fn increment(data: &mut data::Data, backups: &Backups) -> Result<Mark> {
 
 /// Measures writers during an unlimited backup and during each rate-limited backup.
 ///
-/// Each baseline runs for the minimum duration of its rate-limited backup. A shorter baseline would overstate the rate,
-/// because writers are faster before the first checkpoint.
+/// Each baseline runs for the minimum duration of its rate-limited backup. A shorter baseline would
+/// overstate the rate, because writers are faster before the first checkpoint.
 fn measure_writers(args: &BackupArgs, data: &data::Data, place: &Path) -> Result<Vec<Mark>> {
     let backup = |limit: Option<u64>| full(&data.database, &backups(place, limit)).map(drop);
     let during_backup = |limit: Option<u64>| -> Result<writers::WriterStats> {

@@ -1,5 +1,5 @@
-//! Clients that write to a node during another operation. They use the generated gRPC client, so no retry hides an
-//! error.
+//! Clients that write to a node during another operation. They use the generated gRPC client, so no
+//! retry hides an error.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use super::data::TREE;
 use super::writers::WriterStats;
 use crate::calamus::{LEADER_CONNECTIONS, connect, kv};
 
-/// The size of the random pool that values are sliced from. It is large enough that duplicates are rare.
+/// The size of the random pool that values are sliced from. It is large enough that duplicates are
+/// rare.
 const POOL_BYTES: usize = 8 << 20;
 
 /// The parameters of the write load.
@@ -32,7 +33,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Writes to the node at `address` until `work` finishes. Each transaction overwrites one entry.
+    /// Writes to the node at `address` until `work` finishes. Each transaction overwrites one
+    /// entry.
     pub async fn run_during<T>(
         self,
         address: &str,

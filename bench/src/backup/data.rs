@@ -93,7 +93,8 @@ impl Data {
         file_bytes(&self.dir)
     }
 
-    /// Copies the data file, as `cp` and `sync` do, and removes the copy. Returns its length, in bytes.
+    /// Copies the data file, as `cp` and `sync` do, and removes the copy. Returns its length, in
+    /// bytes.
     pub fn copy(&self, to: &Path) -> Result<u64> {
         let mut from = File::open(data_file(&self.dir)?)?;
         let mut copy = File::create(to)?;

@@ -13,7 +13,8 @@
 //! memory     peak memory of a process
 //! ```
 //!
-//! All nodes and backups share one directory. A second disk would give backups an unfair advantage over the copy.
+//! All nodes and backups share one directory. A second disk would give backups an unfair advantage
+//! over the copy.
 
 mod add_node;
 mod alone;
@@ -57,7 +58,8 @@ pub struct BackupArgs {
     /// Data to preload for `add-node`, in MiB.
     #[arg(long, default_value_t = 1024)]
     add_node_mib: u64,
-    /// Entries between etcd's snapshots, after which it compacts its log. Defaults to etcd's own setting.
+    /// Entries between etcd's snapshots, after which it compacts its log. Defaults to etcd's own
+    /// setting.
     #[arg(long, requires = "vs")]
     rival_snapshot_count: Option<u64>,
     /// Value size in bytes. Values are incompressible.
@@ -69,11 +71,12 @@ pub struct BackupArgs {
     /// Concurrent writers during backup and seeding. 0 skips these measurements.
     #[arg(long, default_value_t = 4)]
     writers: usize,
-    /// Backup rate limits to measure the writers under, in MiB/s. A backup that is slower than the journal grows cannot
-    /// finish and is aborted.
+    /// Backup rate limits to measure the writers under, in MiB/s. A backup that is slower than the
+    /// journal grows cannot finish and is aborted.
     #[arg(long, default_value = "200", value_delimiter = ',')]
     limit_mib_s: Vec<u64>,
-    /// Also measure the writers under this seeding rate limit, in MiB/s. The source node receives it as `--seed-mib-s`.
+    /// Also measure the writers under this seeding rate limit, in MiB/s. The source node receives
+    /// it as `--seed-mib-s`.
     #[arg(long)]
     seed_limit_mib_s: Option<u64>,
     #[command(flatten)]
@@ -152,7 +155,8 @@ pub fn run_fill(args: &FillArgs) -> Result<()> {
     data::Data::open(&args.directory, args.data_mib << 20, args.value_bytes)?.fill()
 }
 
-/// Fills the database in a child process. Memory retained from the fill would otherwise hide the backup's memory use.
+/// Fills the database in a child process. Memory retained from the fill would otherwise hide the
+/// backup's memory use.
 fn fill_in_child(args: &BackupArgs, directory: &Path) -> Result<()> {
     let status = std::process::Command::new(std::env::current_exe()?)
         .arg("backup-fill")

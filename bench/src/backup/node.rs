@@ -87,7 +87,8 @@ pub async fn wait_until_caught_up(
     }
 }
 
-/// Removes a node from its cluster and wipes it. The leader rejects that while it is promoting the node.
+/// Removes a node from its cluster and wipes it. The leader rejects that while it is promoting the
+/// node.
 pub async fn remove_node(mut node: Node, leader: &str) -> Result<()> {
     let client = Client::connect([leader], Options::default()).await?;
     let wait = wait_until("the node is removed");

@@ -1,7 +1,9 @@
-//! Compares seeding between two server processes with a TCP copy, and measures its effect on concurrent writers.
+//! Compares seeding between two server processes with a TCP copy, and measures its effect on
+//! concurrent writers.
 //!
-//! The source node is restored from a backup, which avoids loading the data through a server. The time runs from the
-//! start of the new node's process until that node has caught up. It includes joining and verifying every page.
+//! The source node is restored from a backup, which avoids loading the data through a server. The
+//! time runs from the start of the new node's process until that node has caught up. It includes
+//! joining and verifying every page.
 
 use std::path::Path;
 use std::process::Command;
@@ -205,7 +207,8 @@ impl Testbed<'_> {
     }
 }
 
-/// Measures clients alone, during unlimited seeding, with the new follower, and during rate-limited seeding.
+/// Measures clients alone, during unlimited seeding, with the new follower, and during rate-limited
+/// seeding.
 async fn measure_clients(
     args: &BackupArgs,
     mut bed: Testbed<'_>,

@@ -10,7 +10,8 @@ use anyhow::Result;
 /// The buffer size, equal to one seeding chunk.
 const BYTES: usize = 1 << 20;
 
-/// Sends the file on one thread while another receives, writes and finally syncs it. Returns the bytes copied.
+/// Sends the file on one thread while another receives, writes and finally syncs it. Returns the
+/// bytes copied.
 pub fn copy(from: &Path, to: &Path) -> Result<u64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let mut sender = TcpStream::connect(listener.local_addr()?)?;

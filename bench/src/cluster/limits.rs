@@ -56,7 +56,8 @@ pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
     Ok(())
 }
 
-/// Health checks a second. They take the same connections and gRPC server as puts, but do not touch the database.
+/// Health checks a second. They take the same connections and gRPC server as puts, but do not touch
+/// the database.
 async fn empty_calls(calamus: &Calamus, clients: usize) -> Result<f64> {
     let began = Instant::now();
     let mut tasks = JoinSet::new();

@@ -107,8 +107,9 @@ impl Line {
             .checkpoints
             .map_or("-".to_owned(), |count| count.to_string());
         let mut text = format!(
-            "{:<9} {:<25} {:>9.0} op/s   p50 {:>8.2} ms   p99 {:>8.2} ms\n         keys {}, checkpoints {checkpoints}, \
-             elections {}, written MB by node {}, on disk MB {}, CPU s by node {}, RssAnon MB max {}",
+            "{:<9} {:<25} {:>9.0} op/s   p50 {:>8.2} ms   p99 {:>8.2} ms\n         keys {}, \
+             checkpoints {checkpoints}, elections {}, written MB by node {}, on disk MB {}, CPU s \
+             by node {}, RssAnon MB max {}",
             self.system,
             self.row.workload.name,
             m.operations_a_second(),

@@ -1,4 +1,5 @@
-//! Runs the workloads on three nodes, alternating between Calamus and the systems that it is compared with.
+//! Runs the workloads on three nodes, alternating between Calamus and the systems that it is
+//! compared with.
 //!
 //! ```text
 //! rows      the workloads and their marks
@@ -41,13 +42,15 @@ const UNWATCHED: &str = "unwatched";
 /// Options of `cluster`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClusterArgs {
-    /// Also run each workload against these systems, in alternating runs, and print the machine's limits.
+    /// Also run each workload against these systems, in alternating runs, and print the machine's
+    /// limits.
     #[arg(long, value_delimiter = ',', value_parser = [ETCD, POSTGRES])]
     vs: Vec<String>,
     /// Also run each workload against a cluster of this other `calamus` binary.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
-    /// Run Calamus with TLS, access control and a token, and compare it with a cluster without them.
+    /// Run Calamus with TLS, access control and a token, and compare it with a cluster without
+    /// them.
     #[arg(long, conflicts_with = "rival_only")]
     tls: bool,
     /// Worker threads of each Calamus node. By default the node chooses.
@@ -59,7 +62,8 @@ pub struct ClusterArgs {
     /// Seconds per workload in each round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Milliseconds instead of --seconds. Many short rounds resolve a small difference on a machine whose speed drifts.
+    /// Milliseconds instead of --seconds. Many short rounds resolve a small difference on a machine
+    /// whose speed drifts.
     #[arg(long, conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(10..1000))]
     millis: Option<u64>,
     /// Number of rounds per workload and system.

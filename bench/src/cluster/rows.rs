@@ -17,7 +17,8 @@ pub enum Goal {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterRow {
     pub workload: Workload,
-    /// Whether Calamus's clients share one `Client`, which streams concurrent calls. The rivals have no such stream.
+    /// Whether Calamus's clients share one `Client`, which streams concurrent calls. The rivals
+    /// have no such stream.
     pub streamed: bool,
     /// The number of watchers. Each receives every put.
     pub watchers: usize,
@@ -42,7 +43,8 @@ const HUNDREDS: Workload = Workload {
     ..PUTS
 };
 
-/// The rows, in the order they run. The last one leaves the most history in etcd, which could slow other rows.
+/// The rows, in the order they run. The last one leaves the most history in etcd, which could slow
+/// other rows.
 pub const ROWS: [ClusterRow; 10] = [
     calls(
         Workload {

@@ -35,8 +35,8 @@ pub struct Subject {
     memory: Memory,
 }
 
-/// The counters of a node. Usage and memory include its running children, which do all of PostgreSQL's work.
-/// Memory that they share since their fork counts once for each.
+/// The counters of a node. Usage and memory include its running children, which do all of
+/// PostgreSQL's work. Memory that they share since their fork counts once for each.
 struct Reading {
     usage: Usage,
     rss_anon: u64,
@@ -143,7 +143,8 @@ impl System {
         }
     }
 
-    /// The latest term, and the total of completed checkpoints on all nodes if the system reports them.
+    /// The latest term, and the total of completed checkpoints on all nodes if the system reports
+    /// them.
     async fn term_and_checkpoints(&self) -> anyhow::Result<(u64, Option<u64>)> {
         match self {
             System::Calamus(calamus) => {
@@ -222,7 +223,8 @@ impl Subject {
             .collect()
     }
 
-    /// Prints the first error and the nodes' warnings, because the logs are deleted with the temporary directory.
+    /// Prints the first error and the nodes' warnings, because the logs are deleted with the
+    /// temporary directory.
     fn print_errors(&self, measured: &WorkloadResult) {
         let first = measured.first_error.as_deref().unwrap_or_default();
         eprintln!(

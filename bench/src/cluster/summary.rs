@@ -119,7 +119,8 @@ impl Summary {
     }
 }
 
-/// The ratios of a few rounds. For many, the range that holds their true median with a confidence of 95 %.
+/// The ratios of a few rounds. For many, the range that holds their true median with a confidence
+/// of 95 %.
 fn spread(mut rounds: Vec<f64>) -> String {
     let count = rounds.len();
     if count <= 30 {

@@ -1,8 +1,9 @@
 //! Counts the bytes written to disk.
 //!
-//! The count covers the whole block device, so no other process should write to it during a run. The per-process
-//! counter (`/proc/self/io`) charges a whole folio for a partial write: up to 2 MiB for 4 KiB. It is only the fallback
-//! when the device is unknown, as with a multi-device file system.
+//! The count covers the whole block device, so no other process should write to it during a run.
+//! The per-process counter (`/proc/self/io`) charges a whole folio for a partial write: up to 2 MiB
+//! for 4 KiB. It is only the fallback when the device is unknown, as with a multi-device file
+//! system.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! fjall. Each commit is a batch that syncs the journal with `fdatasync`. The data set fits in the block cache.
+//! fjall. Each commit is a batch that syncs the journal with `fdatasync`. The data set fits in the
+//! block cache.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! LMDB through heed, with default flags. Each commit writes pages with `pwrite`, then syncs the data and then the meta
-//! page.
+//! LMDB through heed, with default flags. Each commit writes pages with `pwrite`, then syncs the
+//! data and then the meta page.
 
 use std::path::Path;
 
@@ -30,8 +30,8 @@ impl Lmdb {
             unsafe_code,
             reason = "heed has no safe open, because another process could change the mapped file"
         )]
-        // SAFETY: the directory is private to this program, so no other program opens or changes the file. The
-        // flag affects neither locks nor syncs.
+        // SAFETY: the directory is private to this program, so no other program opens or changes
+        // the file. The flag affects neither locks nor syncs.
         let env = unsafe { options.flags(flags).open(dir)? };
         let mut txn = env.write_txn()?;
         let tree = env.create_database(&mut txn, Some(TREE))?;
@@ -48,7 +48,8 @@ impl Lmdb {
     }
 }
 
-/// Compacts the file. This orders its pages and empties the free list, which LMDB rewrites on every commit.
+/// Compacts the file. This orders its pages and empties the free list, which LMDB rewrites on every
+/// commit.
 pub fn compact(dir: &Path) -> Result<()> {
     let compacted = dir.join("compacted");
     Lmdb::open(dir, true)?

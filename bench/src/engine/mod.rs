@@ -1,5 +1,5 @@
-//! Compares the embedded engine with LMDB, redb, fjall and optionally RocksDB. The engines take turns running the same
-//! workloads on one file system.
+//! Compares the embedded engine with LMDB, redb, fjall and optionally RocksDB. The engines take
+//! turns running the same workloads on one file system.
 //!
 //! ```text
 //! rows     the workloads and their marks
@@ -39,7 +39,8 @@ pub use window::{WindowArgs, run as run_window};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct EngineArgs {
-    /// Parent of the temporary data directory. Defaults to the build's target directory, because /tmp may be in memory.
+    /// Parent of the temporary data directory. Defaults to the build's target directory, because
+    /// /tmp may be in memory.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Run only rows whose name contains one of these texts.
@@ -48,7 +49,8 @@ pub struct EngineArgs {
     /// Engines to measure. Defaults to all.
     #[arg(long, value_delimiter = ',')]
     rivals: Vec<Rival>,
-    /// Also measure the engine of this other `calamus-bench`. It sets the marks for the bytes written.
+    /// Also measure the engine of this other `calamus-bench`. It sets the marks for the bytes
+    /// written.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Number of rounds per row. Medians are reported.
@@ -57,7 +59,8 @@ pub struct EngineArgs {
     /// Seconds per run.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Entries of 256 B to preload. The 4 KiB data set has 1/10 as many, and the 256 KiB data set 1/500.
+    /// Entries of 256 B to preload. The 4 KiB data set has 1/10 as many, and the 256 KiB data set
+    /// 1/500.
     #[arg(long, default_value_t = 500_000)]
     entries: u64,
     /// Print one JSON line per run instead of tables.

@@ -1,4 +1,5 @@
-//! RocksDB, with `sync` for each write. It is an optional feature because it is slow to build and needs clang.
+//! RocksDB, with `sync` for each write. It is an optional feature because it is slow to build and
+//! needs clang.
 
 use std::path::Path;
 

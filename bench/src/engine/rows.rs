@@ -237,8 +237,8 @@ pub fn marks(row: &Row, measured: &dyn Fn(Rival) -> Option<Measured>) -> Vec<Mar
     found
 }
 
-/// A put must write no more than before: as measured on the baseline, or else as published for version 0.1.0 with
-/// `--seconds 1` and the default entries.
+/// A put must write no more than before: as measured on the baseline, or else as published for
+/// version 0.1.0 with `--seconds 1` and the default entries.
 fn written_mark(row: &Row, ours: &Measured, baseline: Option<Measured>) -> Option<Mark> {
     let published = match (row.dataset, row.work, row.checkpoints) {
         (_, Work::Get { .. } | Work::Scan, _) => return None,

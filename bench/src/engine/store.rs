@@ -15,7 +15,8 @@ pub trait Store: Send + Sync {
     /// Writes all entries in one durable commit.
     fn put(&self, entries: &[Entry<'_>]) -> Result<()>;
 
-    /// Commits ascending keys that sort after all existing keys. An engine with an append fast path uses it.
+    /// Commits ascending keys that sort after all existing keys. An engine with an append fast path
+    /// uses it.
     fn append(&self, entries: &[Entry<'_>]) -> Result<()> {
         self.put(entries)
     }
@@ -43,7 +44,8 @@ pub trait Snapshot {
     fn scan(&mut self) -> Result<(u64, u64)>;
 }
 
-/// Forces a read of a value by summing its first and last bytes. For a long value, adds one byte per cache line.
+/// Forces a read of a value by summing its first and last bytes. For a long value, adds one byte
+/// per cache line.
 pub fn touch(value: &[u8]) -> u64 {
     const SHORT_BYTES: usize = 1024;
     let ends = value
@@ -69,7 +71,8 @@ pub const CACHE_BYTES: usize = 1 << 30;
 pub struct OpenOptions {
     /// Calamus's journal bytes between checkpoints, or `None` for the default.
     pub checkpoint_bytes: Option<u64>,
-    /// The data may exceed the memory. Calamus then keeps its default limit on page versions, and LMDB does not read ahead.
+    /// The data may exceed the memory. Calamus then keeps its default limit on page versions, and
+    /// LMDB does not read ahead.
     pub little_memory: bool,
 }
 

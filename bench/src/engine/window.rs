@@ -1,5 +1,5 @@
-//! A window is one timed run of one row on one engine. It runs in its own process, which isolates the kernel's counters
-//! and each engine's background threads.
+//! A window is one timed run of one row on one engine. It runs in its own process, which isolates
+//! the kernel's counters and each engine's background threads.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +20,8 @@ use super::store::{Entry, OpenOptions, Rival, Store};
 const LOAD_BATCH: usize = 2000;
 /// The limit on value bytes per commit while loading.
 const LOAD_BATCH_BYTES: usize = 4 << 20;
-/// Journal bytes between checkpoints for rows that require them. A short interval only favours the other engines,
-/// because each checkpoint writes a dirty page once, however often it changed.
+/// Journal bytes between checkpoints for rows that require them. A short interval only favours the
+/// other engines, because each checkpoint writes a dirty page once, however often it changed.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// The interval for single small puts. With a longer interval, three checkpoints take minutes.
 const SMALL_CHECKPOINT_BYTES: u64 = 16 << 20;
@@ -210,8 +210,8 @@ impl Window<'_> {
         Duration::from_secs_f64(self.args.seconds)
     }
 
-    /// Commits from several threads, after a warm-up of one fifth of the window. The byte count includes the warm-up
-    /// and the engine's deferred work.
+    /// Commits from several threads, after a warm-up of one fifth of the window. The byte count
+    /// includes the warm-up and the engine's deferred work.
     fn put(&self, threads: usize, batch: usize) -> Result<Measured> {
         self.store.settle()?;
         let values = Values::new(self.row.dataset.value_bytes);

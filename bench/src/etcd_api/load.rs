@@ -1,5 +1,6 @@
-//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes. A lone
-//! reader gets the leader, because a follower would cost one system a round trip more than the other.
+//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes. A
+//! lone reader gets the leader, because a follower would cost one system a round trip more than the
+//! other.
 //!
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
@@ -190,7 +191,8 @@ impl Load {
         Ok(())
     }
 
-    /// Updates a key as Kubernetes does. If another client was faster, it tries again, and both count as one operation.
+    /// Updates a key as Kubernetes does. If another client was faster, it tries again, and both
+    /// count as one operation.
     async fn compare_and_put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         let known = &self.revisions[parts(&key)?.1 as usize];
         loop {

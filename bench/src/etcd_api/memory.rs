@@ -78,8 +78,8 @@ async fn measure(
     );
 
     let text = format!(
-        "{system:<9} {keys} keys, {LEASES} leases   anonymous {anonymous:>7.1} MiB   resident {resident:>7.1} MiB   \
-         on disk {disk:>7.1} MiB   written in {seconds:.1} s"
+        "{system:<9} {keys} keys, {LEASES} leases   anonymous {anonymous:>7.1} MiB   resident \
+         {resident:>7.1} MiB   on disk {disk:>7.1} MiB   written in {seconds:.1} s"
     );
     let value = json!({
         "system": system, "keys": keys, "leases": LEASES, "value_bytes": VALUE_BYTES, "anonymous_mib": anonymous,

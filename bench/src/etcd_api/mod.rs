@@ -1,4 +1,5 @@
-//! Compares the etcd API of Calamus with etcd. One client drives both, in alternating rounds on three nodes each.
+//! Compares the etcd API of Calamus with etcd. One client drives both, in alternating rounds on
+//! three nodes each.
 //!
 //! ```text
 //! rows     the workloads, and their ratios and marks
@@ -84,7 +85,8 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         let mut lines = [0, 1].map(|system| Line::new(servers[system].name(), row));
         let length = Duration::from_millis(args.millis) * row.stretch();
         for round in 0..args.rounds {
-            // Each system goes first in turn, so that leftover background work affects both equally.
+            // Each system goes first in turn, so that leftover background work affects both
+            // equally.
             for system in [round as usize % 2, (round as usize + 1) % 2] {
                 let (measured, delivery) =
                     load::run(&servers[system], row, length, round + 1).await?;

@@ -19,11 +19,13 @@ pub enum Kind {
     Get,
     /// A linearizable read of a hundred keys.
     Page,
-    /// Puts beside watchers of everything. Its latency is that from sending a put until a watcher has it.
+    /// Puts beside watchers of everything. Its latency is that from sending a put until a watcher
+    /// has it.
     Watch,
     /// Each client renews its own lease, on a stream of its own.
     Renewal,
-    /// A health check, which does no work: the ceiling of the rows of single calls. It has no marks.
+    /// A health check, which does no work: the ceiling of the rows of single calls. It has no
+    /// marks.
     Empty,
 }
 

@@ -75,7 +75,8 @@ impl Server {
             .await?)
     }
 
-    /// Writes `count` numbered keys by large transactions. The first `leased` keys get one lease each.
+    /// Writes `count` numbered keys by large transactions. The first `leased` keys get one lease
+    /// each.
     pub async fn fill(
         &self,
         prefix: &str,

@@ -1,4 +1,5 @@
-//! A memory cgroup for one child process. By default it lies within this process's own, whose limits still apply.
+//! A memory cgroup for one child process. By default it lies within this process's own, whose
+//! limits still apply.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ pub fn enter(cgroup: &Path) -> Result<()> {
         .context("cannot enter the cgroup")
 }
 
-/// Finds the memory cgroup in the text of /proc/self/cgroup: that of version 1, or else that of version 2.
+/// Finds the memory cgroup in the text of /proc/self/cgroup: that of version 1, or else that of
+/// version 2.
 fn own_cgroup(text: &str) -> Option<PathBuf> {
     let find = |marker, root| {
         text.lines()

@@ -38,7 +38,8 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 /// Seconds since the start, and the documents loaded by then.
 type Progress = (f64, f64);
 
-/// Loads the documents, and prints the rate by tenths, the bytes written and the other client's latency.
+/// Loads the documents, and prints the rate by tenths, the bytes written and the other client's
+/// latency.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let file = dir.join("documents.jsonl");
@@ -47,7 +48,8 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let client = &calamus.client;
     let nodes = calamus.cluster.nodes();
     let device = DeviceCounter::for_dir(dir)?;
-    // GB so far, as the mean of the nodes: by the counters of their processes, and by that of the device.
+    // GB so far, as the mean of the nodes: by the counters of their processes, and by that of the
+    // device.
     let written = || -> Result<[f64; 2]> {
         let own = nodes
             .iter()
@@ -88,10 +90,10 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let fall = 1.0 - rates[9] / rates[0];
     let [p50, p99, longest] = [0.5, 0.99, 1.0].map(|share| other.quantile(share));
     let text = format!(
-        "load of {documents} random keys in {seconds:.1} s\n  \
-         documents a second by tenths {rates:.0?}, a fall of {fall:.2}\n  \
-         a node wrote {written_gb:.2} GB ({device_gb:.2} by the device's count) for {data_gb:.2} GB of data\n  \
-         another client's put: p50 {p50:.1} ms, p99 {p99:.1} ms, max {longest:.1} ms"
+        "load of {documents} random keys in {seconds:.1} s\n  documents a second by tenths \
+         {rates:.0?}, a fall of {fall:.2}\n  a node wrote {written_gb:.2} GB ({device_gb:.2} by \
+         the device's count) for {data_gb:.2} GB of data\n  another client's put: p50 {p50:.1} \
+         ms, p99 {p99:.1} ms, max {longest:.1} ms"
     );
     let value = json!({
         "documents": args.documents, "seconds": seconds, "rates": rates, "fall": fall, "data_gb": data_gb,
@@ -166,7 +168,8 @@ async fn keep_putting(client: &Client, measured: &mut WorkloadResult) -> Result<
     }
 }
 
-/// The rate in each tenth of the documents, interpolated between samples that lead from 0 to `documents`.
+/// The rate in each tenth of the documents, interpolated between samples that lead from 0 to
+/// `documents`.
 fn rates_by_tenth(progress: &[Progress], documents: f64) -> [f64; 10] {
     let time_of = |tenths: usize| {
         let loaded = documents * tenths as f64 / 10.0;

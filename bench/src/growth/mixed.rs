@@ -1,4 +1,5 @@
-//! Puts by 64 clients on three nodes: alone, to one hot key, and beside readers that scan the same tree on the leader.
+//! Puts by 64 clients on three nodes: alone, to one hot key, and beside readers that scan the same
+//! tree on the leader.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -66,8 +67,8 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         let complete = counts.complete.load(Relaxed);
         let broken = counts.broken.load(Relaxed);
         let mut text = format!(
-            "{name:<27} {rate:>7.0} op/s   x {share:.2}   p99 {p99:>6.2} ms   max {longest:>6.1} ms   \
-             leader's RssAnon {memory:.0} MiB"
+            "{name:<27} {rate:>7.0} op/s   x {share:.2}   p99 {p99:>6.2} ms   max {longest:>6.1} \
+             ms   leader's RssAnon {memory:.0} MiB"
         );
         if readers > 0 {
             text += &format!(
@@ -88,7 +89,8 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Scans the tree again and again. Fails if a scan cannot start, or completes without `expected` entries.
+/// Scans the tree again and again. Fails if a scan cannot start, or completes without `expected`
+/// entries.
 async fn keep_scanning(
     tree: Tree,
     expected: u64,

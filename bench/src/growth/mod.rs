@@ -44,7 +44,8 @@ pub struct GrowthArgs {
     /// sizes: the engines to measure.
     #[arg(long, value_delimiter = ',', default_value = "calamus,lmdb")]
     rivals: Vec<Rival>,
-    /// sizes: the memory that an engine may use, including the page cache, in MiB. 0 needs no cgroup and sets no limit.
+    /// sizes: the memory that an engine may use, including the page cache, in MiB. 0 needs no
+    /// cgroup and sets no limit.
     #[arg(long, default_value_t = 2048)]
     memory_mib: u32,
     /// sizes: the cgroup in which to create the limited one. Defaults to that of this process.

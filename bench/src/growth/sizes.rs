@@ -1,8 +1,10 @@
-//! The same gets and puts on ever more entries of 256 B, in embedded engines whose memory is limited.
+//! The same gets and puts on ever more entries of 256 B, in embedded engines whose memory is
+//! limited.
 //!
-//! One child process loads the entries in key order, measures with one thread and uniformly chosen keys, and exits
-//! without closing the database. A second one times the restart, up to its first read. Both run in one cgroup from their
-//! start, because the kernel charges a cached page to the cgroup that first uses it.
+//! One child process loads the entries in key order, measures with one thread and uniformly chosen
+//! keys, and exits without closing the database. A second one times the restart, up to its first
+//! read. Both run in one cgroup from their start, because the kernel charges a cached page to the
+//! cgroup that first uses it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -63,7 +65,8 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
             u64::from(args.memory_mib) << 20,
         )
     };
-    let hint = "cannot limit the memory; pass a cgroup that you own with --cgroup-parent, or --memory-mib 0";
+    let hint = "cannot limit the memory; pass a cgroup that you own with --cgroup-parent, or \
+         --memory-mib 0";
     let cgroup = (args.memory_mib > 0)
         .then(limit)
         .transpose()
@@ -165,7 +168,8 @@ impl StepArgs {
         Ok(())
     }
 
-    /// Repeats a step of `operations` operations. After a warm-up, measures their rate and the latency of a step.
+    /// Repeats a step of `operations` operations. After a warm-up, measures their rate and the
+    /// latency of a step.
     fn repeat(
         &self,
         work: &str,

@@ -1,7 +1,9 @@
-//! A PostgreSQL primary with two standbys. A commit waits until the primary and one standby have synced it.
+//! A PostgreSQL primary with two standbys. A commit waits until the primary and one standby have
+//! synced it.
 //!
-//! Each client has its own connection and prepared statements. Gets go to the primary, which asks no quorum, so they
-//! promise less than a linearizable read. Transactions that share a key wait for each other's commit.
+//! Each client has its own connection and prepared statements. Gets go to the primary, which asks
+//! no quorum, so they promise less than a linearizable read. Transactions that share a key wait for
+//! each other's commit.
 
 mod wire;
 
@@ -22,7 +24,8 @@ use crate::process::output;
 use crate::workload::Target;
 use wire::Backend;
 
-/// The buffers equal Calamus's memory for page versions. The larger log spares PostgreSQL checkpoints.
+/// The buffers equal Calamus's memory for page versions. The larger log spares PostgreSQL
+/// checkpoints.
 const SETTINGS: [&str; 4] = [
     "synchronous_standby_names=ANY 1 (a, b)",
     "shared_buffers=256MB",

@@ -1,4 +1,5 @@
-//! As much of PostgreSQL's protocol as the comparison needs: prepared statements with binary parameters.
+//! As much of PostgreSQL's protocol as the comparison needs: prepared statements with binary
+//! parameters.
 
 use anyhow::{Result, anyhow};
 use bytes::{Buf, BufMut};
@@ -56,8 +57,8 @@ impl Backend {
         self.queue(b"E", &[&[0; 5]]);
     }
 
-    /// Runs the queued statements as one transaction, in one round trip. Returns the length of the first column of the
-    /// last row, if there is one.
+    /// Runs the queued statements as one transaction, in one round trip. Returns the length of the
+    /// first column of the last row, if there is one.
     pub async fn commit(&mut self) -> Result<Option<usize>> {
         self.queue(b"S", &[]);
         self.exchange().await

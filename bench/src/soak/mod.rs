@@ -1,8 +1,10 @@
-//! A long run of three nodes at 70 % of their full rate, with a watcher, backups, a seeding and leader kills.
+//! A long run of three nodes at 70 % of their full rate, with a watcher, backups, a seeding and
+//! leader kills.
 //!
-//! The full rate is that of the same writers and watcher, measured first. Every interval has a backup. The seeding and the
-//! kills are spread over the first half, so that a leak can build up in the second. At the end the backups are verified,
-//! and the replicas are checked and compared byte for byte.
+//! The full rate is that of the same writers and watcher, measured first. Every interval has a
+//! backup. The seeding and the kills are spread over the first half, so that a leak can build up in
+//! the second. At the end the backups are verified, and the replicas are checked and compared byte
+//! for byte.
 //!
 //! ```text
 //! traffic   the writers and the watcher
@@ -110,7 +112,8 @@ impl Soak {
         })
     }
 
-    /// Returns the marks, which depend on the machine's timing. Anything else that goes wrong is an error.
+    /// Returns the marks, which depend on the machine's timing. Anything else that goes wrong is an
+    /// error.
     async fn run(&mut self, args: &SoakArgs) -> Result<Vec<Mark>> {
         let client = self
             .cluster
@@ -164,7 +167,8 @@ impl Soak {
         self.cluster.settle().await?;
         let replicas = self.cluster.end().await?;
         let text = format!(
-            "{puts} puts watched and none lost; the backups restore; {replicas} replicas are identical"
+            "{puts} puts watched and none lost; the backups restore; {replicas} replicas are \
+             identical"
         );
         print_line(
             args.json,
@@ -214,7 +218,8 @@ impl Soak {
         Ok(self.cluster.others(leader)[0])
     }
 
-    /// Extends the backups from a follower, which makes a full one when that is due, and removes old ones.
+    /// Extends the backups from a follower, which makes a full one when that is due, and removes
+    /// old ones.
     async fn back_up(&mut self) -> Result<()> {
         let follower = self.follower().await?;
         let kind = if self.intervals.is_empty() {
@@ -249,7 +254,8 @@ impl Soak {
 
     /// Removes a follower's directory and lets it join again.
     async fn seed(&mut self) -> Result<&'static str> {
-        // A leader that still has its whole log would send that instead. Only a short run has to wait here.
+        // A leader that still has its whole log would send that instead. Only a short run has to
+        // wait here.
         let wait =
             Wait::until("all nodes have purged their first entries; lower CALAMUS_RETENTION_MIB")
                 .every_ms(50);

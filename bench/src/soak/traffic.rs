@@ -1,7 +1,8 @@
 //! The writers and the watcher of a soak, and the proof that no put was lost or repeated.
 //!
-//! Each writer has a session and keys of its own, and numbers its puts. The watcher must see each writer's numbers
-//! without a gap or a repeat. At the end, each key must hold the last value that was acknowledged for it.
+//! Each writer has a session and keys of its own, and numbers its puts. The watcher must see each
+//! writer's numbers without a gap or a repeat. At the end, each key must hold the last value that
+//! was acknowledged for it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -73,7 +74,8 @@ impl Traffic {
         })
     }
 
-    /// Sets the puts a second, once. From then on a latency counts from when its put was due, so a stall shows in full.
+    /// Sets the puts a second, once. From then on a latency counts from when its put was due, so a
+    /// stall shows in full.
     pub fn pace(&self, rate: f64) {
         self.controls
             .period
@@ -102,7 +104,8 @@ impl Traffic {
         })
     }
 
-    /// Stops the writers, and compares what they wrote with what is watched and stored. Returns the number of puts.
+    /// Stops the writers, and compares what they wrote with what is watched and stored. Returns the
+    /// number of puts.
     pub async fn verify(mut self) -> Result<u64> {
         self.controls.stop.store(true, Relaxed);
         let (mut puts, mut expected) = Ledger::default();

@@ -1,7 +1,8 @@
 //! What a soak records in each interval, and whether that stayed flat.
 //!
-//! A quarter of the run is represented by its median. The last quarter is compared with the lower of the first and the
-//! third. The first shows what the faults left behind. The third shows a leak that the restarts before it would hide.
+//! A quarter of the run is represented by its median. The last quarter is compared with the lower
+//! of the first and the third. The first shows what the faults left behind. The third shows a leak
+//! that the restarts before it would hide.
 
 use anyhow::Result;
 use calamus_harness::Node;
@@ -49,8 +50,9 @@ impl Interval {
             descriptors,
         } = self;
         let text = format!(
-            "{number:>3} {rate:>7.0} op/s   p99 {p99_ms:>7.1} ms   MiB: RssAnon {memory_mib:>4.0}, data {data_mib:>4.0}, \
-             journal {journal_mib:>5.0}   descriptors {descriptors:>3}   {}",
+            "{number:>3} {rate:>7.0} op/s   p99 {p99_ms:>7.1} ms   MiB: RssAnon \
+             {memory_mib:>4.0}, data {data_mib:>4.0}, journal {journal_mib:>5.0}   descriptors \
+             {descriptors:>3}   {}",
             events.join(", ")
         );
         let value = json!({

@@ -1,6 +1,7 @@
 //! An election: a lock whose holder publishes a value, such as its address.
 //!
-//! The value has a key of its own, `NAME/<lease id>/value`, so that a new value does not change the fencing number.
+//! The value has a key of its own, `NAME/<lease id>/value`, so that a new value does not change the
+//! fencing number.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub struct Leader {
     pub value: Bytes,
 }
 
-/// This client's leadership. Created by [`Election::campaign`]. Dropping it resigns in the background.
+/// This client's leadership. Created by [`Election::campaign`]. Dropping it resigns in the
+/// background.
 #[derive(Debug)]
 #[must_use = "dropping a leadership resigns it"]
 pub struct Leadership(Lock);
@@ -44,14 +46,16 @@ pub struct Observer {
 }
 
 impl Tree {
-    /// Returns a handle to the election `name`, whose keys are in this tree, without contacting the cluster.
+    /// Returns a handle to the election `name`, whose keys are in this tree, without contacting the
+    /// cluster.
     pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
         Election(Queue::new(self, name))
     }
 }
 
 impl Election {
-    /// Waits until this client leads, with `value` as its proclaimed value. See [`Tree::lock`] for the order and `ttl`.
+    /// Waits until this client leads, with `value` as its proclaimed value. See [`Tree::lock`] for
+    /// the order and `ttl`.
     ///
     /// # Errors
     /// As [`Tree::lock`].
@@ -66,8 +70,8 @@ impl Election {
             .map(Leadership)
     }
 
-    /// As [`Election::campaign`], with the description, the notice and the patience of [`Tree::lock_as`]. Returns `None`
-    /// if `give_up` completes first.
+    /// As [`Election::campaign`], with the description, the notice and the patience of
+    /// [`Tree::lock_as`]. Returns `None` if `give_up` completes first.
     ///
     /// # Errors
     /// As [`Tree::lock`].
@@ -126,7 +130,8 @@ impl Election {
 }
 
 impl Leadership {
-    /// The lock behind the leadership, with its [guard](Lock::guard), fencing number and [loss](Lock::lost).
+    /// The lock behind the leadership, with its [guard](Lock::guard), fencing number and
+    /// [loss](Lock::lost).
     pub fn lock(&self) -> &Lock {
         &self.0
     }
@@ -139,7 +144,8 @@ impl Leadership {
     /// Publishes a new value.
     ///
     /// # Errors
-    /// With the reason `lock_lost` if this client no longer leads; otherwise as [`crate::Client::txn`].
+    /// With the reason `lock_lost` if this client no longer leads; otherwise as
+    /// [`crate::Client::txn`].
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), TxnError> {
         let lock = &self.0;
         let tree = &self.0.tree;
@@ -166,8 +172,9 @@ impl Leadership {
 }
 
 impl Observer {
-    /// Returns the current leader at the first call, and then waits until the leader or its value differs. `None` means
-    /// that there is no leader. States that pass quickly may be skipped. Cancel safe.
+    /// Returns the current leader at the first call, and then waits until the leader or its value
+    /// differs. `None` means that there is no leader. States that pass quickly may be skipped.
+    /// Cancel safe.
     ///
     /// # Errors
     /// As [`Election::leader`]. The next call continues.

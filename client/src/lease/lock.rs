@@ -1,11 +1,13 @@
 //! A fair lock with a fencing number.
 //!
-//! Each contender takes a lease and writes the key `NAME/<lease id in 16 hex digits>` with it. The key with the lowest
-//! version holds the lock, and that version is the fencing number. Versions are txn ids, so a later key never gets a
-//! lower one: a contender that a linearizable scan finds first stays first until its key is gone. Each of the others
-//! watches the key before its own, so a release wakes one contender.
+//! Each contender takes a lease and writes the key `NAME/<lease id in 16 hex digits>` with it. The
+//! key with the lowest version holds the lock, and that version is the fencing number. Versions are
+//! txn ids, so a later key never gets a lower one: a contender that a linearizable scan finds first
+//! stays first until its key is gone. Each of the others watches the key before its own, so a
+//! release wakes one contender.
 //!
-//! A lease serves one attempt only, and is revoked after it. So a delayed copy of the write cannot join the queue again.
+//! A lease serves one attempt only, and is revoked after it. So a delayed copy of the write cannot
+//! join the queue again.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,10 +24,11 @@ use crate::{
     TxnError, WatchError, WatchFrom,
 };
 
-/// A lock that this client holds. Created by [`Tree::lock`]. Dropping it releases the lock in the background.
+/// A lock that this client holds. Created by [`Tree::lock`]. Dropping it releases the lock in the
+/// background.
 ///
-/// A process can be paused for longer than its lease without noticing. So guard each write with [`Lock::guard`], and
-/// pass [`Lock::fence`] to other systems.
+/// A process can be paused for longer than its lease without noticing. So guard each write with
+/// [`Lock::guard`], and pass [`Lock::fence`] to other systems.
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
@@ -66,17 +69,20 @@ pub(super) struct Queue {
 }
 
 impl Tree {
-    /// Waits for the lock `name`, whose keys are in this tree. Contenders get it in the order of their arrival. If a
-    /// holder dies, the next one gets it after `ttl`: 1 s to 30 days. Dropping the future leaves the queue.
+    /// Waits for the lock `name`, whose keys are in this tree. Contenders get it in the order of
+    /// their arrival. If a holder dies, the next one gets it after `ttl`: 1 s to 30 days. Dropping
+    /// the future leaves the queue.
     ///
     /// # Errors
-    /// If the request is invalid or not permitted, or the cluster is unreachable for so long that the lease is lost.
+    /// If the request is invalid or not permitted, or the cluster is unreachable for so long that
+    /// the lease is lost.
     pub async fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, TxnError> {
         Queue::new(self, name).acquire(ttl, None).await
     }
 
-    /// As [`Tree::lock`], but leaves the queue and returns `None` once `give_up` completes. That future is polled only
-    /// while the lock cannot be had, so `async {}` takes a free lock and never waits.
+    /// As [`Tree::lock`], but leaves the queue and returns `None` once `give_up` completes. That
+    /// future is polled only while the lock cannot be had, so `async {}` takes a free lock and
+    /// never waits.
     ///
     /// # Errors
     /// As [`Tree::lock`].
@@ -89,8 +95,9 @@ impl Tree {
         self.lock_as(name, ttl, "", |_| {}, give_up).await
     }
 
-    /// As [`Tree::lock_unless`], and tells other contenders who this is. Before each wait, `on_wait` gets the contenders
-    /// ahead of this one, the holder first. A wait ends when the last of them leaves.
+    /// As [`Tree::lock_unless`], and tells other contenders who this is. Before each wait,
+    /// `on_wait` gets the contenders ahead of this one, the holder first. A wait ends when the last
+    /// of them leaves.
     ///
     /// # Errors
     /// As [`Tree::lock`].
@@ -111,7 +118,8 @@ impl Tree {
             .await
     }
 
-    /// The holder of the lock `name`, followed by those that wait for it. Empty if the lock is free.
+    /// The holder of the lock `name`, followed by those that wait for it. Empty if the lock is
+    /// free.
     ///
     /// # Errors
     /// If the request is invalid or not permitted, or no node responds within the deadline.
@@ -131,7 +139,8 @@ pub(super) fn value_key(key: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn key_gone() -> Failure {
-    let message = "the lock's key was deleted or overwritten, so another client may hold the lock; take it again";
+    let message = "the lock's key was deleted or overwritten, so another client may hold the lock; take it \
+         again";
     Failure::new("lock_lost", message, Code::FailedPrecondition)
 }
 
@@ -158,7 +167,8 @@ impl Queue {
         Ok((entries.try_collect().await?, position))
     }
 
-    /// The contenders among `entries`, the holder first. Keys of a lock `NAME/OTHER` share the prefix, but are longer.
+    /// The contenders among `entries`, the holder first. Keys of a lock `NAME/OTHER` share the
+    /// prefix, but are longer.
     pub(super) fn contenders(&self, entries: &[KeyValue]) -> Vec<Contender> {
         let mut contenders: Vec<_> = entries
             .iter()
@@ -279,7 +289,8 @@ impl Queue {
     }
 }
 
-/// Waits for a change to a key after a position. Without them, or if the watch breaks, waits briefly.
+/// Waits for a change to a key after a position. Without them, or if the watch breaks, waits
+/// briefly.
 async fn may_have_changed(tree: &Tree, since: Option<(Bytes, Position)>) -> Result<(), Failure> {
     if let Some((key, position)) = since {
         match tree
@@ -298,7 +309,8 @@ async fn may_have_changed(tree: &Tree, since: Option<(Bytes, Position)>) -> Resu
 }
 
 impl Lock {
-    /// The fencing number, which is higher for each later holder. It is the version of [`Lock::key`].
+    /// The fencing number, which is higher for each later holder. It is the version of
+    /// [`Lock::key`].
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.fence
@@ -322,8 +334,8 @@ impl Lock {
         &self.lease
     }
 
-    /// Waits until another client may hold the lock, and returns why: as [`Lease::lost`], or `lock_lost` if the key is
-    /// gone. Cancel safe, but each call opens a watch.
+    /// Waits until another client may hold the lock, and returns why: as [`Lease::lost`], or
+    /// `lock_lost` if the key is gone. Cancel safe, but each call opens a watch.
     pub async fn lost(&self) -> Failure {
         let gone = async {
             loop {

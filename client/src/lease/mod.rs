@@ -1,8 +1,8 @@
 //! Leases that renew themselves, and the locks and elections that are built on them.
 //!
-//! The leader restarts a lease's time when a renewal arrives, which is after it was sent. So a deadline that counts from
-//! the sending of the last successful renewal is never later than the cluster's. A loss is final: once the deadline has
-//! passed, no late answer revives the lease.
+//! The leader restarts a lease's time when a renewal arrives, which is after it was sent. So a
+//! deadline that counts from the sending of the last successful renewal is never later than the
+//! cluster's. A loss is final: once the deadline has passed, no late answer revives the lease.
 
 mod election;
 mod lock;
@@ -33,7 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A lease that a task renews four times per time to live. Created by [`Client::lease`].
 ///
-/// Clones share the lease. When the last one is dropped, the renewals stop, and the lease ends after its time to live.
+/// Clones share the lease. When the last one is dropped, the renewals stop, and the lease ends
+/// after its time to live.
 #[derive(Clone, Debug)]
 pub struct Lease(Arc<Inner>);
 
@@ -82,8 +83,9 @@ pub struct LeaseInfo {
 }
 
 impl Op {
-    /// As [`Op::put`], with the same result. The key is deleted when the lease with this [id](Lease::id) ends, unless a
-    /// later transaction has written it. Fails the transaction if the lease has ended.
+    /// As [`Op::put`], with the same result. The key is deleted when the lease with this
+    /// [id](Lease::id) ends, unless a later transaction has written it. Fails the transaction if
+    /// the lease has ended.
     pub fn put_leased(
         tree: impl Into<String>,
         key: impl AsRef<[u8]>,
@@ -186,7 +188,8 @@ impl Client {
         }
     }
 
-    /// Ends a lease, if it exists, and deletes its keys in one transaction. A [`Lease`] notices at its next renewal.
+    /// Ends a lease, if it exists, and deletes its keys in one transaction. A [`Lease`] notices at
+    /// its next renewal.
     ///
     /// # Errors
     /// If the lease is another user's, or no node responds within the deadline.
@@ -296,8 +299,8 @@ impl Lease {
         self.0.state.borrow().failure.clone().unwrap_or_else(late)
     }
 
-    /// Waits until [`Self::remaining`] is at most `margin`, for work that needs that long to stop. While renewals
-    /// succeed, about three quarters of the time to live remain. Cancel safe.
+    /// Waits until [`Self::remaining`] is at most `margin`, for work that needs that long to stop.
+    /// While renewals succeed, about three quarters of the time to live remain. Cancel safe.
     pub async fn ends_within(&self, margin: Duration) {
         let mut changes = self.0.state.subscribe();
         while let Some(wait) = self
@@ -312,7 +315,8 @@ impl Lease {
     /// Ends the lease, and deletes its keys in one transaction.
     ///
     /// # Errors
-    /// If no node responds within the deadline. The lease is no longer renewed, so it ends by itself.
+    /// If no node responds within the deadline. The lease is no longer renewed, so it ends by
+    /// itself.
     pub async fn revoke(&self) -> Result<(), TxnError> {
         self.give_up();
         self.0.client.revoke_lease(self.id()).await

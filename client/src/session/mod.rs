@@ -1,7 +1,7 @@
 //! Sessions give exactly-once transactions.
 //!
-//! Each transaction gets a sequence number. The cluster stores its response atomically with its changes, so a retry
-//! (another *copy* of the transaction) returns the original response.
+//! Each transaction gets a sequence number. The cluster stores its response atomically with its
+//! changes, so a retry (another *copy* of the transaction) returns the original response.
 //!
 //! | the client reports | when |
 //! | --- | --- |
@@ -9,8 +9,9 @@
 //! | not committed | nothing was sent; or all copies were answered, the last with a permanent error; or it was resolved as never run |
 //! | unknown | the deadline expired, or the session is gone. While the session lives, [`Pending`] can retry |
 //!
-//! While an unanswered copy may be in flight, neither an error nor a response without a txn id is final. The client
-//! then *resolves* the transaction: the cluster returns its stored response, or records that it must never run.
+//! While an unanswered copy may be in flight, neither an error nor a response without a txn id is
+//! final. The client then *resolves* the transaction: the cluster returns its stored response, or
+//! records that it must never run.
 
 mod pending;
 mod state;
@@ -36,15 +37,16 @@ use crate::txn::Txn;
 /// How far a sequence may exceed the lowest unanswered one. The nodes enforce this limit.
 const MAX_AHEAD: u64 = 255;
 
-/// Runs transactions at most once, however often they are retried. Clones are cheap and share the session. Dropping a
-/// session does not close it, so that it can be resumed.
+/// Runs transactions at most once, however often they are retried. Clones are cheap and share the
+/// session. Dropping a session does not close it, so that it can be resumed.
 ///
 /// [`Session::txn`] is enough within one process. To survive a crash of the application:
 /// 1. Call [`Session::begin`], and save [`Session::state`].
 /// 2. Call [`Pending::run`], and save or act on its result.
 /// 3. Call [`Session::answered`], and save the state again.
 ///
-/// After a restart, call [`Client::resume`] and continue at step 2 for each of [`Session::unanswered`].
+/// After a restart, call [`Client::resume`] and continue at step 2 for each of
+/// [`Session::unanswered`].
 #[derive(Clone, Debug)]
 pub struct Session {
     inner: Arc<Inner>,
@@ -71,8 +73,8 @@ struct Unanswered {
     request: TxnRequest,
     /// An unanswered copy may still be in flight.
     lost: bool,
-    /// The number of unfinished runs, each of which may have a copy in flight. A run whose future was dropped never
-    /// finishes.
+    /// The number of unfinished runs, each of which may have a copy in flight. A run whose future
+    /// was dropped never finishes.
     runs: u32,
 }
 
@@ -174,12 +176,12 @@ impl Session {
 
     /// Runs a transaction at most once. Calls may be concurrent.
     ///
-    /// A read-only transaction bypasses the session. If the outcome is unknown or the future is dropped, the
-    /// transaction remains in [`Session::unanswered`].
+    /// A read-only transaction bypasses the session. If the outcome is unknown or the future is
+    /// dropped, the transaction remains in [`Session::unanswered`].
     ///
     /// # Errors
-    /// [`TxnError::NotCommitted`] if it changed nothing and never will; [`TxnError::Unknown`] if the deadline expires
-    /// or the session is gone.
+    /// [`TxnError::NotCommitted`] if it changed nothing and never will; [`TxnError::Unknown`] if
+    /// the deadline expires or the session is gone.
     pub async fn txn(&self, txn: Txn) -> Result<Committed, TxnError> {
         if txn.only_reads() {
             return self.inner.client.txn(txn).await;
@@ -204,8 +206,8 @@ impl Session {
         result
     }
 
-    /// Assigns a sequence to a transaction without sending it. Waits if that sequence would be more than 255 above the
-    /// lowest unanswered one.
+    /// Assigns a sequence to a transaction without sending it. Waits if that sequence would be more
+    /// than 255 above the lowest unanswered one.
     ///
     /// # Errors
     /// If the transaction is too large, or the wait exceeds the deadline.
@@ -226,9 +228,14 @@ impl Session {
         let sequence = taken.await.map_err(|_| {
             let lowest = self.sequences().lowest();
             let message = format!(
-                "sequence {lowest} is unanswered and the next {MAX_AHEAD} are used; run it again or resolve it"
+                "sequence {lowest} is unanswered and the next {MAX_AHEAD} are used; run it again \
+                 or resolve it"
             );
-            TxnError::NotCommitted(Failure::new("session_full", message, Code::ResourceExhausted))
+            TxnError::NotCommitted(Failure::new(
+                "session_full",
+                message,
+                Code::ResourceExhausted,
+            ))
         })?;
         Ok(Pending {
             session: self.clone(),
@@ -255,7 +262,8 @@ impl Session {
         Some(sequence)
     }
 
-    /// The transactions that were begun but not marked as [answered](Session::answered), in sequence order.
+    /// The transactions that were begun but not marked as [answered](Session::answered), in
+    /// sequence order.
     #[must_use]
     pub fn unanswered(&self) -> Vec<Pending> {
         let deadline = self.inner.client.options.deadline;
@@ -271,20 +279,22 @@ impl Session {
             .collect()
     }
 
-    /// Marks a transaction's result as received, which allows the cluster to drop its stored response.
+    /// Marks a transaction's result as received, which allows the cluster to drop its stored
+    /// response.
     pub fn answered(&self, sequence: u64) {
         self.sequences().unanswered.remove(&sequence);
         self.inner.answered.notify_waiters();
     }
 
-    /// The state from which another process can resume the session. See [`Session`] for when to save it.
+    /// The state from which another process can resume the session. See [`Session`] for when to
+    /// save it.
     #[must_use]
     pub fn state(&self) -> SessionState {
         SessionState::of(self)
     }
 
-    /// Closes the session, and returns whether it still existed. None of its transactions runs afterwards, even if in
-    /// flight.
+    /// Closes the session, and returns whether it still existed. None of its transactions runs
+    /// afterwards, even if in flight.
     ///
     /// # Errors
     /// As [`Session::txn`]. The session then expires by itself.

@@ -15,11 +15,13 @@ use crate::retry::{AttemptError, GONE};
 
 /// Failure reason: the log records that the transaction never runs.
 const RESOLVED: &str = "resolved";
-/// Failure reason: another transaction has this sequence, because the session was resumed from an outdated state.
+/// Failure reason: another transaction has this sequence, because the session was resumed from an
+/// outdated state.
 const REUSED: &str = "sequence_reused";
 
-/// A transaction that has a sequence. It executes at most once, however many tasks call [`Pending::run`]. Use it from
-/// one process at a time, because a process cannot know which copies another one has in flight.
+/// A transaction that has a sequence. It executes at most once, however many tasks call
+/// [`Pending::run`]. Use it from one process at a time, because a process cannot know which copies
+/// another one has in flight.
 #[derive(Clone, Debug)]
 pub struct Pending {
     pub(super) session: Session,
@@ -86,7 +88,8 @@ impl Pending {
                 if done.txn_id != 0 || !lost {
                     return Ok(done);
                 }
-                // This copy changed nothing, but a copy in flight could find different data and change it.
+                // This copy changed nothing, but a copy in flight could find different data and
+                // change it.
                 return Ok(self.resolve_by(end, tries).await?.unwrap_or(done));
             }
             Err((error, _)) => error,
@@ -96,8 +99,8 @@ impl Pending {
             return Err(TxnError::Unknown(failure));
         }
         if retryable {
-            // The deadline expired. A temporarily rejected copy may have been delivered twice between nodes, and still
-            // run.
+            // The deadline expired. A temporarily rejected copy may have been delivered twice
+            // between nodes, and still run.
             let never_sent = tries.sent == 0 && !earlier;
             return Err(if never_sent {
                 TxnError::NotCommitted(failure)
@@ -113,8 +116,8 @@ impl Pending {
             .ok_or(TxnError::NotCommitted(failure))
     }
 
-    /// Makes the outcome final without sending the transaction. Returns `None` if it did not commit; then it never
-    /// will.
+    /// Makes the outcome final without sending the transaction. Returns `None` if it did not
+    /// commit; then it never will.
     ///
     /// # Errors
     /// [`TxnError::Unknown`] if the deadline expires or the session is gone.
@@ -144,8 +147,9 @@ impl Pending {
         }
     }
 
-    /// Registers a run, whose copies count as in flight until [`Self::end_run`], because its future may be dropped at
-    /// any time. Returns the request, and whether copies of other runs may be in flight.
+    /// Registers a run, whose copies count as in flight until [`Self::end_run`], because its future
+    /// may be dropped at any time. Returns the request, and whether copies of other runs may be in
+    /// flight.
     fn begin_run(&self) -> Option<(TxnRequest, bool)> {
         let mut sequences = self.session.sequences();
         let unanswered = sequences.unanswered.get_mut(&self.sequence)?;
@@ -154,7 +158,8 @@ impl Pending {
         Some((unanswered.request.clone(), earlier))
     }
 
-    /// Ends a run; `lost` means that one of its copies is unanswered. Returns whether any copy may still be in flight.
+    /// Ends a run; `lost` means that one of its copies is unanswered. Returns whether any copy may
+    /// still be in flight.
     fn end_run(&self, lost: bool) -> bool {
         let mut sequences = self.session.sequences();
         let Some(unanswered) = sequences.unanswered.get_mut(&self.sequence) else {

@@ -5,8 +5,8 @@
 //!  "unanswered": [{"sequence": 5, "request": "12..."}]}
 //! ```
 //!
-//! `request` is a hex-encoded `calamus.v1.TxnRequest`. After a resume, every unanswered transaction counts as in
-//! flight, because the previous process may have sent it.
+//! `request` is a hex-encoded `calamus.v1.TxnRequest`. After a resume, every unanswered transaction
+//! counts as in flight, because the previous process may have sent it.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +41,8 @@ struct UnansweredState {
 pub enum ResumeError {
     /// The session belongs to another cluster. A restore also creates a new cluster.
     #[error(
-        "the session belongs to cluster {session}, but this is cluster {found}: nothing was sent; give the addresses of that \
-         cluster, or open a new session on this one"
+        "the session belongs to cluster {session}, but this is cluster {found}: nothing was sent; \
+         give the addresses of that cluster, or open a new session on this one"
     )]
     OtherCluster {
         /// The session's cluster.

@@ -42,7 +42,8 @@ impl Unpacker {
             };
             self.batch.clear();
             self.read = RowsRead::default();
-            // Decoding a slice copies it, so a value that the application keeps does not pin the whole message.
+            // Decoding a slice copies it, so a value that the application keeps does not pin the
+            // whole message.
             if self.batch.merge(&encoded[..]).is_err() || !columns_agree(&self.batch) {
                 return Err(malformed());
             }

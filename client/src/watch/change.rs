@@ -10,13 +10,15 @@ use crate::KeyRange;
 
 /// A committed transaction that matches a watch.
 ///
-/// Its keys and values share a buffer with the others of its batch. Copy those that you keep for long.
+/// Its keys and values share a buffer with the others of its batch. Copy those that you keep for
+/// long.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct WatchedTxn {
     /// The transaction's id.
     pub txn_id: u64,
-    /// When its batch was created, in microseconds since 1970. Decreases only if a clock is set back by more than 2 s.
+    /// When its batch was created, in microseconds since 1970. Decreases only if a clock is set
+    /// back by more than 2 s.
     pub wall_time_micros: u64,
     #[doc(hidden)]
     pub changes: Vec<(String, WatchChange)>,
@@ -30,13 +32,15 @@ pub enum Change {
     Put { key: Bytes, value: Bytes },
     /// An existing key was deleted.
     Delete { key: Bytes },
-    /// All keys of a range were deleted. There was at least one, but it may lie outside the watched range.
+    /// All keys of a range were deleted. There was at least one, but it may lie outside the watched
+    /// range.
     DeleteRange(KeyRange),
     /// The tree was created.
     TreeCreated,
     /// The tree was dropped with all its entries.
     TreeDropped,
-    /// The tree was renamed. Watchers of both names receive this change, but not the tree's entries.
+    /// The tree was renamed. Watchers of both names receive this change, but not the tree's
+    /// entries.
     TreeRenamed { new_name: String },
     /// A value was added to a key of a multi-value tree.
     ValueAdded { key: Bytes, value: Bytes },
@@ -51,12 +55,14 @@ pub enum Change {
 /// What a key held before a [`Change`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// The key had this value, which the transaction `version` wrote. With [`crate::Watch::keys_only`], `value` is empty.
+    /// The key had this value, which the transaction `version` wrote. With
+    /// [`crate::Watch::keys_only`], `value` is empty.
     Value { value: Bytes, version: u64 },
     /// The key did not exist.
     Missing,
-    /// The change is not a put or a delete in a plain tree, the tree did not [keep](crate::Op::keep_previous) previous
-    /// values at that time, or the watch did not [ask](crate::Watch::with_previous) for them.
+    /// The change is not a put or a delete in a plain tree, the tree did not
+    /// [keep](crate::Op::keep_previous) previous values at that time, or the watch did not
+    /// [ask](crate::Watch::with_previous) for them.
     Unknown,
 }
 

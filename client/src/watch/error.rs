@@ -5,14 +5,15 @@ use calamus_proto::v1::Member;
 use super::Position;
 use crate::outcome::Failure;
 
-/// Why a watch cannot continue. After [`WatchError::Unavailable`], calling it again resumes at the same position.
+/// Why a watch cannot continue. After [`WatchError::Unavailable`], calling it again resumes at the
+/// same position.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
     /// Every reachable node has purged the transactions after the position from its journal.
     #[error(
-        "the changes after {position} are no longer held by {}; the oldest available change follows txn {}{}; begin from a \
-         scan, and continue the watch from its read point",
+        "the changes after {position} are no longer held by {}; the oldest available change \
+         follows txn {}{}; begin from a scan, and continue the watch from its read point",
         asked.join(", "),
         oldest.txn_id,
         unasked_text(unasked)
@@ -29,7 +30,8 @@ pub enum WatchError {
     },
     /// The position belongs to another timeline or database.
     #[error(
-        "the position {position} belongs to another timeline than the cluster's, which is {database_id}/{timeline}{}",
+        "the position {position} belongs to another timeline than the cluster's, which is \
+         {database_id}/{timeline}{}",
         forked_text(position, *forked_at_txn)
     )]
     OtherTimeline {
@@ -39,12 +41,14 @@ pub enum WatchError {
         database_id: String,
         /// The cluster's timeline.
         timeline: u64,
-        /// The last transaction common to both timelines; `None` if the cluster's does not descend from the position's.
+        /// The last transaction common to both timelines; `None` if the cluster's does not descend
+        /// from the position's.
         forked_at_txn: Option<u64>,
     },
     /// A node repeated, reordered or skipped a transaction.
     #[error(
-        "node {node} broke the order of the watch at {position}: {what}; this is a defect: report it"
+        "node {node} broke the order of the watch at {position}: {what}; this is a defect: report \
+         it"
     )]
     OutOfOrder {
         /// The position of the watch.
@@ -79,8 +83,8 @@ fn unasked_text(unasked: &[(String, String)]) -> String {
 fn forked_text(position: &Position, forked: Option<u64>) -> String {
     match forked {
         Some(txn_id) if position.txn_id <= txn_id => format!(
-            "; it was forked at txn {txn_id} and includes everything seen so far: check the transactions in between, then \
-             continue after txn {txn_id}"
+            "; it was forked at txn {txn_id} and includes everything seen so far: check the \
+             transactions in between, then continue after txn {txn_id}"
         ),
         Some(txn_id) => format!(
             "; it was forked at txn {txn_id} and lacks the later changes; begin from a scan"
@@ -89,7 +93,8 @@ fn forked_text(position: &Position, forked: Option<u64>) -> String {
     }
 }
 
-/// The nodes that have reported the position as purged since the last stream began. The watch tries all others first.
+/// The nodes that have reported the position as purged since the last stream began. The watch tries
+/// all others first.
 #[derive(Default)]
 pub(super) struct NotHeldBy {
     /// Their addresses.

@@ -1,12 +1,15 @@
-//! A watch delivers transactions in commit order, each exactly once, and reconnects when a node fails.
+//! A watch delivers transactions in commit order, each exactly once, and reconnects when a node
+//! fails.
 //!
 //! ```text
 //! position ──> a node: WatchRequest(after) ──> Begin(position) ──> Transaction | Progress ... ──> the next node
 //! ```
 //!
-//! `order.rs` checks every message, so a missing, repeated or late transaction is an error and is never delivered.
+//! `order.rs` checks every message, so a missing, repeated or late transaction is an error and is
+//! never delivered.
 //!
-//! Each watch has its own connection, so that a slow consumer does not fill the flow-control window of other calls.
+//! Each watch has its own connection, so that a slow consumer does not fill the flow-control window
+//! of other calls.
 
 mod batches;
 mod change;
@@ -46,12 +49,14 @@ use crate::routing::Purpose;
 /// Where a watch starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum WatchFrom {
-    /// With the transactions committed after the watch is created, however late [`Watch::next`] is called.
+    /// With the transactions committed after the watch is created, however late [`Watch::next`] is
+    /// called.
     ///
-    /// A task fetches the cluster's position immediately, and writes of this client and its clones wait for it. The
-    /// watch may miss what other clients commit during that round trip, which takes about 10 ms longer if the caller
-    /// blocks its thread. To be sure, wait for [`WatchEvent::Began`] first. Outside a runtime, the watch starts at the
-    /// first [`Watch::next`].
+    /// A task fetches the cluster's position immediately, and writes of this client and its clones
+    /// wait for it. The watch may miss what other clients commit during that round trip, which
+    /// takes about 10 ms longer if the caller blocks its thread. To be sure, wait for
+    /// [`WatchEvent::Began`] first. Outside a runtime, the watch starts at the first
+    /// [`Watch::next`].
     #[default]
     Now,
     /// With the oldest transaction in the journal of the first node that responds.
@@ -75,15 +80,18 @@ pub struct WatchOptions {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum WatchEvent {
-    /// A node has started streaming after this position. Sent at the start and after each reconnect.
+    /// A node has started streaming after this position. Sent at the start and after each
+    /// reconnect.
     Began(Position),
     /// A complete transaction.
     Txn(WatchedTxn),
-    /// No matching change lies before the new position. [`crate::ReadInfo`]`::from` gives the node's position and age.
+    /// No matching change lies before the new position. [`crate::ReadInfo`]`::from` gives the
+    /// node's position and age.
     Progress(ReadPoint),
 }
 
-/// The client diagnoses the cluster if the node is silent, or out of contact with a quorum, for this long.
+/// The client diagnoses the cluster if the node is silent, or out of contact with a quorum, for
+/// this long.
 const STALE: Duration = Duration::from_secs(1);
 
 /// A stream from one node.
@@ -99,8 +107,9 @@ struct Connected {
 
 /// A stream of committed changes. Created by [`crate::Tree::watch`] or [`Client::watch_all`].
 ///
-/// It delivers each transaction exactly once, in commit order, and reconnects when a node fails. To continue after a
-/// restart, save [`Watch::position`] and pass it to [`WatchFrom::After`]. Set options before the first [`Watch::next`].
+/// It delivers each transaction exactly once, in commit order, and reconnects when a node fails. To
+/// continue after a restart, save [`Watch::position`] and pass it to [`WatchFrom::After`]. Set
+/// options before the first [`Watch::next`].
 pub struct Watch {
     client: Client,
     tree: String,
@@ -183,7 +192,8 @@ impl Watch {
         }
     }
 
-    /// Asks for the values that puts and deletes replace: see [`WatchedTxn::changes_with_previous`].
+    /// Asks for the values that puts and deletes replace: see
+    /// [`WatchedTxn::changes_with_previous`].
     #[must_use]
     pub fn with_previous(self) -> Watch {
         Watch {
@@ -192,7 +202,8 @@ impl Watch {
         }
     }
 
-    /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by default.
+    /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by
+    /// default.
     #[must_use]
     pub fn heartbeat(self, heartbeat: Duration) -> Watch {
         Watch {
@@ -204,7 +215,8 @@ impl Watch {
         }
     }
 
-    /// The position up to which everything has been delivered; `None` until the start position is known.
+    /// The position up to which everything has been delivered; `None` until the start position is
+    /// known.
     #[must_use]
     pub fn position(&self) -> Option<&Position> {
         self.cursor.position()
@@ -259,7 +271,8 @@ impl Watch {
         taken.map_err(|violation| self.out_of_order(violation))
     }
 
-    /// Receives one message, and reconnects as needed. Returns `None` for batches, and for a part of a transaction.
+    /// Receives one message, and reconnects as needed. Returns `None` for batches, and for a part
+    /// of a transaction.
     async fn receive(&mut self) -> Result<Option<WatchEvent>, WatchError> {
         let mut failures = 0;
         let mut failed = None;

@@ -1,5 +1,5 @@
-//! Checks the order of a watch's messages. Each transaction names its predecessor, which must be the watch's current
-//! position, and txn ids must increase.
+//! Checks the order of a watch's messages. Each transaction names its predecessor, which must be
+//! the watch's current position, and txn ids must increase.
 
 use calamus_proto::v1::{WatchChange, WatchPosition, WatchProgress, WatchTransaction};
 

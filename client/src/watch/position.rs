@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use calamus_proto::v1::WatchPosition;
 
-/// The point just after a transaction, from which a watch can resume. Store it together with the data derived from the
-/// changes: it prints as `DATABASE/TIMELINE/TXN`, which `parse` reads back.
+/// The point just after a transaction, from which a watch can resume. Store it together with the
+/// data derived from the changes: it prints as `DATABASE/TIMELINE/TXN`, which `parse` reads back.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     /// 32 hex digits; empty for the cluster's current database.

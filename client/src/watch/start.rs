@@ -1,9 +1,10 @@
 //! Finds the start position of a watch from [`super::WatchFrom::Now`].
 //!
-//! Creating the watch returns immediately, and a task fetches the cluster's position. The client's own writes would
-//! race with that fetch, so they wait for it, which takes about one round trip.
+//! Creating the watch returns immediately, and a task fetches the cluster's position. The client's
+//! own writes would race with that fetch, so they wait for it, which takes about one round trip.
 //!
-//! If the caller blocks its thread, the task may not run. A fallback thread then fetches the position.
+//! If the caller blocks its thread, the task may not run. A fallback thread then fetches the
+//! position.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -22,8 +23,8 @@ use crate::outcome::{Failure, ReadError};
 use crate::raw::ReadAs;
 use crate::retry::TIMEOUT;
 
-/// The longest that writes wait for a start position. If the cluster cannot serve a read in this time, it cannot commit
-/// either.
+/// The longest that writes wait for a start position. If the cluster cannot serve a read in this
+/// time, it cannot commit either.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -158,9 +159,9 @@ async fn newest(client: &Client) -> Result<Position, ReadError> {
     Ok(crate::ReadInfo::from(point).position)
 }
 
-/// Starts a thread that fetches the position, unless the returned sender is dropped within [`BLOCKED`]. The thread
-/// needs its own connections, because those of `client` belong to the blocked runtime. If it fails, the task fetches
-/// when it runs.
+/// Starts a thread that fetches the position, unless the returned sender is dropped within
+/// [`BLOCKED`]. The thread needs its own connections, because those of `client` belong to the
+/// blocked runtime. If it fails, the task fetches when it runs.
 fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Position>) {
     let (not_running, runs) = mpsc::channel();
     let (sender, found) = oneshot::channel();

@@ -240,7 +240,8 @@ async fn a_watch_resumes_when_a_stream_breaks() {
     assert_eq!(watch.next().await.unwrap().txn_id, 13);
 }
 
-/// An application needs a position to save before the first transaction. Otherwise a restart would skip changes.
+/// An application needs a position to save before the first transaction. Otherwise a restart would
+/// skip changes.
 #[tokio::test]
 async fn a_watch_reports_its_start_before_the_first_transaction() {
     let fakes = cluster(1);

@@ -52,7 +52,8 @@ impl Fault {
 /// A fault and its trigger. By default it fires once, at the next matching call on any file.
 #[derive(Clone, Debug)]
 pub struct Trouble {
-    /// `None` means `EMFILE` on open. It has no variant, because released programs match on [`Fault`] exhaustively.
+    /// `None` means `EMFILE` on open. It has no variant, because released programs match on
+    /// [`Fault`] exhaustively.
     fault: Option<Fault>,
     place: Option<OsString>,
     after: u64,

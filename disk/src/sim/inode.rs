@@ -1,6 +1,8 @@
-//! A simulated file: its current content, its durable content, and the unsynced changes between them.
+//! A simulated file: its current content, its durable content, and the unsynced changes between
+//! them.
 //!
-//! Disk images share their blocks copy-on-write, because a test derives thousands of crash images from one disk.
+//! Disk images share their blocks copy-on-write, because a test derives thousands of crash images
+//! from one disk.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
@@ -41,7 +43,8 @@ pub(super) struct Inode {
     pub unit_bytes: usize,
     pub current: Content,
     pub durable: Content,
-    /// Units abandoned by a failed sync, which no later sync writes. They are older than `unsynced`.
+    /// Units abandoned by a failed sync, which no later sync writes. They are older than
+    /// `unsynced`.
     pub abandoned: Vec<Unsynced>,
     pub unsynced: Vec<Unsynced>,
 }

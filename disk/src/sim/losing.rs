@@ -1,8 +1,9 @@
 //! Real files that lose all unsynced changes when the process is killed.
 //!
-//! The kernel keeps the writes of a killed process, so `kill -9` alone cannot reveal a missing sync. This disk holds
-//! writes, length changes and punches in memory until `sync_data`. Directory operations pass straight through. It
-//! offers no maps, because a map would not show the held changes.
+//! The kernel keeps the writes of a killed process, so `kill -9` alone cannot reveal a missing
+//! sync. This disk holds writes, length changes and punches in memory until `sync_data`. Directory
+//! operations pass straight through. It offers no maps, because a map would not show the held
+//! changes.
 //!
 //! It can also simulate a full, slow, hanging or failing disk.
 
@@ -45,7 +46,8 @@ struct LosingState {
     overlays: Mutex<Overlays>,
 }
 
-/// A disk that loses unsynced changes. Clones share their state; separate instances do not see each other's changes.
+/// A disk that loses unsynced changes. Clones share their state; separate instances do not see each
+/// other's changes.
 #[derive(Clone, Default)]
 pub struct LosingDisk {
     real: RealDisk,
@@ -59,9 +61,9 @@ impl LosingDisk {
         Self::default()
     }
 
-    /// Limits the total future growth of files; exceeding it fails with `StorageFull`. Removing or truncating files
-    /// frees space again. A file takes space up to its last written byte, so a hole at its end takes none. `None` removes
-    /// the limit.
+    /// Limits the total future growth of files; exceeding it fails with `StorageFull`. Removing or
+    /// truncating files frees space again. A file takes space up to its last written byte, so a
+    /// hole at its end takes none. `None` removes the limit.
     pub fn set_space_limit(&self, bytes: Option<u64>) {
         self.shared.injected.lock().space_left = bytes;
     }
@@ -77,8 +79,8 @@ impl LosingDisk {
         self.shared.injected_changed.notify_all();
     }
 
-    /// While set, `sync_data` fails. As on Linux, the unsynced data stays readable, but later syncs skip it unless it
-    /// is rewritten.
+    /// While set, `sync_data` fails. As on Linux, the unsynced data stays readable, but later syncs
+    /// skip it unless it is rewritten.
     pub fn fail_syncs(&self, fail: bool) {
         self.shared.injected.lock().syncs_fail = fail;
     }
@@ -355,7 +357,8 @@ type BlockBytes = Box<[u8; BLOCK_BYTES as usize]>;
 pub(super) struct Overlay {
     /// Changed blocks. `None` is a hole.
     blocks: BTreeMap<u64, Option<BlockBytes>>,
-    /// Blocks abandoned by a failed sync. They stay readable, and return to `blocks` if they change again.
+    /// Blocks abandoned by a failed sync. They stay readable, and return to `blocks` if they change
+    /// again.
     abandoned: BTreeMap<u64, Option<BlockBytes>>,
     /// The length with all changes.
     length: u64,
@@ -363,7 +366,8 @@ pub(super) struct Overlay {
     taken: u64,
     /// The real file's length.
     real_length: u64,
-    /// The lowest length since the last sync. Real bytes beyond it were truncated and read as zeros.
+    /// The lowest length since the last sync. Real bytes beyond it were truncated and read as
+    /// zeros.
     real_valid: u64,
 }
 

@@ -1,23 +1,26 @@
 //! Disks for tests and measurements.
 //!
-//! - [`SimDisk`] lives in memory. Driven by a seed, it behaves as badly as the [contract](crate) allows, and worse on
-//!   request.
+//! - [`SimDisk`] lives in memory. Driven by a seed, it behaves as badly as the [contract](crate)
+//!   allows, and worse on request.
 //! - [`LosingDisk`] uses real files, but loses unsynced changes when the process is killed.
 //! - [`CountingDisk`] counts the writes and syncs of another disk.
 //!
 //! # Power cuts
 //!
-//! Each simulated file has a durable image and a list of unsynced *units*. A unit is written atomically, and has 512
-//! bytes or 4 KiB ([`SimDisk::with_unit`]). A power cut keeps or loses each unit and each length change independently;
-//! the last surviving write to a unit wins. So writes can be torn, lost or reordered. Directory changes are kept or
-//! lost in the same way until `sync_dir`. A rename is atomic.
+//! Each simulated file has a durable image and a list of unsynced *units*. A unit is written
+//! atomically, and has 512 bytes or 4 KiB ([`SimDisk::with_unit`]). A power cut keeps or loses each
+//! unit and each length change independently; the last surviving write to a unit wins. So writes
+//! can be torn, lost or reordered. Directory changes are kept or lost in the same way until
+//! `sync_dir`. A rename is atomic.
 //!
-//! [`SimDisk::crash`] picks one outcome. [`SimDisk::pending`] and [`SimDisk::crash_keeping`] let a test enumerate
-//! outcomes, and [`SimDisk::image_hash`] detects duplicates. [`SimDisk::crash_after`] cuts the power after a given
-//! number of modifying operations, so a test can visit every boundary.
+//! [`SimDisk::crash`] picks one outcome. [`SimDisk::pending`] and [`SimDisk::crash_keeping`] let a
+//! test enumerate outcomes, and [`SimDisk::image_hash`] detects duplicates.
+//! [`SimDisk::crash_after`] cuts the power after a given number of modifying operations, so a test
+//! can visit every boundary.
 //!
-//! After [`SimDisk::kill`], the next process sees all writes, synced or not. A failed sync behaves as on Linux: the
-//! data stays readable, later syncs skip it unless it is rewritten, and a power cut may lose it.
+//! After [`SimDisk::kill`], the next process sees all writes, synced or not. A failed sync behaves
+//! as on Linux: the data stays readable, later syncs skip it unless it is rewritten, and a power
+//! cut may lose it.
 //!
 //! # Fault injection
 //!
@@ -77,7 +80,8 @@ pub const LARGE_SECTOR_BYTES: usize = 4096;
 pub struct PendingOperation {
     /// Its sequence number.
     pub operation: u64,
-    /// The number of parts that a power cut keeps or loses independently: units, a length or a name.
+    /// The number of parts that a power cut keeps or loses independently: units, a length or a
+    /// name.
     pub parts: usize,
 }
 
@@ -170,8 +174,8 @@ impl SimDisk {
         }
     }
 
-    /// A copy of the disk as a power cut would leave it now. Open files, planned faults and limits stay with the
-    /// original.
+    /// A copy of the disk as a power cut would leave it now. Open files, planned faults and limits
+    /// stay with the original.
     #[must_use]
     pub fn crash(&self, choice: CrashChoice) -> Self {
         Self::of(self.shared.state.lock().crash(choice))
@@ -187,8 +191,8 @@ impl SimDisk {
             .collect()
     }
 
-    /// Like [`Self::crash`], but `keeps(operation, part)` decides for each part of [`Self::pending`] whether it
-    /// survives. Parts are numbered from 0.
+    /// Like [`Self::crash`], but `keeps(operation, part)` decides for each part of
+    /// [`Self::pending`] whether it survives. Parts are numbered from 0.
     #[must_use]
     pub fn crash_keeping(&self, keeps: &mut dyn FnMut(u64, usize) -> bool) -> Self {
         Self::of(self.shared.state.lock().crash_keeping(keeps))
@@ -200,8 +204,8 @@ impl SimDisk {
         self.shared.state.lock().hash()
     }
 
-    /// A copy of the disk as the next process would find it after a kill. Unsynced changes are readable but still
-    /// unsynced.
+    /// A copy of the disk as the next process would find it after a kill. Unsynced changes are
+    /// readable but still unsynced.
     #[must_use]
     pub fn kill(&self) -> Self {
         Self::of(self.shared.state.lock().kill())
@@ -235,8 +239,8 @@ impl SimDisk {
         self.shared.state.lock().faults.fired
     }
 
-    /// Makes half of all reads and writes short. Short writes end at a unit boundary, and each counts as an operation.
-    /// The setting survives a power cut.
+    /// Makes half of all reads and writes short. Short writes end at a unit boundary, and each
+    /// counts as an operation. The setting survives a power cut.
     pub fn set_short_io(&self, short: bool) {
         self.shared.state.lock().faults.short = short;
     }
@@ -254,7 +258,8 @@ impl SimDisk {
         }
     }
 
-    /// Fails the next `sync_data`. The unsynced data stays readable until a power cut, but later syncs skip it.
+    /// Fails the next `sync_data`. The unsynced data stays readable until a power cut, but later
+    /// syncs skip it.
     pub fn fail_next_sync(&self) {
         self.plan(Trouble::new(Fault::FailSync));
     }
@@ -271,7 +276,8 @@ impl SimDisk {
         self.plan(Trouble::new(Fault::FailSync).of(name));
     }
 
-    /// Limits the total length of all files; exceeding it fails with `StorageFull`. `None` removes the limit.
+    /// Limits the total length of all files; exceeding it fails with `StorageFull`. `None` removes
+    /// the limit.
     pub fn set_space_limit(&self, bytes: Option<u64>) {
         self.shared.state.lock().space_limit = bytes;
     }
@@ -371,7 +377,8 @@ impl Drop for SimLock {
     }
 }
 
-/// Splits a byte range at block boundaries. Yields (block number, range in the block, range relative to `offset`).
+/// Splits a byte range at block boundaries. Yields (block number, range in the block, range
+/// relative to `offset`).
 fn pieces(offset: u64, length: u64) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
     let end = offset + length;
     let blocks = if length == 0 {

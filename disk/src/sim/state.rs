@@ -89,7 +89,8 @@ impl SimState {
         .restarted(BTreeMap::new(), names)
     }
 
-    /// A disk with the same settings and the given files and durable names. It has no locks, limits or planned faults.
+    /// A disk with the same settings and the given files and durable names. It has no locks, limits
+    /// or planned faults.
     fn restarted(&self, inodes: BTreeMap<u64, Inode>, names: BTreeMap<PathBuf, Node>) -> Self {
         let Self {
             seed,
@@ -137,7 +138,8 @@ impl SimState {
         Ok(())
     }
 
-    /// Counts an operation that changes something, and returns its number; `None` once the power is gone.
+    /// Counts an operation that changes something, and returns its number; `None` once the power is
+    /// gone.
     pub fn count(&mut self) -> Option<u64> {
         if self.power_is_gone() {
             return None;
@@ -373,7 +375,8 @@ impl SimState {
             CrashChoice::KeepAll => self.crash_keeping(&mut |_, _| true),
             CrashChoice::Seeded(seed) => {
                 let mut random = SplitMix(self.seed ^ seed.rotate_left(32));
-                // The odds differ from seed to seed, so that some crashes lose nearly everything and some nearly nothing.
+                // The odds differ from seed to seed, so that some crashes lose nearly everything
+                // and some nearly nothing.
                 let odds = [16, 64, 128, 192, 240][random.below(5)];
                 self.crash_keeping(&mut |_, _| random.draw() % 256 < odds)
             }

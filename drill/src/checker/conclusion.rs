@@ -38,13 +38,15 @@ impl<V: fmt::Display> fmt::Display for Conclusion<V> {
 pub enum Undecided {
     /// The search of a key ran out of time.
     #[error(
-        "the search of {key} did not finish within {allowed:?}; allow more time, or check a shorter history"
+        "the search of {key} did not finish within {allowed:?}; allow more time, or check a \
+         shorter history"
     )]
     Time { key: Key, allowed: Duration },
     /// The search of a key ran out of memory.
     #[error("the search of {key} needs more than {} MiB; allow more, or check a shorter history", .allowed_bytes >> 20)]
     Memory { key: Key, allowed_bytes: usize },
-    /// Two transactions appended the same element to a key, so a list does not identify its writers.
+    /// Two transactions appended the same element to a key, so a list does not identify its
+    /// writers.
     #[error(
         "the load appended {element} to {key} in two transactions; its elements must be unique"
     )]

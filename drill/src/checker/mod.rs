@@ -1,13 +1,16 @@
 //! Decides whether a correct database could have produced a history. There are three conclusions:
 //!
-//! 1. **Violation**: no order of the operations explains the responses. The result includes the evidence.
-//! 2. **Ok**: some order explains every response and respects real time. This proves the history correct, not the
-//!    database.
-//! 3. **Undecided**: for example, the checker ran out of time or memory. This never counts as a pass.
+//! 1. **Violation**: no order of the operations explains the responses. The result includes the
+//!    evidence.
+//! 2. **Ok**: some order explains every response and respects real time. This proves the history
+//!    correct, not the database.
+//! 3. **Undecided**: for example, the checker ran out of time or memory. This never counts as a
+//!    pass.
 //!
-//! [`linearizable`] checks operations on single keys. It checks each key separately, because linearizability is a local
-//! property (Herlihy and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS 1990).
-//! [`transactions`] checks transactions on several lists for strict serializability.
+//! [`linearizable`] checks operations on single keys. It checks each key separately, because
+//! linearizability is a local property (Herlihy and Wing, "Linearizability: A Correctness Condition
+//! for Concurrent Objects", TOPLAS 1990). [`transactions`] checks transactions on several lists for
+//! strict serializability.
 //!
 //! | file | role |
 //! | --- | --- |

@@ -24,7 +24,8 @@ pub(super) trait Database {
 pub(super) struct Shape {
     pub(super) clients: usize,
     pub(super) operations: usize,
-    /// The probability that an operation's outcome is unknown. It then takes effect later, or never.
+    /// The probability that an operation's outcome is unknown. It then takes effect later, or
+    /// never.
     pub(super) unknown: f64,
     /// The probability that an operation fails without effect.
     pub(super) failed: f64,

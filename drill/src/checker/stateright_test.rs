@@ -1,8 +1,9 @@
 //! Compares both checkers with stateright's on small random histories.
 //!
-//! Stateright's `LinearizabilityTester` tries all orders. An operation that never returns may or may not take effect
-//! there, which models an unknown outcome. Each operation gets its own thread, because a client continues after an
-//! unknown outcome. A transaction is one operation on all lists, so linearizability means strict serializability.
+//! Stateright's `LinearizabilityTester` tries all orders. An operation that never returns may or
+//! may not take effect there, which models an unknown outcome. Each operation gets its own thread,
+//! because a client continues after an unknown outcome. A transaction is one operation on all
+//! lists, so linearizability means strict serializability.
 
 use std::collections::BTreeMap;
 
@@ -115,8 +116,8 @@ fn mutate<C: Call>(
         match (random.random_range(0..4), &mut operation.outcome) {
             // Mark the operation as failed, although a read may have seen it.
             (0, outcome) => *outcome = Outcome::Failed,
-            // Shorten the operation from either side. All other moments are multiples of four, so the new one is
-            // unique.
+            // Shorten the operation from either side. All other moments are multiples of four, so
+            // the new one is unique.
             (1, Outcome::Ok(_)) => {
                 operation.invoked = Moment(operation.ended.expect("a result has an end").0 - 1)
             }

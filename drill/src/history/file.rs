@@ -1,7 +1,8 @@
 //! Saves a history as JSON lines, so that a failed one can be checked again.
 //!
-//! The first line is the header `{"calamus_history":1,"kind":"keys"}`. The other kind is `"transactions"`. Each further
-//! line is one operation, in invocation order. Moments are in nanoseconds.
+//! The first line is the header `{"calamus_history":1,"kind":"keys"}`. The other kind is
+//! `"transactions"`. Each further line is one operation, in invocation order. Moments are in
+//! nanoseconds.
 //!
 //! ```text
 //! {"client":3,"invoked":1200,"ended":1900,"call":{"key":7,"action":{"write":41}},"outcome":{"ok":"done"}}
@@ -43,7 +44,9 @@ pub enum ReadHistoryError {
     Io(#[from] io::Error),
     /// The file is not a history, or has another format version.
     #[error(
-        "line 1 is not a history header ({found:?}): expected {{\"calamus_history\":{FORMAT},\"kind\":KIND}} with the kind \"keys\" or \"transactions\"; give a history saved by a drill"
+        "line 1 is not a history header ({found:?}): expected \
+         {{\"calamus_history\":{FORMAT},\"kind\":KIND}} with the kind \"keys\" or \
+         \"transactions\"; give a history saved by a drill"
     )]
     Header { found: String },
     /// A line that is not an operation.
@@ -60,7 +63,8 @@ pub enum ReadHistoryError {
     },
     /// Two events have the same moment.
     #[error(
-        "line {line} repeats the moment of an earlier line ({nanoseconds} ns), so their order is unknown"
+        "line {line} repeats the moment of an earlier line ({nanoseconds} ns), so their order is \
+         unknown"
     )]
     SameMoment { line: usize, nanoseconds: u64 },
 }

@@ -75,10 +75,7 @@ fn a_history_of_either_kind_is_read_back_as_it_was() {
 
 #[test]
 fn a_line_is_written_as_the_documentation_says() {
-    let documented = "{\"client\":3,\"invoked\":1200,\"ended\":1900,\"call\":{\"key\":7,\"action\":{\"write\":41}},\
-                      \"outcome\":{\"ok\":\"done\"}}\n\
-                      {\"client\":1,\"invoked\":2000,\"ended\":null,\"call\":{\"key\":7,\"action\":\"delete\"},\
-                      \"outcome\":\"unknown\"}\n";
+    let documented = "{\"client\":3,\"invoked\":1200,\"ended\":1900,\"call\":{\"key\":7,\"action\":{\"write\":41}},\"outcome\":{\"ok\":\"done\"}}\n{\"client\":1,\"invoked\":2000,\"ended\":null,\"call\":{\"key\":7,\"action\":\"delete\"},\"outcome\":\"unknown\"}\n";
     let text = format!("{HEADER}{documented}");
     let AnyHistory::Keys(history) = read(text.as_bytes()).expect("it is as documented") else {
         panic!("kind")

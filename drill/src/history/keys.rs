@@ -17,7 +17,8 @@ impl fmt::Display for Key {
     }
 }
 
-/// A value. The load encodes the number as bytes. A history reveals most if every written value is unique.
+/// A value. The load encodes the number as bytes. A history reveals most if every written value is
+/// unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Value(pub u64);

@@ -1,16 +1,18 @@
 //! Records the clients' requests and responses in real-time order.
 //!
-//! 1. **Moments are unique and ordered.** The start and the end of each operation get a [`Moment`] from one [`Clock`].
-//!    The start is recorded before the request is sent, and the end after the response arrives. If one operation ends
-//!    before another starts, their moments show it.
-//! 2. **An outcome is never guessed.** An operation is recorded as unknown until its client completes it. This also
-//!    covers killed clients, and copies of a history taken while calls are in flight.
-//! 3. **There are three outcomes.** *Ok*: the operation took effect once, between its two moments. *Failed*: it never
-//!    takes effect. *Unknown*: it takes effect at most once, at any time after its start, even long after the client
-//!    gave up.
+//! 1. **Moments are unique and ordered.** The start and the end of each operation get a [`Moment`]
+//!    from one [`Clock`]. The start is recorded before the request is sent, and the end after the
+//!    response arrives. If one operation ends before another starts, their moments show it.
+//! 2. **An outcome is never guessed.** An operation is recorded as unknown until its client
+//!    completes it. This also covers killed clients, and copies of a history taken while calls are
+//!    in flight.
+//! 3. **There are three outcomes.** *Ok*: the operation took effect once, between its two moments.
+//!    *Failed*: it never takes effect. *Unknown*: it takes effect at most once, at any time after
+//!    its start, even long after the client gave up.
 //! 4. **A file holds the complete history**, and is parsed strictly. See [`mod@file`].
 //!
-//! A [`KeyHistory`] holds operations on single keys. A [`TransactionHistory`] holds transactions on lists.
+//! A [`KeyHistory`] holds operations on single keys. A [`TransactionHistory`] holds transactions on
+//! lists.
 //!
 //! | file | role |
 //! | --- | --- |

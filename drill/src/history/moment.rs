@@ -23,8 +23,8 @@ impl fmt::Display for Moment {
     }
 }
 
-/// A monotonic clock that never returns the same moment twice. Clones share their state, so their moments are
-/// comparable.
+/// A monotonic clock that never returns the same moment twice. Clones share their state, so their
+/// moments are comparable.
 #[derive(Clone, Debug)]
 pub struct Clock {
     began: Instant,
@@ -42,8 +42,8 @@ impl Clock {
 
     /// Returns the current moment, which is at least one nanosecond after the previous one.
     ///
-    /// A call that happens after another call gets a greater moment, because all updates of one atomic are totally
-    /// ordered.
+    /// A call that happens after another call gets a greater moment, because all updates of one
+    /// atomic are totally ordered.
     pub fn now(&self) -> Moment {
         let read = u64::try_from(self.began.elapsed().as_nanos())
             .expect("a process does not run for 584 years");

@@ -8,7 +8,8 @@ use thiserror::Error;
 
 use super::Moment;
 
-/// Identifies a client. A client has at most one operation in flight, apart from those with an unknown outcome.
+/// Identifies a client. A client has at most one operation in flight, apart from those with an
+/// unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientId(pub u32);
@@ -28,7 +29,8 @@ pub trait Call:
     /// The kind in the header of a history file.
     const KIND: &'static str;
 
-    /// Whether `returned` has the right type and length for this call, regardless of the database's state.
+    /// Whether `returned` has the right type and length for this call, regardless of the database's
+    /// state.
     fn fits(&self, returned: &Self::Returned) -> bool;
 
     /// Formats the result for messages.
@@ -57,7 +59,8 @@ pub struct Operation<C: Call> {
     pub client: ClientId,
     /// A moment before the request was sent.
     pub invoked: Moment,
-    /// A moment after the response arrived or the client gave up. `None` if the client never completed the operation.
+    /// A moment after the response arrived or the client gave up. `None` if the client never
+    /// completed the operation.
     pub ended: Option<Moment>,
     /// The request.
     pub call: C,

@@ -1,8 +1,8 @@
 //! Transactions that append to lists and read them.
 //!
-//! An element is appended to a key at most once in a history. A list therefore identifies its writers and their order,
-//! so a history reveals almost the whole version order (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from
-//! Experimental Observations", VLDB 2020).
+//! An element is appended to a key at most once in a history. A list therefore identifies its
+//! writers and their order, so a history reveals almost the whole version order (Kingsbury and
+//! Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations", VLDB 2020).
 
 use std::fmt;
 
@@ -15,8 +15,8 @@ use super::{Call, Key};
 #[serde(transparent)]
 pub struct Element(pub u64);
 
-/// The id that the database assigned to a writing transaction. A read-only transaction has the id of the last one it
-/// saw.
+/// The id that the database assigned to a writing transaction. A read-only transaction has the id
+/// of the last one it saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TxnId(pub u64);

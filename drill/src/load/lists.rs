@@ -1,7 +1,8 @@
-//! Transactions that append to lists and read them. A list shows the order of all earlier appends, so the reads expose
-//! isolation anomalies.
+//! Transactions that append to lists and read them. A list shows the order of all earlier appends,
+//! so the reads expose isolation anomalies.
 //!
-//! The key of an element is the list's number, a slash, and a sequence number that the cluster assigns.
+//! The key of an element is the list's number, a slash, and a sequence number that the cluster
+//! assigns.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

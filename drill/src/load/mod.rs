@@ -1,11 +1,12 @@
 //! The load of a drill: clients that write and read, and record every response.
 //!
-//! Half of the clients use single keys (`registers`), and half run transactions on lists (`lists`). Every written value
-//! is unique, so a read identifies the write that it saw. A client has one call in flight and keeps to its share of the
-//! rate. Reads go to all nodes in turn. The load regularly switches to new keys, which keeps lists and histories short.
+//! Half of the clients use single keys (`registers`), and half run transactions on lists (`lists`).
+//! Every written value is unique, so a read identifies the write that it saw. A client has one call
+//! in flight and keeps to its share of the rate. Reads go to all nodes in turn. The load regularly
+//! switches to new keys, which keeps lists and histories short.
 //!
-//! Each client has a session, so it can retry a transaction whose response was lost. Unknown outcomes are therefore
-//! rare, and a transaction that runs twice is a bug.
+//! Each client has a session, so it can retry a transaction whose response was lost. Unknown
+//! outcomes are therefore rare, and a transaction that runs twice is a bug.
 
 mod lists;
 mod registers;
@@ -130,8 +131,8 @@ pub struct Histories {
     pub appends: BTreeMap<u64, CallOutcome>,
 }
 
-/// Drills freeze and partition nodes all the time, so a client abandons an attempt after half the shortest election
-/// timeout.
+/// Drills freeze and partition nodes all the time, so a client abandons an attempt after half the
+/// shortest election timeout.
 pub(crate) fn client_options() -> Options {
     Options {
         deadline: DEADLINE,
@@ -205,8 +206,8 @@ impl Load {
         })
     }
 
-    /// Stops the clients and waits for calls in flight. Also returns the errors of clients that stopped early because
-    /// of a malformed response.
+    /// Stops the clients and waits for calls in flight. Also returns the errors of clients that
+    /// stopped early because of a malformed response.
     ///
     /// # Panics
     /// If a client panicked, which is a bug in the load.

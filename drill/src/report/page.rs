@@ -27,8 +27,8 @@ pub fn page(about: &About, runs: &[Run]) -> String {
     let mut out = String::from("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">");
     let _ = write!(
         out,
-        "<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>Calamus drill: {good} of {} \
-         good</title><style>{}</style></head><body>",
+        "<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>Calamus \
+         drill: {good} of {} good</title><style>{}</style></head><body>",
         runs.len(),
         style::CSS
     );
@@ -39,8 +39,8 @@ pub fn page(about: &About, runs: &[Run]) -> String {
     };
     let _ = write!(
         out,
-        "<h1>Calamus drill</h1><p class=\"verdict {class}\" id=\"verdict\">{word}: {good} of {} scenarios.</p>\
-         <p class=\"soft\">{}, {}. To repeat: <code>{}</code></p>",
+        "<h1>Calamus drill</h1><p class=\"verdict {class}\" id=\"verdict\">{word}: {good} of {} \
+         scenarios.</p><p class=\"soft\">{}, {}. To repeat: <code>{}</code></p>",
         runs.len(),
         escape(&about.program),
         escape(&about.began),
@@ -55,20 +55,25 @@ pub fn page(about: &About, runs: &[Run]) -> String {
     out
 }
 
-const LEGEND: &str = "<p class=\"legend\"><span style=\"--c:var(--write)\">writes, and median latency</span>\
-<span style=\"--c:var(--read)\">reads</span><span style=\"--c:var(--slow)\">maximum latency</span>\
-<span style=\"--c:var(--failed)\">refused, or unknown</span><span style=\"--c:var(--fault)\">fault</span>\
-<span style=\"--c:var(--repair)\">repair</span><span style=\"--c:var(--whole)\">fully recovered</span>\
-<span style=\"--c:var(--leader)\">leader</span><span style=\"--c:var(--follower)\">follower</span>\
-<span style=\"--c:var(--candidate)\">candidate</span><span style=\"--c:var(--learner)\">learner</span>\
-<span style=\"--c:var(--silent)\">no response</span></p>";
+const LEGEND: &str = "<p class=\"legend\"><span style=\"--c:var(--write)\">writes, and median \
+                      latency</span><span style=\"--c:var(--read)\">reads</span><span \
+                      style=\"--c:var(--slow)\">maximum latency</span><span \
+                      style=\"--c:var(--failed)\">refused, or unknown</span><span \
+                      style=\"--c:var(--fault)\">fault</span><span \
+                      style=\"--c:var(--repair)\">repair</span><span \
+                      style=\"--c:var(--whole)\">fully recovered</span><span \
+                      style=\"--c:var(--leader)\">leader</span><span \
+                      style=\"--c:var(--follower)\">follower</span><span \
+                      style=\"--c:var(--candidate)\">candidate</span><span \
+                      style=\"--c:var(--learner)\">learner</span><span \
+                      style=\"--c:var(--silent)\">no response</span></p>";
 
 fn table(out: &mut String, runs: &[Run]) {
     out.push_str(
-        "<div class=\"scroll\"><table id=\"verdicts\"><thead><tr><th>scenario</th><th>verdict</th><th>faults</th>\
-         <th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th><th>linearizable</th><th>write gap p50</th>\
-         <th>max</th><th>read gap p50</th><th>max</th><th>full redundancy p50</th><th>max</th><th>replicas equal</th></tr>\
-         </thead><tbody>",
+        "<div class=\"scroll\"><table \
+         id=\"verdicts\"><thead><tr><th>scenario</th><th>verdict</th><th>faults</th><th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th><th>linearizable</th><th>write \
+         gap p50</th><th>max</th><th>read gap p50</th><th>max</th><th>full redundancy \
+         p50</th><th>max</th><th>replicas equal</th></tr></thead><tbody>",
     );
     for Run { verdict, .. } in runs {
         let (class, word) = if verdict.is_good() {
@@ -79,8 +84,8 @@ fn table(out: &mut String, runs: &[Run]) {
         let name = escape(&verdict.scenario);
         let _ = write!(
             out,
-            "<tr><td><a href=\"#{name}\">{name}</a></td><td class=\"verdict {class}\">{word}</td><td>{}</td><td>{}</td>\
-             <td>{}</td><td>{}</td><td>{}</td><td>{}</td>",
+            "<tr><td><a href=\"#{name}\">{name}</a></td><td class=\"verdict \
+             {class}\">{word}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td>",
             verdict.faults,
             verdict.acknowledged,
             verdict.unknown,
@@ -115,8 +120,8 @@ fn section(out: &mut String, run: &Run) {
     };
     let _ = write!(
         out,
-        "<section id=\"{name}\"><h2>{name} <span class=\"verdict {class}\">{word}</span></h2><p>{}. <span class=\"soft\">\
-         {} in all, seed {}.</span></p>",
+        "<section id=\"{name}\"><h2>{name} <span class=\"verdict \
+         {class}\">{word}</span></h2><p>{}. <span class=\"soft\">{} in all, seed {}.</span></p>",
         escape(&capitalize(about)),
         time(verdict.took_ms * 1_000),
         verdict.seed

@@ -1,4 +1,5 @@
-//! Plots a timeline as SVG: throughput, latency on a logarithmic scale, and roles. Marks are vertical lines.
+//! Plots a timeline as SVG: throughput, latency on a logarithmic scale, and roles. Marks are
+//! vertical lines.
 
 use std::fmt::Write;
 

@@ -7,7 +7,8 @@ use rustix::process::Signal;
 
 use super::Stage;
 
-/// The data that the `seed` scenario writes. It exceeds two journal segments, because only whole segments are purged.
+/// The data that the `seed` scenario writes. It exceeds two journal segments, because only whole
+/// segments are purged.
 const FILLING_BYTES: usize = 160 << 20;
 
 /// Wipes a follower. It rejoins under its old name with a new Raft id.

@@ -36,8 +36,8 @@ pub(super) struct Appends {
     pub(super) risen: u64,
 }
 
-/// Checks a load's records against the final `lists`. If the lists could not be read, which is a separate finding, lost
-/// writes are not counted.
+/// Checks a load's records against the final `lists`. If the lists could not be read, which is a
+/// separate finding, lost writes are not counted.
 pub(super) async fn all(histories: Histories, lists: Option<Lists>) -> Checked {
     let appends = lists
         .as_ref()
@@ -77,7 +77,8 @@ pub(super) async fn all(histories: Histories, lists: Option<Lists>) -> Checked {
 }
 
 impl Checked {
-    /// Builds a verdict. The caller adds the recovery times, the file comparison, findings and notes.
+    /// Builds a verdict. The caller adds the recovery times, the file comparison, findings and
+    /// notes.
     pub(super) fn verdict(
         &self,
         scenario: &str,

@@ -1,5 +1,5 @@
-//! Network partitions between nodes. Clients still reach every node, so a partitioned leader receives reads and must
-//! not return stale data.
+//! Network partitions between nodes. Clients still reach every node, so a partitioned leader
+//! receives reads and must not return stale data.
 
 use std::fmt;
 use std::time::Duration;
@@ -57,8 +57,8 @@ pub(super) async fn one_way(stage: &mut Stage) -> Result<()> {
     heal(stage, since).await
 }
 
-/// The leader can send but not receive. It commits nothing, and its heartbeats prevent an election until it stops
-/// sending them.
+/// The leader can send but not receive. It commits nothing, and its heartbeats prevent an election
+/// until it stops sending them.
 pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
     let leader = stage.cluster.leader().await?;
     let name = stage.cluster.name(leader).to_owned();

@@ -10,7 +10,8 @@ use super::Stage;
 const SLOW_MS: u64 = 80;
 /// How long the disk is slow.
 const SLOW: Duration = Duration::from_secs(2);
-/// How long syncs keep hanging after another node leads. It is too short for the watchdog to stop the node.
+/// How long syncs keep hanging after another node leads. It is too short for the watchdog to stop
+/// the node.
 const HANGS: Duration = Duration::from_millis(1_500);
 /// How long the full disk stays full.
 const FULL: Duration = Duration::from_secs(2);

@@ -91,8 +91,10 @@ pub fn all() -> &'static [Scenario] {
         "transfer", true, 5, DIRECT, changes::transfer, "leadership is handed to another node";
         "replace", true, 1, DIRECT, changes::replace, "a node is killed permanently and replaced";
         "seed", true, 1, SHORT_JOURNAL, changes::seed, "a wiped node is seeded while writes continue";
-        "go-secure", false, 1, MOVING, secure::script, "rolling restarts turn TLS on; the authority and all certificates are replaced; a watcher loses its right";
-        "grow-and-shrink", false, 1, ALONE, sizes::script, "one node becomes three and five, two are replaced, three are left; with kills in between";
+        "go-secure", false, 1, MOVING, secure::script, "rolling restarts turn TLS on; the authority and all certificates are replaced; a \
+             watcher loses its right";
+        "grow-and-shrink", false, 1, ALONE, sizes::script, "one node becomes three and five, two are replaced, three are left; with kills in \
+             between";
     }
 }
 

@@ -1,8 +1,8 @@
 //! Scenarios: the faults that a drill injects into a cluster under load.
 //!
-//! A scenario's script is one round. It injects a fault, checks that the cluster keeps working, removes the fault, and
-//! waits until all replicas have recovered. [`run`] repeats the script on one cluster under a continuous load, and then
-//! checks the load's records.
+//! A scenario's script is one round. It injects a fault, checks that the cluster keeps working,
+//! removes the fault, and waits until all replicas have recovered. [`run`] repeats the script on
+//! one cluster under a continuous load, and then checks the load's records.
 //!
 //! ```text
 //! list      the scenarios by name

@@ -1,12 +1,13 @@
 //! Runs a scenario on a scratch cluster.
 //!
 //! 1. Start the cluster and the load.
-//! 2. Run the script once per round. If it fails, for example because a node does not recover, record a finding and
-//!    skip the remaining rounds.
-//! 3. Stop the load and wait until all nodes have the same state. Read the lists locally on each node. They must be
-//!    equal.
+//! 2. Run the script once per round. If it fails, for example because a node does not recover,
+//!    record a finding and skip the remaining rounds.
+//! 3. Stop the load and wait until all nodes have the same state. Read the lists locally on each
+//!    node. They must be equal.
 //! 4. Shut the nodes down, check their directories and compare their data files.
-//! 5. Compare the lists with the outcomes that the clients saw. Check the histories, with the lists as a final read.
+//! 5. Compare the lists with the outcomes that the clients saw. Check the histories, with the lists
+//!    as a final read.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -43,8 +44,8 @@ pub struct Settings {
 /// Runs a scenario. `begun` is called with its timeline when the load begins.
 ///
 /// # Errors
-/// If the scenario cannot run, for example because the cluster does not start. A misbehaving cluster yields a bad
-/// verdict, not an error.
+/// If the scenario cannot run, for example because the cluster does not start. A misbehaving
+/// cluster yields a bad verdict, not an error.
 pub async fn run(
     scenario: &Scenario,
     settings: Settings,
@@ -53,7 +54,8 @@ pub async fn run(
     run_prepared(scenario, settings, |_| Ok(()), begun).await
 }
 
-/// As [`run`], but `prepare` first adjusts the stopped nodes. For example, it may be [`Cluster::secure`].
+/// As [`run`], but `prepare` first adjusts the stopped nodes. For example, it may be
+/// [`Cluster::secure`].
 ///
 /// # Errors
 /// As [`run`].

@@ -1,8 +1,8 @@
-//! Drills a cluster that is in use. The drill transfers leadership and briefly freezes the processes whose pid files
-//! are given. It kills nothing and touches no node's files.
+//! Drills a cluster that is in use. The drill transfers leadership and briefly freezes the
+//! processes whose pid files are given. It kills nothing and touches no node's files.
 //!
-//! The load uses its own trees and drops them at the end. A drill does not start while they exist, because another
-//! drill may be running.
+//! The load uses its own trees and drops them at the end. A drill does not start while they exist,
+//! because another drill may be running.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -158,7 +158,8 @@ async fn refuse_leftovers(client: &Client) -> Result<()> {
     {
         None => Ok(()),
         Some(tree) => Err(Error::new(format!(
-            "the tree {} exists: another drill is running or was interrupted; if none runs, drop {LISTS} and {REGISTERS}",
+            "the tree {} exists: another drill is running or was interrupted; if none runs, drop \
+             {LISTS} and {REGISTERS}",
             tree.name
         ))),
     }
@@ -251,7 +252,8 @@ impl Drill {
         Ok(())
     }
 
-    /// Waits until all members have caught up, the number of voters is restored, and a write succeeds.
+    /// Waits until all members have caught up, the number of voters is restored, and a write
+    /// succeeds.
     async fn wait_for_recovery(&mut self, since_us: u64) -> Result<()> {
         let began = Instant::now();
         let wait = Wait::until("all nodes have caught up");

@@ -88,7 +88,8 @@ async fn replace_authority(stage: &mut Stage) -> Result<()> {
         .await
         .context("an old certificate fails before its authority is retired")?;
 
-    // Each node ends the connections of older certificates, so the new file goes to one node at a time.
+    // Each node ends the connections of older certificates, so the new file goes to one node at a
+    // time.
     let only_new = stage.cluster.certs().join(AUTHORITIES);
     let only_new = std::fs::read_to_string(only_new)?
         .split_inclusive("-----END CERTIFICATE-----\n")

@@ -1,7 +1,8 @@
 //! Grows a cluster from one node to three and five, replaces two nodes, and shrinks it to three.
 //!
-//! Between the steps the script kills and restarts the leader and a follower. It also kills each new node while that
-//! node is still a learner. The first replaced node is dead, and the second is the leader.
+//! Between the steps the script kills and restarts the leader and a follower. It also kills each
+//! new node while that node is still a learner. The first replaced node is dead, and the second is
+//! the leader.
 
 use std::time::Duration;
 

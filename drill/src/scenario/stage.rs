@@ -65,8 +65,8 @@ impl Stage {
         self.timeline.wait_for_write(since_us, FAILOVER_LIMIT).await
     }
 
-    /// Waits until a write that begins after this call is acknowledged. Call it once a fault is in effect: a write
-    /// between the fault's mark and the fault itself proves nothing.
+    /// Waits until a write that begins after this call is acknowledged. Call it once a fault is in
+    /// effect: a write between the fault's mark and the fault itself proves nothing.
     ///
     /// # Errors
     /// On timeout.
@@ -74,7 +74,8 @@ impl Stage {
         self.wait_for_write(self.timeline.now_us()).await
     }
 
-    /// Waits until every node votes and has caught up. Records the time since `since_us` as the recovery time.
+    /// Waits until every node votes and has caught up. Records the time since `since_us` as the
+    /// recovery time.
     ///
     /// # Errors
     /// On timeout.

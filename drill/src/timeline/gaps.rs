@@ -1,7 +1,8 @@
 //! Measures how long the cluster was unavailable after each fault.
 //!
-//! The gap of a fault is the longest time without a successful response, from the fault until full recovery or the next
-//! fault. The time to the first response would be misleading, because that response may have been in flight already.
+//! The gap of a fault is the longest time without a successful response, from the fault until full
+//! recovery or the next fault. The time to the first response would be misleading, because that
+//! response may have been in flight already.
 
 use serde::Serialize;
 
@@ -63,7 +64,8 @@ pub fn gaps(recorded: &Recorded, call: CallKind) -> Gap {
     Gap::of(gaps.collect())
 }
 
-/// The longest interval between responses that overlaps `from..to`. Time before `from` does not count.
+/// The longest interval between responses that overlaps `from..to`. Time before `from` does not
+/// count.
 fn longest(done: &[u64], from: u64, to: u64) -> u64 {
     let first = done.partition_point(|at| *at <= from);
     let mut last = from;

@@ -1,7 +1,7 @@
 //! Records when the responses, faults and role changes of a drill happened.
 //!
-//! Times are microseconds since the start of the timeline, on the monotonic clock of this process. The gaps in a
-//! verdict and the plots in a report are computed from the timeline.
+//! Times are microseconds since the start of the timeline, on the monotonic clock of this process.
+//! The gaps in a verdict and the plots in a report are computed from the timeline.
 
 mod gaps;
 mod roles;

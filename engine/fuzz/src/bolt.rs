@@ -1,4 +1,5 @@
-//! Damages a bbolt file, the format of etcd's snapshots. The reader is included as source, which spares a build of gRPC.
+//! Damages a bbolt file, the format of etcd's snapshots. The reader is included as source, which
+//! spares a build of gRPC.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -60,7 +61,8 @@ static SOUND: LazyLock<(Vec<u8>, File)> = LazyLock::new(|| {
     (bytes, file)
 });
 
-/// Every walk ends, in order, and returns no more bytes than the file has. An unchanged file is read whole.
+/// Every walk ends, in order, and returns no more bytes than the file has. An unchanged file is
+/// read whole.
 pub fn run(input: &Input) {
     let (sound, file) = &*SOUND;
     let mut bytes = sound.clone();

@@ -1,9 +1,9 @@
-//! Damages journal segments by changing, moving and removing bytes. Also forges blocks, headers and groups with valid
-//! checksums and chain values.
+//! Damages journal segments by changing, moving and removing bytes. Also forges blocks, headers and
+//! groups with valid checksums and chain values.
 //!
-//! For any input, scanning terminates, and the read-only scan agrees with the scan that opens the journal. A journal
-//! that opens accepts a frame and keeps it. Without forgery, every frame read was once written, and a database that
-//! opens is in one of its earlier states.
+//! For any input, scanning terminates, and the read-only scan agrees with the scan that opens the
+//! journal. A journal that opens accepts a frame and keeps it. Without forgery, every frame read
+//! was once written, and a database that opens is in one of its earlier states.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -117,7 +117,8 @@ struct ForgedFrame {
     term: i8,
     index: i8,
     commit: Option<u64>,
-    /// Copies the payload of an existing frame and changes one byte. With `None`, the payload has length `bytes`.
+    /// Copies the payload of an existing frame and changes one byte. With `None`, the payload has
+    /// length `bytes`.
     like: Option<(u8, u16, u8)>,
     bytes: u16,
 }

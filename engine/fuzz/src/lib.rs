@@ -12,9 +12,9 @@
 //!
 //! Every panic is a bug: invalid bytes must only cause errors.
 //!
-//! Checksums protect everything on disk, and a fuzzer cannot guess them. So inputs describe changes to a valid
-//! directory ([`sound`]), and some changes recompute the checksums. Those simulate a hostile peer or a bug in the
-//! engine.
+//! Checksums protect everything on disk, and a fuzzer cannot guess them. So inputs describe changes
+//! to a valid directory ([`sound`]), and some changes recompute the checksums. Those simulate a
+//! hostile peer or a bug in the engine.
 
 pub mod bolt;
 mod damage;

@@ -1,7 +1,9 @@
-//! Compares an embedded database with the model of the random tests. The fuzzer's input drives their generator.
+//! Compares an embedded database with the model of the random tests. The fuzzer's input drives
+//! their generator.
 //!
-//! An input commits and rolls back transactions, keeps readers open, runs checkpoints, reopens, and cuts the power at any
-//! operation. An acknowledged transaction must survive a power cut. An interrupted one must be complete or absent.
+//! An input commits and rolls back transactions, keeps readers open, runs checkpoints, reopens, and
+//! cuts the power at any operation. An acknowledged transaction must survive a power cut. An
+//! interrupted one must be complete or absent.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -114,7 +116,8 @@ pub fn run(input: &Input) {
 }
 
 impl Life {
-    /// Starts from a copy of an empty database. Creating one would take longer than most inputs run.
+    /// Starts from a copy of an empty database. Creating one would take longer than most inputs
+    /// run.
     fn new() -> Self {
         static EMPTY: OnceLock<SimDisk> = OnceLock::new();
         let empty = EMPTY.get_or_init(|| {
@@ -195,7 +198,8 @@ impl Life {
         panic!("the database does not open on a healthy disk");
     }
 
-    /// Cuts the power and reopens. `in_flight` is the state after an interrupted commit, which may have succeeded.
+    /// Cuts the power and reopens. `in_flight` is the state after an interrupted commit, which may
+    /// have succeeded.
     fn crash_and_recover(&mut self, in_flight: Option<State>) {
         self.close();
         self.disk = self.disk.crash(self.choice);
@@ -305,7 +309,8 @@ mod tests {
         }
     }
 
-    /// The values of a key grow from a list to a tree and shrink again, with a power cut at every operation.
+    /// The values of a key grow from a list to a tree and shrink again, with a power cut at every
+    /// operation.
     #[test]
     fn many_values_with_power_cuts() {
         let read = |turns| Operation::ReadValues {

@@ -1,10 +1,11 @@
 //! Damages pages: the superblock, bitmaps, leaves, branches and overflow pages.
 //!
-//! If the input recomputes the checksums, every read path runs on the pages. It may return wrong data, but must
-//! terminate and report no error other than damage. Write paths are excluded, because they trust verified pages.
+//! If the input recomputes the checksums, every read path runs on the pages. It may return wrong
+//! data, but must terminate and report no error other than damage. Write paths are excluded,
+//! because they trust verified pages.
 //!
-//! Otherwise the engine opens the pages as its data file. It verifies each page on first access, so every read must be
-//! correct or fail.
+//! Otherwise the engine opens the pages as its data file. It verifies each page on first access, so
+//! every read must be correct or fail.
 
 use std::sync::Arc;
 
@@ -465,7 +466,8 @@ mod tests {
         }
     }
 
-    /// Tests the test: the engine serves a wrong page with a valid checksum, and the comparison must notice.
+    /// Tests the test: the engine serves a wrong page with a valid checksum, and the comparison
+    /// must notice.
     #[test]
     #[should_panic(expected = "another value")]
     fn a_wrong_answer_is_found() {

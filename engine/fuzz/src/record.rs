@@ -1,7 +1,8 @@
-//! Applies invalid records: records with changed bytes, and forged ones with valid checksums and digest.
+//! Applies invalid records: records with changed bytes, and forged ones with valid checksums and
+//! digest.
 //!
-//! A record is rejected, void or applied. After an applied record, reading, checking, a checkpoint and reopening may
-//! report damage but must not panic. No part of a rejected record may be visible.
+//! A record is rejected, void or applied. After an applied record, reading, checking, a checkpoint
+//! and reopening may report damage but must not panic. No part of a rejected record may be visible.
 
 use std::path::Path;
 use std::sync::OnceLock;

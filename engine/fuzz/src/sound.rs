@@ -87,8 +87,8 @@ pub fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
 }
 
 impl Sound {
-    /// The shared instance. It has trees of all shapes, free pages, a checkpoint in the middle of the log, and several
-    /// journal segments with cut blocks.
+    /// The shared instance. It has trees of all shapes, free pages, a checkpoint in the middle of
+    /// the log, and several journal segments with cut blocks.
     pub fn get() -> &'static Self {
         static SOUND: OnceLock<Sound> = OnceLock::new();
         SOUND.get_or_init(Self::build)
@@ -185,7 +185,8 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     batch.delete("small", &small_key(part * 40 + 3)).map(drop)
 }
 
-/// Writes one part of the multi-value tree. Its keys end up with a list, a page, and a tree of several pages.
+/// Writes one part of the multi-value tree. Its keys end up with a list, a page, and a tree of
+/// several pages.
 fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for (key, values) in [(&b"list"[..], 1), (b"page", 8), (b"tree", 50)] {
         for value in 0..values {

@@ -1,6 +1,7 @@
 //! Lists and expires the backups in a store.
 //!
-//! A *folder* is the set of objects whose names start with one backup id. Its objects determine its state:
+//! A *folder* is the set of objects whose names start with one backup id. Its objects determine its
+//! state:
 //!
 //! | manifest | `expired` | `progress` | parts | state |
 //! | --- | --- | --- | --- | --- |
@@ -11,15 +12,17 @@
 //! | no | no | yes | any | interrupted |
 //! | no | no | no | any | a problem: the manifest is missing |
 //!
-//! `progress` is written before the first part and deleted after the manifest is written. `expired` is written before
-//! the manifest is deleted, and is deleted last. Without these markers, a lost manifest would look like an unfinished
-//! backup, and a restore would silently stop too early.
+//! `progress` is written before the first part and deleted after the manifest is written. `expired`
+//! is written before the manifest is deleted, and is deleted last. Without these markers, a lost
+//! manifest would look like an unfinished backup, and a restore would silently stop too early.
 //!
-//! A backup continues a chain if it holds the id and manifest hash of the chain's last backup and starts at its end.
+//! A backup continues a chain if it holds the id and manifest hash of the chain's last backup and
+//! starts at its end.
 //!
-//! Only whole chains expire, because each backup depends on the earlier ones. The oldest chain is removed first, and
-//! the newest is always kept. Within a chain the newest backup is removed first, so a crash leaves a shorter chain and
-//! a leftover. An expiry ends at the first chain that is being read ([`super::locks`]).
+//! Only whole chains expire, because each backup depends on the earlier ones. The oldest chain is
+//! removed first, and the newest is always kept. Within a chain the newest backup is removed first,
+//! so a crash leaves a shorter chain and a leftover. An expiry ends at the first chain that is
+//! being read ([`super::locks`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,7 +43,8 @@ const MAX_MANIFEST_BYTES: u64 = 256 << 20;
 /// How often a listing that finds problems is made, if the store keeps changing.
 const LIST_ATTEMPTS: usize = 5;
 
-/// The most by which a scheduled backup may seem early, because the one before it was slow to start.
+/// The most by which a scheduled backup may seem early, because the one before it was slow to
+/// start.
 const MAX_JITTER: Duration = Duration::from_secs(60);
 
 /// A backup with a valid manifest, whose parts exist and have the right lengths.
@@ -89,7 +93,8 @@ impl Chain {
         self.full().stored_bytes + self.increment_bytes()
     }
 
-    /// Whether the increments exceed half the size of the full backup. If so, the next backup is a full one.
+    /// Whether the increments exceed half the size of the full backup. If so, the next backup is a
+    /// full one.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.increment_bytes() > self.full().stored_bytes / 2
@@ -175,8 +180,8 @@ pub struct ExpireReport {
     pub bytes: u64,
     /// The full backup of each remaining chain.
     pub kept: Vec<BackupId>,
-    /// The full backup of a chain that was due, and stays with all newer ones because another process reads it. A dry
-    /// run does not look for readers.
+    /// The full backup of a chain that was due, and stays with all newer ones because another
+    /// process reads it. A dry run does not look for readers.
     pub being_read: Option<BackupId>,
 }
 
@@ -203,8 +208,8 @@ impl Backups {
         self.list_reporting(&|| {})
     }
 
-    /// Like [`Self::list`], but calls `on_answer` whenever the store has answered. That tells a slow store from a hung
-    /// one.
+    /// Like [`Self::list`], but calls `on_answer` whenever the store has answered. That tells a
+    /// slow store from a hung one.
     ///
     /// # Errors
     /// See [`Self::list`].
@@ -276,9 +281,9 @@ impl Backups {
         Ok(catalog)
     }
 
-    /// Removes the chains that exceed either limit of `keep`, but none that is being read. Also finishes interrupted
-    /// removals, and removes interrupted backups that are older than the newest backup. With `dry_run`, only returns
-    /// the report.
+    /// Removes the chains that exceed either limit of `keep`, but none that is being read. Also
+    /// finishes interrupted removals, and removes interrupted backups that are older than the
+    /// newest backup. With `dry_run`, only returns the report.
     ///
     /// # Errors
     /// If the store fails. The remaining backups are consistent, and the call can be repeated.
@@ -286,8 +291,9 @@ impl Backups {
         self.expire_by_period(keep, Duration::ZERO, dry_run)
     }
 
-    /// Like [`Self::expire`], for a schedule with a full backup every `period`. The chains that start within one period
-    /// count as one for [`Keep::chains`], so further full backups do not shorten the history that is kept.
+    /// Like [`Self::expire`], for a schedule with a full backup every `period`. The chains that
+    /// start within one period count as one for [`Keep::chains`], so further full backups do not
+    /// shorten the history that is kept.
     ///
     /// # Errors
     /// See [`Self::expire`].
@@ -474,7 +480,8 @@ fn wrong_parts(
     Ok(None)
 }
 
-/// Links backups into chains. `backups` is sorted oldest first, so each parent precedes its children.
+/// Links backups into chains. `backups` is sorted oldest first, so each parent precedes its
+/// children.
 fn link_chains(backups: Vec<Backup>, catalog: &mut Catalog) {
     let origin =
         |manifest: &Manifest| (manifest.database_id, manifest.cluster_id, manifest.timeline);
@@ -547,9 +554,9 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
 
 /// The latest possible start of each chain, in microseconds since 1970. The times never decrease.
 ///
-/// A backup dated in the future, or before an older backup, comes from a wrong clock. It gets the date of the next
-/// plausible backup, or the current time. So a slow clock expires nothing early, and a fast clock keeps nothing too
-/// long.
+/// A backup dated in the future, or before an older backup, comes from a wrong clock. It gets the
+/// date of the next plausible backup, or the current time. So a slow clock expires nothing early,
+/// and a fast clock keeps nothing too long.
 fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
     let mut began = Vec::new();
     let mut latest = 0;
@@ -586,14 +593,16 @@ fn count_due(chains: &[Chain], keep: Keep, period: Duration, now_micros: u64) ->
     due
 }
 
-/// The numbers of the chains that open a period: the oldest, and each that starts a whole `period` after the last such
-/// one. The count of chains removes whole periods, so the others keep their bounds from one expiry to the next.
+/// The numbers of the chains that open a period: the oldest, and each that starts a whole `period`
+/// after the last such one. The count of chains removes whole periods, so the others keep their
+/// bounds from one expiry to the next.
 fn first_chains_of_periods(chains: &[Chain], began: &[u64], period: Duration) -> Vec<usize> {
     let shortest = period - (period / 10).min(MAX_JITTER);
     let mut firsts = Vec::new();
     let mut opened_micros = None;
     for (number, chain) in chains.iter().enumerate() {
-        // The id has the start of the full backup, however long that took. `began` corrects a clock that was ahead.
+        // The id has the start of the full backup, however long that took. `began` corrects a clock
+        // that was ahead.
         let start_micros = chain.full().backup_id().micros().min(began[number]);
         let is_within =
             |opened: u64| Duration::from_micros(start_micros.saturating_sub(opened)) < shortest;

@@ -1,5 +1,5 @@
-//! The format of parts and chunks. A part is one object that holds whole chunks. A chunk holds about 1 MiB of pages or
-//! frames, and is compressed and checksummed on its own.
+//! The format of parts and chunks. A part is one object that holds whole chunks. A chunk holds
+//! about 1 MiB of pages or frames, and is compressed and checksummed on its own.
 //!
 //! ```text
 //! part
@@ -31,8 +31,9 @@
 //!               whole frames as in the journal, padding included (see [`crate::journal::format`])
 //! ```
 //!
-//! A chunk that LZ4 cannot shrink is stored uncompressed. Frames are never split, so a large frame gives a large chunk.
-//! The manifest holds the hash of each part. The part header identifies a part that no manifest lists.
+//! A chunk that LZ4 cannot shrink is stored uncompressed. Frames are never split, so a large frame
+//! gives a large chunk. The manifest holds the hash of each part. The part header identifies a part
+//! that no manifest lists.
 
 use bytes::Bytes;
 use calamus_disk::ids::PageNumber;
@@ -45,7 +46,8 @@ use crate::tree::page::PAGE_BYTES;
 
 pub(super) const PART_HEADER_BYTES: usize = 48;
 pub(super) const CHUNK_HEADER_BYTES: usize = 24;
-/// The largest uncompressed chunk: enough for the largest frame. The writer's limit for pages is lower.
+/// The largest uncompressed chunk: enough for the largest frame. The writer's limit for pages is
+/// lower.
 pub(super) const MAX_RAW_BYTES: usize = (MAX_PAYLOAD_BYTES + 4096).next_multiple_of(4096);
 
 const MAGIC: [u8; 4] = *b"CCK1";
@@ -83,8 +85,8 @@ pub(super) struct ChunkHeader {
     sum: u64,
 }
 
-/// The uncompressed contents of a chunk. Space for the header is reserved in front, so that storing them uncompressed
-/// needs no copy.
+/// The uncompressed contents of a chunk. Space for the header is reserved in front, so that storing
+/// them uncompressed needs no copy.
 pub(super) struct RawChunk(Vec<u8>);
 
 impl Default for RawChunk {

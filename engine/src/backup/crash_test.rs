@@ -1,4 +1,5 @@
-//! A power cut during a backup, an expiry or a restore leaves the old state or the new state, never a mixture.
+//! A power cut during a backup, an expiry or a restore leaves the old state or the new state, never
+//! a mixture.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(super) fn choices(number: u64) -> impl Iterator<Item = CrashChoice> {
         .chain(drawn)
 }
 
-/// Samples crash points from `0..count`. The last point is always included, because few points leave the new state.
+/// Samples crash points from `0..count`. The last point is always included, because few points
+/// leave the new state.
 fn moments(count: u64) -> impl Iterator<Item = u64> {
     let most = from_environment("CALAMUS_CRASH_MOMENTS", 10);
     (0..count)
@@ -31,8 +33,8 @@ fn moments(count: u64) -> impl Iterator<Item = u64> {
         .step_by(usize::try_from(count.div_ceil(most).max(1)).unwrap())
 }
 
-/// Runs `act` on a copy of the disk once for each crash point, and passes each crash image to `check_image`. Returns
-/// the number of images.
+/// Runs `act` on a copy of the disk once for each crash point, and passes each crash image to
+/// `check_image`. Returns the number of images.
 pub(super) fn at_every_moment(
     before: &SimDisk,
     act: impl Fn(SimDisk) -> bool,

@@ -202,6 +202,7 @@ fn every_missing_duplicated_swapped_and_foreign_object_is_rejected() {
         );
     }
     println!(
-        "backup: {count} objects missing, duplicated, swapped, copied, foreign, next to a foreign chain: {kinds:?} were rejected"
+        "backup: {count} objects missing, duplicated, swapped, copied, foreign, next to a foreign \
+         chain: {kinds:?} were rejected"
     );
 }

@@ -21,8 +21,8 @@ pub enum ChainError {
     Store(StoreError),
     /// An object is corrupt, missing or misplaced.
     #[error(
-        "the backup object {object:?} is corrupt or missing: {what}. Nothing was restored from it; use an earlier backup, \
-         or one from another location"
+        "the backup object {object:?} is corrupt or missing: {what}. Nothing was restored from \
+         it; use an earlier backup, or one from another location"
     )]
     Damaged {
         /// The object's name.
@@ -71,8 +71,8 @@ pub enum BackupError {
     Tail(#[from] TailError),
     /// The store holds backups of another database.
     #[error(
-        "the existing backups belong to database {found}, but this is database {expected}: give each database a \
-         folder or prefix of its own"
+        "the existing backups belong to database {found}, but this is database {expected}: give \
+         each database a folder or prefix of its own"
     )]
     OtherDatabase {
         /// This node's database.
@@ -80,10 +80,12 @@ pub enum BackupError {
         /// The database of the existing backups.
         found: DatabaseId,
     },
-    /// The store holds backups of another cluster of this database: one of the two clusters was restored.
+    /// The store holds backups of another cluster of this database: one of the two clusters was
+    /// restored.
     #[error(
-        "the existing backups belong to cluster {found}, but this is cluster {expected}; one of them was restored \
-         from a backup: give each cluster a folder or prefix of its own, so that their histories never mix"
+        "the existing backups belong to cluster {found}, but this is cluster {expected}; one of \
+         them was restored from a backup: give each cluster a folder or prefix of its own, so \
+         that their histories never mix"
     )]
     OtherCluster {
         /// This node's cluster.
@@ -96,7 +98,8 @@ pub enum BackupError {
     Stopped,
     /// Another writer has changed or continued this backup.
     #[error(
-        "backup {0} was changed by another writer: only one node at a time may write to a backup location"
+        "backup {0} was changed by another writer: only one node at a time may write to a backup \
+         location"
     )]
     Taken(String),
 }
@@ -113,7 +116,8 @@ impl From<StoreError> for BackupError {
     }
 }
 
-/// Why a restore failed. The directory is unchanged, apart from leftovers that the next attempt removes.
+/// Why a restore failed. The directory is unchanged, apart from leftovers that the next attempt
+/// removes.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -128,8 +132,8 @@ pub enum RestoreError {
     Point(String),
     /// The backups belong to a different cluster than the node being seeded.
     #[error(
-        "the newest backup belongs to cluster {cluster}, database {database}, but this node belongs to cluster \
-         {wanted}: use the backups of its own cluster"
+        "the newest backup belongs to cluster {cluster}, database {database}, but this node \
+         belongs to cluster {wanted}: use the backups of its own cluster"
     )]
     Foreign {
         /// The database of the backups.
@@ -143,7 +147,8 @@ pub enum RestoreError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The destination is not empty.
-    #[error("{} is not empty: it contains {found:?}. Choose an empty directory, or replace its contents", directory.display())]
+    #[error("{} is not empty: it contains {found:?}. Choose an empty directory, or replace its \
+             contents", directory.display())]
     NotEmpty {
         /// The directory.
         directory: PathBuf,

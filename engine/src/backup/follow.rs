@@ -4,12 +4,14 @@
 //! 1. writes a part with the new frames, and
 //! 2. replaces the manifest with one that lists this part.
 //!
-//! A crash between the two leaves an unlisted part with the next number. The catalog ignores exactly this part in an
-//! unsealed backup. So a disaster loses only the commits since the last manifest.
+//! A crash between the two leaves an unlisted part with the next number. The catalog ignores
+//! exactly this part in an unsealed backup. So a disaster loses only the commits since the last
+//! manifest.
 //!
-//! An increment refers to its parent's manifest by hash, so a growing backup is sealed before another one follows it.
-//! The follower seals it when it ends or starts a new increment; otherwise the next backup does. If the follower finds
-//! its manifest changed, another writer has taken over, and the follower stops.
+//! An increment refers to its parent's manifest by hash, so a growing backup is sealed before
+//! another one follows it. The follower seals it when it ends or starts a new increment; otherwise
+//! the next backup does. If the follower finds its manifest changed, another writer has taken over,
+//! and the follower stops.
 
 use std::time::Duration;
 
@@ -55,16 +57,16 @@ pub enum Followed {
     Saved(Position),
     /// Nothing had to be saved.
     Nothing,
-    /// The increments exceed half the size of the full backup. The current increment is sealed. Take a full backup,
-    /// then follow again.
+    /// The increments exceed half the size of the full backup. The current increment is sealed.
+    /// Take a full backup, then follow again.
     FullDue(WhyFull),
     /// The engine was closed. All committed frames are archived, and the increment is sealed.
     Closed,
 }
 
 impl Backups {
-    /// Starts a continuous backup after the newest backup. Each commit is archived within `every`, provided that the
-    /// caller keeps calling [`Follower::step`].
+    /// Starts a continuous backup after the newest backup. Each commit is archived within `every`,
+    /// provided that the caller keeps calling [`Follower::step`].
     ///
     /// Returns [`WhyFull`] if a full backup is needed first.
     ///
@@ -99,11 +101,13 @@ impl Backups {
 }
 
 impl<'f> Follower<'f> {
-    /// Waits up to `timeout` for a frame, and saves the buffered frames when they are due. Call it in a loop.
+    /// Waits up to `timeout` for a frame, and saves the buffered frames when they are due. Call it
+    /// in a loop.
     ///
     /// # Errors
-    /// [`BackupError::Taken`] if another writer uses the store. Also fails if the node or the store does. After an
-    /// error the follower is unusable, and the next backup picks up the unsaved frames.
+    /// [`BackupError::Taken`] if another writer uses the store. Also fails if the node or the store
+    /// does. After an error the follower is unusable, and the next backup picks up the unsaved
+    /// frames.
     pub fn step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
         if self.increment_bytes + self.growing.as_ref().map_or(0, BackupWriter::stored_bytes)
             > self.full_bytes / 2

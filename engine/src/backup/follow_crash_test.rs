@@ -1,11 +1,13 @@
-//! Cuts the power before the disk operations of a node and its continuous backup. Both share one disk, so they crash at
-//! the same instant. For each crash image:
+//! Cuts the power before the disk operations of a node and its continuous backup. Both share one
+//! disk, so they crash at the same instant. For each crash image:
 //!
-//! - The backups verify, and restore to a state that the node had. That state is not older than the last reported save
-//!   and not newer than the last applied frame.
-//! - The node recovers all applied frames, and therefore all archived frames. It retains only pinned frames, so the
-//!   test would detect both a backup ahead of its node (`NotInJournal`) and a pin released too early (`JournalPurged`).
-//! - The continuous backup resumes without a full backup, unless the chain is long, and then restores to the new state.
+//! - The backups verify, and restore to a state that the node had. That state is not older than the
+//!   last reported save and not newer than the last applied frame.
+//! - The node recovers all applied frames, and therefore all archived frames. It retains only
+//!   pinned frames, so the test would detect both a backup ahead of its node (`NotInJournal`) and a
+//!   pin released too early (`JournalPurged`).
+//! - The continuous backup resumes without a full backup, unless the chain is long, and then
+//!   restores to the new state.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::IoSlice;
@@ -330,8 +332,8 @@ fn follow_to_the_end(
     }
 }
 
-/// Runs a deterministic workload with a continuous backup. It covers starting, growing and sealing increments, full
-/// backups of long chains, checkpoints and purges.
+/// Runs a deterministic workload with a continuous backup. It covers starting, growing and sealing
+/// increments, full backups of long chains, checkpoints and purges.
 fn run_workload(checker: &Arc<CrashChecker>) {
     let disk: Arc<dyn Disk> = Arc::new(CheckedDisk(checker.clone()));
     let time = &checker.time;
@@ -416,8 +418,8 @@ fn checker(one_in: u64) -> Arc<CrashChecker> {
     })
 }
 
-/// `CALAMUS_CRASH_MOMENTS` sets the approximate number of crash points, and `CALAMUS_CRASH_SEEDS` the random images for
-/// each.
+/// `CALAMUS_CRASH_MOMENTS` sets the approximate number of crash points, and `CALAMUS_CRASH_SEEDS`
+/// the random images for each.
 #[test]
 fn a_continuous_backup_survives_power_cuts() {
     let dry = checker(0);

@@ -1,5 +1,5 @@
-//! The names of backups and their objects. A backup id is a timestamp and a random suffix, so ids are unique and sort
-//! by time.
+//! The names of backups and their objects. A backup id is a timestamp and a random suffix, so ids
+//! are unique and sort by time.
 //!
 //! ```text
 //! 20261126t222254.123456z-1a2b3c4d
@@ -13,12 +13,13 @@ pub struct BackupId(String);
 
 const LENGTH: usize = 32;
 
-/// The timestamps left unused before a full backup. Each attempt to close the previous chain may use one.
+/// The timestamps left unused before a full backup. Each attempt to close the previous chain may
+/// use one.
 const GAP_MICROS: u64 = 1_000;
 
 impl BackupId {
-    /// The id of a backup that starts at `wall_micros`. It always sorts after `newest`, which may come from a node with
-    /// a different clock.
+    /// The id of a backup that starts at `wall_micros`. It always sorts after `newest`, which may
+    /// come from a node with a different clock.
     #[must_use]
     pub(super) fn new(wall_micros: u64, suffix: u128, newest: Option<&Self>) -> Self {
         let mut micros = wall_micros.min(LAST_MICROS);
@@ -40,7 +41,8 @@ impl BackupId {
         Self::new(wall_micros.max(earliest), suffix, newest)
     }
 
-    /// An id between `parent` and this full backup, for the increment that closes the chain of `parent`.
+    /// An id between `parent` and this full backup, for the increment that closes the chain of
+    /// `parent`.
     pub(super) fn before(&self, suffix: u128, parent: &Self) -> Self {
         Self::new(
             self.micros().saturating_sub(GAP_MICROS),
@@ -138,8 +140,8 @@ pub(super) fn rfc3339(micros: u64) -> String {
 /// The last microsecond of the year 9999.
 const LAST_MICROS: u64 = 253_402_300_799_999_999;
 
-/// Converts days since 1970-01-01 to year, month and day. From Howard Hinnant, "chrono-Compatible Low-Level Date
-/// Algorithms".
+/// Converts days since 1970-01-01 to year, month and day. From Howard Hinnant, "chrono-Compatible
+/// Low-Level Date Algorithms".
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;

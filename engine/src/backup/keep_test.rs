@@ -452,7 +452,8 @@ fn a_deep_check_restores_each_chain_and_leaves_nothing() {
     assert!(!rig.disk.exists(scratch).unwrap());
 }
 
-/// A page is changed and all backup checksums are recomputed. Only the page checksum and the digest reveal it.
+/// A page is changed and all backup checksums are recomputed. Only the page checksum and the digest
+/// reveal it.
 #[test]
 fn a_deep_check_and_a_restore_detect_a_bad_page_under_valid_checksums() {
     let mut rig = rig();

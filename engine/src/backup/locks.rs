@@ -2,15 +2,18 @@
 //!
 //! A chain is locked through the manifest of its full backup, which is never replaced.
 //!
-//! - An expiry removes chains oldest first. It holds a chain's exclusive lock while it removes the chain, and ends at
-//!   the first chain that it cannot lock.
-//! - A reader takes the shared lock of the oldest chain that it needs. That protects the newer chains too.
+//! - An expiry removes chains oldest first. It holds a chain's exclusive lock while it removes the
+//!   chain, and ends at the first chain that it cannot lock.
+//! - A reader takes the shared lock of the oldest chain that it needs. That protects the newer
+//!   chains too.
 //!
-//! An expiry may remove the chain between the reader's listing and its lock, or die in the middle of that. So the reader
-//! confirms its listing once it has the lock, and starts over if a backup is gone.
+//! An expiry may remove the chain between the reader's listing and its lock, or die in the middle
+//! of that. So the reader confirms its listing once it has the lock, and starts over if a backup is
+//! gone.
 //!
-//! A reader that cannot take a lock, such as one that may only read a bucket, continues without. An expiry can then make
-//! it fail, but never makes it return a wrong result: every byte is checked against the manifests.
+//! A reader that cannot take a lock, such as one that may only read a bucket, continues without. An
+//! expiry can then make it fail, but never makes it return a wrong result: every byte is checked
+//! against the manifests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use super::error::ChainError;
 use super::id::BackupId;
 use super::store::{ObjectLock, StoreError};
 
-/// How long a reader waits for the exclusive lock of a chain to end. After that, the chain counts as removed.
+/// How long a reader waits for the exclusive lock of a chain to end. After that, the chain counts
+/// as removed.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The pause between its attempts.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -39,7 +43,8 @@ pub(super) enum Removal {
 }
 
 impl Backups {
-    /// Whether another process reads the chain that starts with this full backup, so that an expiry would keep it.
+    /// Whether another process reads the chain that starts with this full backup, so that an expiry
+    /// would keep it.
     ///
     /// # Errors
     /// If the store fails, or the caller may not write to a bucket.
@@ -56,8 +61,8 @@ impl Backups {
         }
     }
 
-    /// Lists the backups for a reader. `oldest_needed` names the full backup of the oldest chain that it will read. That
-    /// chain and all newer ones stay until the lock is dropped.
+    /// Lists the backups for a reader. `oldest_needed` names the full backup of the oldest chain
+    /// that it will read. That chain and all newer ones stay until the lock is dropped.
     pub(super) fn list_locked(
         &self,
         oldest_needed: impl Fn(&Catalog) -> Option<BackupId>,

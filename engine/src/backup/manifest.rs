@@ -1,15 +1,18 @@
-//! The JSON objects of a backup: the [`Manifest`] of a complete one, and the [`BackupResume`] of an unfinished one.
+//! The JSON objects of a backup: the [`Manifest`] of a complete one, and the [`BackupResume`] of an
+//! unfinished one.
 //!
 //! ```text
 //! indented JSON, with the field names of the struct
 //! xxh3-128 0123456789abcdef0123456789abcdef
 //! ```
 //!
-//! The last line holds the XXH3-128 of all preceding bytes in lowercase, and ends with a newline. Hashes, digests, ids
-//! and chain values are hexadecimal strings. Positions, lengths and times are numbers.
+//! The last line holds the XXH3-128 of all preceding bytes in lowercase, and ends with a newline.
+//! Hashes, digests, ids and chain values are hexadecimal strings. Positions, lengths and times are
+//! numbers.
 //!
-//! A manifest holds the id of its parent and the hash of the parent's manifest. So the last manifest of a chain covers
-//! every byte of the chain, and a manifest from another chain never fits.
+//! A manifest holds the id of its parent and the hash of the parent's manifest. So the last
+//! manifest of a chain covers every byte of the chain, and a manifest from another chain never
+//! fits.
 
 use bytes::Bytes;
 use calamus_disk::ids::{
@@ -178,7 +181,8 @@ pub struct Manifest {
     pub id: String,
     /// Full or incremental.
     pub kind: BackupKind,
-    /// Whether the backup is final. An unsealed backup still grows, and its manifest is replaced with each part.
+    /// Whether the backup is final. An unsealed backup still grows, and its manifest is replaced
+    /// with each part.
     pub sealed: bool,
     /// The previous backup in the chain; `None` for a full backup.
     pub parent: Option<Parent>,
@@ -196,8 +200,8 @@ pub struct Manifest {
     pub end: Position,
     /// The membership at `end`.
     pub membership: Option<Membership>,
-    /// The node's wall time when it chose `end`, in microseconds since 1970. The backup includes every commit that the
-    /// node knew of by then.
+    /// The node's wall time when it chose `end`, in microseconds since 1970. The backup includes
+    /// every commit that the node knew of by then.
     pub as_of_micros: u64,
     /// The length of the data file, in pages.
     pub page_count: u32,
@@ -289,7 +293,8 @@ impl Manifest {
         Timeline(self.timeline)
     }
 
-    /// The state before the first frame. Its membership is `None` if a frame of this backup replaces it.
+    /// The state before the first frame. Its membership is `None` if a frame of this backup
+    /// replaces it.
     pub(super) fn start_state(&self) -> AppliedState {
         self.start.state(
             self.membership
@@ -307,7 +312,8 @@ impl Manifest {
 
 /// The `progress` object of an unfinished backup.
 ///
-/// It is updated after each complete part of pages. A resumed backup reads all frames again, from the checkpoint.
+/// It is updated after each complete part of pages. A resumed backup reads all frames again, from
+/// the checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BackupResume {

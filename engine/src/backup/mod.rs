@@ -1,4 +1,5 @@
-//! Backups: pages and journal frames in a directory or a bucket, from which any point in time can be restored.
+//! Backups: pages and journal frames in a directory or a bucket, from which any point in time can
+//! be restored.
 //!
 //! ```text
 //! full backup   pages, and the frames from their checkpoint to the state applied after the last page was read
@@ -10,17 +11,19 @@
 //!
 //! Not covered by the [stability promise](crate#what-is-stable).
 //!
-//! **Pages may change while they are copied.** A full backup is a stored seed stream, so the argument in
-//! [`crate::replica::seed`] applies. All frames of a full backup are needed to make its pages consistent, so its end is
-//! the earliest point that it can restore. Later points need a prefix of its increments. After the replay, a restore
-//! verifies the digest and every page checksum.
+//! **Pages may change while they are copied.** A full backup is a stored seed stream, so the
+//! argument in [`crate::replica::seed`] applies. All frames of a full backup are needed to make its
+//! pages consistent, so its end is the earliest point that it can restore. Later points need a
+//! prefix of its increments. After the replay, a restore verifies the digest and every page
+//! checksum.
 //!
-//! **A reader never sees half a backup.** Objects appear atomically ([`BackupStore`]), and a backup exists only once
-//! its manifest does, which is written last. `writer.rs`, `follow.rs` and `catalog.rs` describe a crash at each step.
+//! **A reader never sees half a backup.** Objects appear atomically ([`BackupStore`]), and a backup
+//! exists only once its manifest does, which is written last. `writer.rs`, `follow.rs` and
+//! `catalog.rs` describe a crash at each step.
 //!
-//! **Histories never mix.** A manifest holds the database, cluster and timeline, the hash of every part, and the hash
-//! of the parent's manifest. A restore creates a new cluster on a new timeline, and a store accepts backups of one
-//! cluster only.
+//! **Histories never mix.** A manifest holds the database, cluster and timeline, the hash of every
+//! part, and the hash of the parent's manifest. A restore creates a new cluster on a new timeline,
+//! and a store accepts backups of one cluster only.
 //!
 //! A store has one writer at a time, which the caller must ensure, and any number of readers.
 //!
@@ -110,7 +113,8 @@ pub struct BackupOptions {
     pub compress: bool,
     /// The rate limit for copying.
     pub bytes_per_second: Option<u64>,
-    /// The most journal that a backup may pin, in bytes. Beyond that the backup fails, to protect the node's disk.
+    /// The most journal that a backup may pin, in bytes. Beyond that the backup fails, to protect
+    /// the node's disk.
     pub hold_bytes: u64,
 }
 

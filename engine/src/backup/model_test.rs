@@ -138,7 +138,8 @@ fn an_empty_database_is_restored_too() {
     assert_eq!(report.restored.log_id(), None);
 }
 
-/// Takes random backups of a random workload with concurrent checkpoints, then restores to random points.
+/// Takes random backups of a random workload with concurrent checkpoints, then restores to random
+/// points.
 fn case(seed: u64) -> Tally {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
     let time = TestClock::default();
@@ -157,7 +158,8 @@ fn case(seed: u64) -> Tally {
         let engine = workload.engine.clone();
         let mut chunks = 0;
         let mut keep_writing = |_| {
-            // Write and checkpoint between chunks, a limited number of times so that the backup ends.
+            // Write and checkpoint between chunks, a limited number of times so that the backup
+            // ends.
             if chunks < 25 && workload.random.random() {
                 workload.step(&time);
             }
@@ -269,8 +271,8 @@ fn restored_states_match_the_model() {
             Ok(covered) => tally.add(&covered),
             Err(what) => {
                 println!(
-                    "seed {seed}: CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p calamus-engine --lib \
-                     restored_states_match_the_model -- --nocapture"
+                    "seed {seed}: CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p \
+                     calamus-engine --lib restored_states_match_the_model -- --nocapture"
                 );
                 std::panic::resume_unwind(what);
             }

@@ -11,7 +11,8 @@ use super::{Backups, Clock, Keep};
 const DAY: Duration = Duration::from_secs(86_400);
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
-/// Takes `count` full backups, `every` apart, and expires after each. Returns the ages of the chains after each expiry.
+/// Takes `count` full backups, `every` apart, and expires after each. Returns the ages of the
+/// chains after each expiry.
 fn ages_of_kept_chains(every: Duration, count: usize, chains: usize) -> Vec<Vec<Duration>> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let time = TestClock::default();

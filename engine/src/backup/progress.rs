@@ -39,8 +39,9 @@ pub enum Stage {
 /// A progress callback. It cancels the operation by returning [`ControlFlow::Break`].
 pub type OnProgress<'p> = &'p mut dyn FnMut(BackupProgress) -> ControlFlow<()>;
 
-/// How much idle time the rate limit makes up for: enough to cover a sleep that overshoots. More would allow a burst
-/// at full speed after each stall, which would delay the syncs of concurrent writers.
+/// How much idle time the rate limit makes up for: enough to cover a sleep that overshoots. More
+/// would allow a burst at full speed after each stall, which would delay the syncs of concurrent
+/// writers.
 const MAX_CATCH_UP: Duration = Duration::from_millis(20);
 
 /// The progress callback cancelled the operation.
@@ -118,7 +119,8 @@ impl<'m> Meter<'m> {
     }
 }
 
-/// The source of time and random ids. Tests replace it, so that they are repeatable and never sleep.
+/// The source of time and random ids. Tests replace it, so that they are repeatable and never
+/// sleep.
 pub trait Clock: Send + Sync {
     /// Monotonic time since an arbitrary start.
     fn elapsed(&self) -> Duration;

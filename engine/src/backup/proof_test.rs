@@ -12,7 +12,8 @@ use super::rig_test::{
 use crate::engine::Engine;
 use crate::tree::page::PAGE_BYTES;
 
-/// The disk acknowledges a page write, but loses or misdirects it. Only reading the file back reveals that.
+/// The disk acknowledges a page write, but loses or misdirects it. Only reading the file back
+/// reveals that.
 #[test]
 fn a_lost_or_misdirected_page_write_is_detected() {
     let source: Arc<dyn Disk> = Arc::new(SimDisk::new(1));

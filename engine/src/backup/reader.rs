@@ -1,12 +1,13 @@
 //! Reads a backup, and checks it against its manifest.
 //!
-//! [`read_chunks`] verifies each chunk's checksum before passing it on, and each part's hash at the end of the part.
-//! [`replay`] also checks the order of the pages and frames, and the state that they lead to. Some damage shows only
-//! at the end, so a consumer must be able to discard its output until the call has returned.
+//! [`read_chunks`] verifies each chunk's checksum before passing it on, and each part's hash at the
+//! end of the part. [`replay`] also checks the order of the pages and frames, and the state that
+//! they lead to. Some damage shows only at the end, so a consumer must be able to discard its
+//! output until the call has returned.
 //!
-//! A second thread reads and hashes the parts, which hides the store's latency (tens of milliseconds for a bucket).
-//! Memory holds three blocks: one being read, one queued and one in use. An uncompressed chunk is copied only if it
-//! spans two blocks.
+//! A second thread reads and hashes the parts, which hides the store's latency (tens of
+//! milliseconds for a bucket). Memory holds three blocks: one being read, one queued and one in
+//! use. An uncompressed chunk is copied only if it spans two blocks.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

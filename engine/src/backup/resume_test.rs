@@ -13,7 +13,8 @@ use super::rig_test::{
 use super::{BackupError, BackupOptions, Backups, Keep};
 use crate::engine::Engine;
 
-/// Cancels a full backup under write load after `chunks` chunks. Returns `false` if it finished first.
+/// Cancels a full backup under write load after `chunks` chunks. Returns `false` if it finished
+/// first.
 fn stopped_after(
     backups: &Backups,
     workload: &mut BackupWorkload,

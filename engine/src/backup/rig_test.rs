@@ -1,4 +1,5 @@
-//! Shared by the backup tests: a manual clock, a store in memory, and a random workload with a model.
+//! Shared by the backup tests: a manual clock, a store in memory, and a random workload with a
+//! model.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -23,7 +24,8 @@ use crate::journal::JournalOptions;
 use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::meta::NodeIdentity;
 
-/// A manual clock. Holds the elapsed time, the number of ids drawn, and the wall clock's error in seconds.
+/// A manual clock. Holds the elapsed time, the number of ids drawn, and the wall clock's error in
+/// seconds.
 #[derive(Clone, Default)]
 pub(crate) struct TestClock(pub(crate) Arc<Mutex<(Duration, u128, i64)>>);
 

@@ -174,7 +174,8 @@ fn a_replica_seeded_from_backups_resumes_from_a_node() {
     }
 }
 
-/// The first pages come from a node. The rest come from a backup of the same checkpoint, in which fewer pages are free.
+/// The first pages come from a node. The rest come from a backup of the same checkpoint, in which
+/// fewer pages are free.
 #[test]
 fn an_interrupted_seed_resumes_from_backups() {
     let mut both = 0;

@@ -1,10 +1,12 @@
 //! The interface to backup storage, and its implementation for directories.
 //!
-//! [`BackupStore`] requires no more than a bucket offers: no append and no rename. An object appears atomically under
-//! its name. Parts have a bounded size and are streamed in pieces of at most a few MiB. Manifests are small and are
-//! written in one call. When a manifest is replaced, a reader sees either the old or the new version.
+//! [`BackupStore`] requires no more than a bucket offers: no append and no rename. An object
+//! appears atomically under its name. Parts have a bounded size and are streamed in pieces of at
+//! most a few MiB. Manifests are small and are written in one call. When a manifest is replaced, a
+//! reader sees either the old or the new version.
 //!
-//! Callers only use names made of lowercase letters, digits, `-` and `.`, with `/` as the separator.
+//! Callers only use names made of lowercase letters, digits, `-` and `.`, with `/` as the
+//! separator.
 
 use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
@@ -46,7 +48,8 @@ pub enum StoreError {
         /// A description of the damage.
         what: String,
     },
-    /// The store is encrypted and the key is missing or wrong, or the reverse. The text says what to do.
+    /// The store is encrypted and the key is missing or wrong, or the reverse. The text says what
+    /// to do.
     #[error("{0}")]
     Key(String),
     /// Another kind of store failed.
@@ -63,7 +66,8 @@ pub enum StoreError {
 
 /// An object store for backups. Each prefix has one writer at a time and any number of readers.
 pub trait BackupStore: Send + Sync {
-    /// Starts writing an object. [`ObjectWriter::finish`] publishes it, replacing any object of the same name.
+    /// Starts writing an object. [`ObjectWriter::finish`] publishes it, replacing any object of the
+    /// same name.
     fn create(&self, name: &str) -> Result<Box<dyn ObjectWriter>, StoreError>;
 
     /// Creates or replaces a small object. Durable on return.
@@ -78,8 +82,9 @@ pub trait BackupStore: Send + Sync {
     /// Deletes an object, if it exists, and any unfinished write of it. Durable on return.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
 
-    /// Locks an object against other processes, until the result is dropped. Returns `None` if another lock is in the
-    /// way. The lock of a process that has died must end by itself. A lock does not prevent any other call.
+    /// Locks an object against other processes, until the result is dropped. Returns `None` if
+    /// another lock is in the way. The lock of a process that has died must end by itself. A lock
+    /// does not prevent any other call.
     ///
     /// The default grants every request, so in such a store an expiry does not wait for readers.
     fn lock(&self, name: &str, mode: LockMode) -> Result<Option<ObjectLock>, StoreError> {
@@ -87,9 +92,9 @@ pub trait BackupStore: Send + Sync {
         Ok(Some(Box::new(())))
     }
 
-    /// Frees the space of writes that a killed process has left unfinished. `is_abandoned` gets the name of each such
-    /// object, and must refuse those that a live process may be writing. It may be asked first about a whole folder, as
-    /// `FOLDER/`. The default does nothing.
+    /// Frees the space of writes that a killed process has left unfinished. `is_abandoned` gets the
+    /// name of each such object, and must refuse those that a live process may be writing. It may
+    /// be asked first about a whole folder, as `FOLDER/`. The default does nothing.
     fn discard_unfinished(&self, is_abandoned: &dyn Fn(&str) -> bool) -> Result<(), StoreError> {
         let _ = is_abandoned;
         Ok(())
@@ -109,8 +114,9 @@ pub trait ObjectWriter: Send {
 }
 
 const PARTIAL: &str = "partial";
-/// The size of one write, which a journal sync may have to wait for. A disk that wrote 2.3 GB/s in pieces of 1 MiB
-/// wrote 1.6 GB/s at this size, with a much shorter wait. Tiny in tests, so that their parts have several pieces.
+/// The size of one write, which a journal sync may have to wait for. A disk that wrote 2.3 GB/s in
+/// pieces of 1 MiB wrote 1.6 GB/s at this size, with a much shorter wait. Tiny in tests, so that
+/// their parts have several pieces.
 const PIECE_BYTES: usize = if cfg!(test) { 8 << 10 } else { 256 << 10 };
 const _: () = assert!(
     (PIECE_BYTES as u64).is_multiple_of(BLOCK_BYTES),
@@ -119,15 +125,16 @@ const _: () = assert!(
 
 /// A backup store in a directory.
 ///
-/// An object is written as `NAME.partial`, synced and renamed; then its folder is synced. A crash leaves the new object
-/// if the rename is durable, and otherwise the previous state. Listings omit partial files. The next write or deletion
-/// of the object removes them, and so does [`BackupStore::discard_unfinished`].
+/// An object is written as `NAME.partial`, synced and renamed; then its folder is synced. A crash
+/// leaves the new object if the rename is durable, and otherwise the previous state. Listings omit
+/// partial files. The next write or deletion of the object removes them, and so does
+/// [`BackupStore::discard_unfinished`].
 ///
-/// A lock is the operating system's lock on the object's file. It needs no right to write, lasts while its process is
-/// paused, and ends when the process does.
+/// A lock is the operating system's lock on the object's file. It needs no right to write, lasts
+/// while its process is paused, and ends when the process does.
 ///
-/// A folder is made durable before its first object is written, and is removed with its last object. An empty folder
-/// left by a crash is ignored.
+/// A folder is made durable before its first object is written, and is removed with its last
+/// object. An empty folder left by a crash is ignored.
 #[derive(Clone)]
 pub struct DirectoryStore {
     disk: Arc<dyn Disk>,
@@ -336,8 +343,9 @@ impl BackupStore for DirectoryStore {
     }
 }
 
-/// Parts are large and will not be read soon, and the node keeps syncing its journal meanwhile. So they bypass the page
-/// cache: a background thread writes one piece while the caller fills the next. `finish` writes the rest and syncs.
+/// Parts are large and will not be read soon, and the node keeps syncing its journal meanwhile. So
+/// they bypass the page cache: a background thread writes one piece while the caller fills the
+/// next. `finish` writes the rest and syncs.
 struct FileWriter {
     disk: Arc<dyn Disk>,
     file: Arc<dyn DiskFile>,

@@ -1,4 +1,5 @@
-//! Recovery from a survivor either creates a new cluster with the whole journal, or leaves the directory unchanged.
+//! Recovery from a survivor either creates a new cluster with the whole journal, or leaves the
+//! directory unchanged.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use crate::journal::{Frame, FrameKind, Payload};
 
 const DIRECTORY: &str = "/db";
 
-/// Crashes a node before it learns that its last transaction has committed. Returns its disk and the expected trees,
-/// which include that transaction.
+/// Crashes a node before it learns that its last transaction has committed. Returns its disk and
+/// the expected trees, which include that transaction.
 fn crashed_node(time: &TestClock) -> (SimDisk, super::rig_test::Trees) {
     let disk = SimDisk::new(1);
     let mut workload = BackupWorkload::new(new_engine(&as_disk(&disk), 9), 11);

@@ -1,23 +1,27 @@
 //! Writes full and incremental backups of a running engine.
 //!
-//! A full backup stores the engine's seed stream ([`crate::replica::seed`]). An increment stores only frames. Both
-//! pass through one [`BackupWriter`], which splits its input into chunks and parts.
+//! A full backup stores the engine's seed stream ([`crate::replica::seed`]). An increment stores
+//! only frames. Both pass through one [`BackupWriter`], which splits its input into chunks and
+//! parts.
 //!
 //! The steps, and the effect of a crash:
 //! 1. Write `progress`. Until the manifest exists, the folder counts as an interrupted backup.
-//! 2. Write the parts in order. After each part that holds only pages, update `progress` with the parts and the next
-//!    page. After a crash, a part that `progress` does not list is written again.
-//! 3. For a full backup, close the previous chain with an increment up to the end of this backup. That increment's id
-//!    sorts before this backup's, so after a crash this backup is still the newest and resumes. Doing this before
-//!    step 5 ensures that no crash leaves a gap between the chains.
+//! 2. Write the parts in order. After each part that holds only pages, update `progress` with the
+//!    parts and the next page. After a crash, a part that `progress` does not list is written
+//!    again.
+//! 3. For a full backup, close the previous chain with an increment up to the end of this backup.
+//!    That increment's id sorts before this backup's, so after a crash this backup is still the
+//!    newest and resumes. Doing this before step 5 ensures that no crash leaves a gap between the
+//!    chains.
 //! 4. Delete surplus parts of earlier attempts. If a part is missing, remove the folder and fail.
-//! 5. Write the manifest. The backup now exists. After an earlier crash, it resumes and chooses a new end.
+//! 5. Write the manifest. The backup now exists. After an earlier crash, it resumes and chooses a
+//!    new end.
 //! 6. Delete `progress`. If a crash leaves it next to the manifest, it is ignored.
-//! 7. Discard the unfinished writes that killed processes have left in this backup and in older ones. No writer
-//!    continues those. After a crash, the next backup does this.
+//! 7. Discard the unfinished writes that killed processes have left in this backup and in older
+//!    ones. No writer continues those. After a crash, the next backup does this.
 //!
-//! Memory holds one raw chunk, one compressed chunk, the source's read-ahead and the store's write buffer: a few MiB,
-//! or three times the largest frame.
+//! Memory holds one raw chunk, one compressed chunk, the source's read-ahead and the store's write
+//! buffer: a few MiB, or three times the largest frame.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +41,8 @@ use crate::journal::Frame;
 use crate::replica::seed::{SeedChunk, SeedError, SeedSource, StateTracker};
 use crate::tree::page::PAGE_BYTES;
 
-/// The newest backup of a chain with a pin on the journal after it, or the reason why no increment can follow.
+/// The newest backup of a chain with a pin on the journal after it, or the reason why no increment
+/// can follow.
 type ChainEnd<'c> = Result<(&'c Backup, Pin), WhyFull>;
 
 /// Why a backup is full rather than incremental.
@@ -62,7 +67,8 @@ pub enum WhyFull {
         /// The oldest frame in the journal.
         oldest: LogIndex,
     },
-    /// This node's journal lacks the last entry of the newest backup: the node lags, or has a different history.
+    /// This node's journal lacks the last entry of the newest backup: the node lags, or has a
+    /// different history.
     NotInJournal {
         /// The last entry of the newest backup.
         index: LogIndex,
@@ -80,19 +86,22 @@ impl std::fmt::Display for WhyFull {
             } => {
                 write!(
                     f,
-                    "the increments take {increment_bytes} bytes, more than half of the full one's {full_bytes}"
+                    "the increments take {increment_bytes} bytes, more than half of the full \
+                     one's {full_bytes}"
                 )
             }
             Self::JournalPurged { from, oldest } => {
                 write!(
                     f,
-                    "the journal begins with frame {oldest}, and an increment would begin with frame {from}"
+                    "the journal begins with frame {oldest}, and an increment would begin with \
+                     frame {from}"
                 )
             }
             Self::NotInJournal { index } => {
                 write!(
                     f,
-                    "frame {index}, with which the newest backup ends, is not what this node's journal has there"
+                    "frame {index}, with which the newest backup ends, is not what this node's \
+                     journal has there"
                 )
             }
         }
@@ -111,18 +120,21 @@ pub struct BackupReport {
     pub resumed: bool,
     /// Why an interrupted backup could not resume, if there was one.
     pub begun_anew_because: Option<String>,
-    /// Whether the store held interrupted backups or removals. [`Backups::expire`] removes those that are useless now.
+    /// Whether the store held interrupted backups or removals. [`Backups::expire`] removes those
+    /// that are useless now.
     pub found_leftovers: bool,
 }
 
 impl Backups {
-    /// Takes a full backup of a running engine. Resumes the newest interrupted full backup if possible.
+    /// Takes a full backup of a running engine. Resumes the newest interrupted full backup if
+    /// possible.
     ///
-    /// If the journal reaches back to the newest chain, that chain gets a last increment up to the end of the full
-    /// backup. This keeps the points between the two chains restorable.
+    /// If the journal reaches back to the newest chain, that chain gets a last increment up to the
+    /// end of the full backup. This keeps the points between the two chains restorable.
     ///
     /// # Errors
-    /// [`BackupError::Stopped`] if `on_progress` cancels the backup. Also fails if the node or the store does.
+    /// [`BackupError::Stopped`] if `on_progress` cancels the backup. Also fails if the node or the
+    /// store does.
     pub fn full(
         &self,
         engine: &Engine,
@@ -133,8 +145,8 @@ impl Backups {
 
     /// Extends the newest chain to the last frame that is applied and durable on this node.
     ///
-    /// Takes a full backup instead if there is no chain, the chain is long, or the journal does not reach back to it.
-    /// The report gives the reason.
+    /// Takes a full backup instead if there is no chain, the chain is long, or the journal does not
+    /// reach back to it. The report gives the reason.
     ///
     /// # Errors
     /// See [`Self::full`].
@@ -254,7 +266,8 @@ impl Backups {
         })
     }
 
-    /// The newest interrupted full backup of this cluster, if it is newer than every complete backup.
+    /// The newest interrupted full backup of this cluster, if it is newer than every complete
+    /// backup.
     fn newest_interrupted(
         &self,
         engine: &Engine,
@@ -331,7 +344,8 @@ impl Backups {
 
     /// Step 3: extends the previous chain to the end of `full`.
     ///
-    /// If this node has lost those frames, the gap is only logged, because the full backup matters more.
+    /// If this node has lost those frames, the gap is only logged, because the full backup matters
+    /// more.
     pub(super) fn close_chain(
         &self,
         engine: &Engine,
@@ -373,7 +387,8 @@ impl Backups {
             .collect();
         let objects = self.store.list(&format!("{id}/"))?;
         let found: BTreeSet<String> = objects.into_iter().map(|object| object.name).collect();
-        // A writer that has finished a newer backup meanwhile takes this one for interrupted, and removes it.
+        // A writer that has finished a newer backup meanwhile takes this one for interrupted, and
+        // removes it.
         let is_new = !found.contains(&id.manifest_name());
         if is_new && !keep.is_subset(&found) {
             self.remove(&id)?;
@@ -393,7 +408,8 @@ impl Backups {
             owner.is_some_and(|owner| owner <= id && name != owner.expired_name())
         };
         if let Err(error) = self.store.discard_unfinished(&is_abandoned) {
-            tracing::warn!(%error, "cannot discard the unfinished writes of earlier backups; the next backup tries again");
+            tracing::warn!(%error, "cannot discard the unfinished writes of earlier backups; the next backup tries \
+                 again");
         }
         Ok(())
     }
@@ -415,7 +431,8 @@ impl Backups {
     }
 }
 
-/// The newest chain, unless a newer backup is damaged: that backup may have been the chain's next increment.
+/// The newest chain, unless a newer backup is damaged: that backup may have been the chain's next
+/// increment.
 fn open_chain(catalog: &Catalog) -> Option<&Chain> {
     let chain = catalog.chains.last()?;
     let newest = chain.newest().manifest.backup_id();
@@ -474,7 +491,8 @@ impl<'w> BackupWriter<'w> {
         })
     }
 
-    /// Starts an increment. [`Backups::list_for`] has checked that `parent` is a backup of this cluster.
+    /// Starts an increment. [`Backups::list_for`] has checked that `parent` is a backup of this
+    /// cluster.
     pub(super) fn after(
         backups: &'w Backups,
         engine: &Engine,

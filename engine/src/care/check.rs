@@ -1,8 +1,8 @@
 //! Checks every file of a closed directory.
 //!
-//! The check continues after a finding, and lists every damaged slot, frame and page. If `node.meta` is unreadable, it
-//! checks the newest generation. If frames that the data file needs are missing, it checks the pages as they are in the
-//! file.
+//! The check continues after a finding, and lists every damaged slot, frame and page. If
+//! `node.meta` is unreadable, it checks the newest generation. If frames that the data file needs
+//! are missing, it checks the pages as they are in the file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -64,12 +64,13 @@ impl DirectoryReport {
     }
 }
 
-/// Checks a directory without changing it: all slots, frames and pages, the digest, and that the files agree with each
-/// other.
+/// Checks a directory without changing it: all slots, frames and pages, the digest, and that the
+/// files agree with each other.
 ///
 /// # Errors
-/// [`OpenError::Locked`] if a node has the directory open, [`OpenError::Missing`] if it holds no database, and a
-/// storage error if it cannot be locked or listed. All other problems are in the report.
+/// [`OpenError::Locked`] if a node has the directory open, [`OpenError::Missing`] if it holds no
+/// database, and a storage error if it cannot be locked or listed. All other problems are in the
+/// report.
 pub fn check_directory(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -234,8 +235,8 @@ impl DirectoryCheck<'_> {
         Some(found)
     }
 
-    /// Checks that `node.meta` and the journal have the same history. `anchors` holds the journal's log ids and chain
-    /// values at the checkpoint and the target.
+    /// Checks that `node.meta` and the journal have the same history. `anchors` holds the journal's
+    /// log ids and chain values at the checkpoint and the target.
     fn agreement(&mut self, meta: &NodeMeta, found: &Survey, anchors: &[(LogId, u64)]) {
         let file = Paths::meta(self.directory);
         let Some(first) = found.first else { return };

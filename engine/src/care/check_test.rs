@@ -19,7 +19,8 @@ fn file(name: &str) -> PathBuf {
     directory().join(name)
 }
 
-/// A directory with multi-level trees, long values, two votes, a checkpoint, and one frame after it.
+/// A directory with multi-level trees, long values, two votes, a checkpoint, and one frame after
+/// it.
 fn sample() -> SimDisk {
     let sim = SimDisk::new(3);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());

@@ -68,7 +68,8 @@ impl FindingKind {
             Self::Page => "reads that need the page fail; other reads are correct",
             Self::FreePage => "no data is lost, but the file differs from those of other replicas",
             Self::LostPage => {
-                "no data is lost if this is the only finding; otherwise a damaged page may refer to it"
+                "no data is lost if this is the only finding; otherwise a damaged page may refer \
+                 to it"
             }
             Self::Length => "pages at the end are missing, or extra bytes waste space",
             Self::Digest => "a stale or foreign page has a valid checksum: reads may be wrong",
@@ -81,7 +82,8 @@ impl FindingKind {
     pub fn next(self) -> &'static str {
         match self {
             Self::OneSlot | Self::UnusedPart | Self::FreePage | Self::LostPage => {
-                "test the disk; in a cluster, let the node join again in an empty directory when it suits you"
+                "test the disk; in a cluster, let the node join again in an empty directory when \
+                 it suits you"
             }
             Self::Unreadable => "check the disk and the permissions, then see operations/damage.md",
             _ => {
@@ -124,7 +126,8 @@ impl Finding {
         }
     }
 
-    /// Converts a storage error. An I/O error becomes [`FindingKind::Unreadable`], whatever `kind` is.
+    /// Converts a storage error. An I/O error becomes [`FindingKind::Unreadable`], whatever `kind`
+    /// is.
     pub(super) fn of(kind: FindingKind, error: &StorageError) -> Self {
         if let Some((file, offset, what)) = error.damage() {
             let page = if let StorageError::DamagedPage { page, .. } = error {

@@ -1,12 +1,13 @@
 //! Tools for a closed directory. None of them changes it.
 //!
 //! - [`check_directory`] lists all damage.
-//! - [`OfflineState`] builds in memory the state that recovery would build. It can replay further, so that two crashed
-//!   directories can be compared at a common index.
+//! - [`OfflineState`] builds in memory the state that recovery would build. It can replay further,
+//!   so that two crashed directories can be compared at a common index.
 //! - [`inspect_page`] decodes one page. [`crate::journal::survey`] describes the journal.
 //! - [`salvage()`] copies the readable data into a new database.
 //!
-//! Items that the crate root does not export are for tools, and are not [stable](crate#what-is-stable).
+//! Items that the crate root does not export are for tools, and are not
+//! [stable](crate#what-is-stable).
 
 mod check;
 mod finding;

@@ -82,7 +82,8 @@ fn every_flipped_byte_of_the_data_file_is_found() {
     );
 }
 
-/// With one damaged slot, the check names the file and a start repairs it. With two, the node does not start.
+/// With one damaged slot, the check names the file and a start repairs it. With two, the node does
+/// not start.
 #[test]
 fn a_flipped_bit_in_a_slot_file_is_found_and_repaired() {
     let home = tempfile::tempdir().expect("a temporary directory");

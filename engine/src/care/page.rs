@@ -1,7 +1,8 @@
 //! Decodes one page of a closed directory's data file.
 //!
-//! The page is shown as it is in the file, without replaying the journal. After an interrupted checkpoint
-//! ([`PageReport::checkpoint_under_way`]), a wrong checksum may only mean a torn page that recovery will complete.
+//! The page is shown as it is in the file, without replaying the journal. After an interrupted
+//! checkpoint ([`PageReport::checkpoint_under_way`]), a wrong checksum may only mean a torn page
+//! that recovery will complete.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -66,7 +67,8 @@ pub struct LeafEntry {
     pub value_bytes: u32,
     /// The first page of its value's run, if the value is not in the leaf.
     pub run: Option<PageNumber>,
-    /// The number of values under the key, assuming a multi-value tree. A page does not record its kind of tree.
+    /// The number of values under the key, assuming a multi-value tree. A page does not record its
+    /// kind of tree.
     pub many: Option<u64>,
     /// The root of the key's tree of values, if it has one.
     pub many_root: Option<PageNumber>,
@@ -171,10 +173,12 @@ fn branch(page: &Page, children: &mut Vec<(Vec<u8>, PageNumber)>) -> Result<(), 
     Ok(())
 }
 
-/// Decodes one page of a directory's data file without changing it. Returns `None` if the file ends before the page.
+/// Decodes one page of a directory's data file without changing it. Returns `None` if the file ends
+/// before the page.
 ///
 /// # Errors
-/// [`OpenError::Locked`] if a node has the directory open. Also fails if `node.meta` or the data file is unreadable.
+/// [`OpenError::Locked`] if a node has the directory open. Also fails if `node.meta` or the data
+/// file is unreadable.
 pub fn inspect_page(
     disk: &Arc<dyn Disk>,
     directory: &Path,

@@ -1,4 +1,5 @@
-//! Salvage of multi-value trees. Each test damages one kind of page, and all other data must survive.
+//! Salvage of multi-value trees. Each test damages one kind of page, and all other data must
+//! survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -58,8 +59,8 @@ struct MultiFixture {
     all: MultiTrees,
 }
 
-/// Creates an empty multi-value tree and one with two levels. Its keys have lists, except [`BIG`], which has a
-/// two-level tree of values.
+/// Creates an empty multi-value tree and one with two levels. Its keys have lists, except [`BIG`],
+/// which has a two-level tree of values.
 fn fixture() -> MultiFixture {
     let temp = tempfile::tempdir().expect("a temporary directory");
     let from = temp.path().join("from");
@@ -112,7 +113,8 @@ fn leaves_of_values(fixture: &MultiFixture) -> Vec<PageNumber> {
     )
 }
 
-/// The branch whose separators start with `letter`: `k` in the main tree, `v` in the tree of values.
+/// The branch whose separators start with `letter`: `k` in the main tree, `v` in the tree of
+/// values.
 fn branch(fixture: &MultiFixture, letter: u8) -> PageNumber {
     let found = pages(
         &fixture.from,

@@ -64,8 +64,8 @@ fn contents(directory: &Path) -> PlainTrees {
     all
 }
 
-/// Creates two trees with two levels and disjoint keys, a tree with three long values, an empty tree, and a multi-value
-/// tree. The last transaction is only in the journal.
+/// Creates two trees with two levels and disjoint keys, a tree with three long values, an empty
+/// tree, and a multi-value tree. The last transaction is only in the journal.
 fn populate(directory: &Path) -> PlainTrees {
     let database = Database::open_with(real(), directory, options()).expect("a new directory");
     let put = |round: u8| {

@@ -69,7 +69,8 @@ pub(super) enum ReplayStop {
 }
 
 impl OfflineState {
-    /// Builds the state at the checkpoint's target, or at the entry `upto` if that is later and the journal has it.
+    /// Builds the state at the checkpoint's target, or at the entry `upto` if that is later and the
+    /// journal has it.
     ///
     /// # Errors
     /// [`OpenError::Locked`] if a node has the directory open. Other errors describe damage.
@@ -107,7 +108,8 @@ impl OfflineState {
         }
     }
 
-    /// Replays over the data file in `home`, from the state `from` up to the entry `until`, or as far as possible.
+    /// Replays over the data file in `home`, from the state `from` up to the entry `until`, or as
+    /// far as possible.
     pub(super) fn build(
         disk: &Arc<dyn Disk>,
         home: &Path,
@@ -196,8 +198,8 @@ impl OfflineState {
         Ok(None)
     }
 
-    /// Substitutes garbage for a page that the disk cannot read. Replay then continues, and only that page fails its
-    /// checksum.
+    /// Substitutes garbage for a page that the disk cannot read. Replay then continues, and only
+    /// that page fails its checksum.
     fn replace_unreadable(&mut self, number: PageNumber) {
         if !self.images.contains_key(&number)
             && self

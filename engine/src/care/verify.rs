@@ -1,16 +1,20 @@
-//! The whole-file check verifies every page of a state and reports all problems, not just the first.
+//! The whole-file check verifies every page of a state and reports all problems, not just the
+//! first.
 //!
 //! In a valid state:
-//! - page 0 is a superblock, every bitmap is at its fixed position, and no bitmap marks pages beyond the end;
-//! - every allocated page has a valid checksum and is reached exactly once: from a tree, as the superblock or as a
-//!   bitmap;
+//! - page 0 is a superblock, every bitmap is at its fixed position, and no bitmap marks pages
+//!   beyond the end;
+//! - every allocated page has a valid checksum and is reached exactly once: from a tree, as the
+//!   superblock or as a bitmap;
 //! - every free page is zero;
 //! - every tree satisfies the invariants of [`crate::tree::btree`] and matches its stored counts;
 //! - no entry is newer than the superblock.
 //!
-//! The check recomputes the digest, and the caller compares it. It needs two bits of memory per page.
+//! The check recomputes the digest, and the caller compares it. It needs two bits of memory per
+//! page.
 //!
-//! Items that the crate root does not export are for tools and tests, and are not [stable](crate#what-is-stable).
+//! Items that the crate root does not export are for tools and tests, and are not
+//! [stable](crate#what-is-stable).
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
@@ -218,7 +222,8 @@ impl<S: PageSource + ?Sized> TreeVisitor for FileCheck<'_, S> {
     }
 }
 
-/// Checks the whole state of `source`. Damage goes into the report; an error means that the check could not continue.
+/// Checks the whole state of `source`. Damage goes into the report; an error means that the check
+/// could not continue.
 pub fn check_pages<S: PageSource + ?Sized>(
     source: &S,
     progress: &mut dyn FnMut(Progress),
@@ -240,8 +245,8 @@ pub fn check_pages<S: PageSource + ?Sized>(
     check.each_page(progress)
 }
 
-/// Checks the bitmaps and each page's checksum when the superblock is lost, so that the trees cannot be found. Does not
-/// report the lost superblock.
+/// Checks the bitmaps and each page's checksum when the superblock is lost, so that the trees
+/// cannot be found. Does not report the lost superblock.
 pub fn check_pages_alone<S: PageSource + ?Sized>(
     source: &S,
     page_count: u32,

@@ -2,44 +2,49 @@
 //!
 //! # Protocol
 //!
-//! Transactions run one at a time, each on its caller's thread, in the *open group*. A thread that has run its
-//! transaction becomes the *leader* if there is no leader yet. The leader takes the open group, seals its batch and
-//! appends the frame. If any member needs durability, the leader also writes and syncs the journal. It then applies the
-//! frame and publishes the outcome to the members.
+//! Transactions run one at a time, each on its caller's thread, in the *open group*. A thread that
+//! has run its transaction becomes the *leader* if there is no leader yet. The leader takes the
+//! open group, seals its batch and appends the frame. If any member needs durability, the leader
+//! also writes and syncs the journal. It then applies the frame and publishes the outcome to the
+//! members.
 //!
-//! Meanwhile other threads fill the next group, on top of the staged state. No thread waits for a group to fill, and a
-//! lone thread commits without a context switch.
+//! Meanwhile other threads fill the next group, on top of the staged state. No thread waits for a
+//! group to fill, and a lone thread commits without a context switch.
 //!
-//! There is one leader at a time, so frames are staged, appended and applied in the same order. At most one staged
-//! batch is unapplied, and the open group builds on it.
+//! There is one leader at a time, so frames are staged, appended and applied in the same order. At
+//! most one staged batch is unapplied, and the open group builds on it.
 //!
 //! # Outcomes
 //!
-//! Every member waits for the outcome of its group. This includes failed and read-only transactions, because they may
-//! have read uncommitted changes.
+//! Every member waits for the outcome of its group. This includes failed and read-only
+//! transactions, because they may have read uncommitted changes.
 //!
-//! - *Committed*: the frame is applied. If durability was requested, it was synced first and survives a power cut.
-//! - *Not committed*: no byte was written. The transaction failed, the batch could not be sealed, or the journal was
-//!   stopped or closed.
-//! - *Unknown*: the write or the sync failed, and the next open may or may not find the frame. The staged state is
-//!   dropped. The open group and all later groups fail as *not committed*.
+//! - *Committed*: the frame is applied. If durability was requested, it was synced first and
+//!   survives a power cut.
+//! - *Not committed*: no byte was written. The transaction failed, the batch could not be sealed,
+//!   or the journal was stopped or closed.
+//! - *Unknown*: the write or the sync failed, and the next open may or may not find the frame. The
+//!   staged state is dropped. The open group and all later groups fail as *not committed*.
 //!
-//! Only side effects inside a closure can act on uncommitted data. The owner of a [`WriteTxn`](super::WriteTxn) sees
-//! its reads at once, so a `WriteTxn` first waits for the outcome of the previous group.
+//! Only side effects inside a closure can act on uncommitted data. The owner of a
+//! [`WriteTxn`](super::WriteTxn) sees its reads at once, so a `WriteTxn` first waits for the
+//! outcome of the previous group.
 //!
-//! A power cut loses only a suffix of the deferred commits: frames are in commit order, and recovery stops at the first
-//! missing frame. A checkpoint waits until the frames that it covers are durable, and asserts this.
+//! A power cut loses only a suffix of the deferred commits: frames are in commit order, and
+//! recovery stops at the first missing frame. A checkpoint waits until the frames that it covers
+//! are durable, and asserts this.
 //!
 //! # Panics
 //!
-//! A closure that panics is rolled back, and the panic resumes on its thread. If the rollback itself panics, the whole
-//! open group fails. If the commit panics, the outcome is unknown. Both are bugs in the engine, and stop the database.
+//! A closure that panics is rolled back, and the panic resumes on its thread. If the rollback
+//! itself panics, the whole open group fails. If the commit panics, the outcome is unknown. Both
+//! are bugs in the engine, and stop the database.
 //!
 //! # Locks
 //!
-//! The order is `open`, then `state`. The open group holds the store's batch lock. The leader locks `open` to take its
-//! group, and again to clean up after it has published a failure. A thread that holds `open` may therefore wait for an
-//! outcome, but not for the leader to finish.
+//! The order is `open`, then `state`. The open group holds the store's batch lock. The leader locks
+//! `open` to take its group, and again to clean up after it has published a failure. A thread that
+//! holds `open` may therefore wait for an outcome, but not for the leader to finish.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -93,14 +98,16 @@ impl Entered<'_> {
         (txn_id, self.join())
     }
 
-    /// Checks that the disk has space for the staged batches and this group, including this transaction.
+    /// Checks that the disk has space for the staged batches and this group, including this
+    /// transaction.
     pub(super) fn admit(&self) -> Result<(), BatchError> {
         let engine = &self.committer.engine;
         let bytes = self.batch.record_bytes_bound() + engine.staged().bytes;
         Ok(engine.admit(self.batch.footprint(), bytes as u64)?)
     }
 
-    /// Rolls the transaction back, but joins the group, because the transaction may have read its changes.
+    /// Rolls the transaction back, but joins the group, because the transaction may have read its
+    /// changes.
     fn undo(mut self) -> Arc<CommitGroup> {
         self.batch.rollback_txn();
         self.join()
@@ -185,7 +192,8 @@ fn this_thread() -> usize {
     PLACE.with(|place| std::ptr::from_ref(place).addr())
 }
 
-/// The result of a closure. The outer error is the engine's, and the inner error is the application's.
+/// The result of a closure. The outer error is the engine's, and the inner error is the
+/// application's.
 type WorkResult<T, E> = Result<Result<T, E>, BatchError>;
 
 /// A transaction that has run and joined a group.
@@ -226,7 +234,8 @@ impl Committer {
         Ok((joined.txn_id, joined.result?))
     }
 
-    /// Begins a transaction in the open group if `fits` accepts that group. Otherwise waits for a new group.
+    /// Begins a transaction in the open group if `fits` accepts that group. Otherwise waits for a
+    /// new group.
     pub(super) fn enter(
         &self,
         fits: impl Fn(&OpenCommitGroup) -> bool,
@@ -271,8 +280,8 @@ impl Committer {
         }
     }
 
-    /// Waits for the outcome of the group that the open group builds on. The caller holds `open`, so no leader can take
-    /// the open group meanwhile.
+    /// Waits for the outcome of the group that the open group builds on. The caller holds `open`,
+    /// so no leader can take the open group meanwhile.
     pub(super) fn wait_for_led(&self) -> Result<(), WriteError> {
         let mut state = self.state.lock();
         while let Some(led) = state.led.clone().filter(|led| led.outcome.lock().is_none()) {
@@ -312,8 +321,8 @@ impl Committer {
         lead.outcome.clone()
     }
 
-    /// Commits `group`. It is still the open group, because only a leader takes a group, and each leader publishes its
-    /// outcome before the next one starts.
+    /// Commits `group`. It is still the open group, because only a leader takes a group, and each
+    /// leader publishes its outcome before the next one starts.
     fn lead(&self, group: &Arc<CommitGroup>) -> Outcome {
         let taken = self.open.lock().take();
         self.check()?;
@@ -389,7 +398,8 @@ impl Drop for LeaderGuard<'_> {
         self.group.settled.notify_all();
         if let Some(error) = &stops {
             drop(state);
-            // The open group builds on the failed batch. Holding `open` prevents a new group from doing the same.
+            // The open group builds on the failed batch. Holding `open` prevents a new group from
+            // doing the same.
             let mut open = committer.open.lock();
             state = committer.state.lock();
             refuse(open.take(), error);
@@ -410,8 +420,8 @@ fn panicked() -> StorageError {
     StorageError::Poisoned("a thread panicked while it committed".into())
 }
 
-/// Runs a transaction. If it fails or panics, only this transaction is rolled back. Returns `None` if it did not fit
-/// into a shared batch and must run again.
+/// Runs a transaction. If it fails or panics, only this transaction is rolled back. Returns `None`
+/// if it did not fit into a shared batch and must run again.
 fn run<T, E>(
     mut open: Entered<'_>,
     durability: Durability,
@@ -453,14 +463,16 @@ fn run<T, E>(
     })
 }
 
-/// The term of a standalone database. A database restored from a cluster's backup keeps that cluster's term.
+/// The term of a standalone database. A database restored from a cluster's backup keeps that
+/// cluster's term.
 const TERM: u64 = 1;
 
-/// A deferred commit waits for the disk if more than this many bytes are queued. This bounds memory when the journal
-/// thread lags.
+/// A deferred commit waits for the disk if more than this many bytes are queued. This bounds memory
+/// when the journal thread lags.
 const DEFERRED_BYTES: usize = 32 << 20;
 
-/// Seals, appends and applies a batch. Calls must not overlap, so that frames are applied in staging order.
+/// Seals, appends and applies a batch. Calls must not overlap, so that frames are applied in
+/// staging order.
 fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), WriteError> {
     let Some(staged) = batch.seal(now_micros())? else {
         return Ok(());

@@ -280,7 +280,8 @@ fn a_failed_sync_does_not_deadlock_and_fails_the_open_group() {
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| put(&database, b"waiting"));
         held.fail();
-        // This thread has an open transaction, so `sync` must not wait for a thread that waits for it.
+        // This thread has an open transaction, so `sync` must not wait for a thread that waits for
+        // it.
         assert!(matches!(
             database.sync(),
             Err(WriteError::Unknown(_) | WriteError::NotCommitted(_))

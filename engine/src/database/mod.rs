@@ -1,6 +1,8 @@
-//! The engine as an embedded database. Without consensus, a transaction is committed once it is durable locally.
+//! The engine as an embedded database. Without consensus, a transaction is committed once it is
+//! durable locally.
 //!
-//! The [crate documentation](crate) shows transactions as closures. A transaction can also be held open:
+//! The [crate documentation](crate) shows transactions as closures. A transaction can also be held
+//! open:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -61,8 +63,8 @@ pub struct Database {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[non_exhaustive]
 pub enum Durability {
-    /// A commit returns when it is visible, and reaches the disk in the background. A crash or a power cut may lose a
-    /// suffix of the commits. [`Database::sync`] makes them durable.
+    /// A commit returns when it is visible, and reaches the disk in the background. A crash or a
+    /// power cut may lose a suffix of the commits. [`Database::sync`] makes them durable.
     Deferred,
     /// A commit returns when it is durable.
     #[default]
@@ -88,16 +90,19 @@ pub enum WriteError {
     Batch(#[from] BatchError),
     /// The journal is closed, or stopped after a failure. The transaction was rolled back.
     #[error(
-        "the transaction was not committed, and none will be until the database is opened again: {0}"
+        "the transaction was not committed, and none will be until the database is opened again: \
+         {0}"
     )]
     NotCommitted(StorageError),
-    /// A write or sync of the journal failed. Reopen the database to learn whether the transaction survived.
+    /// A write or sync of the journal failed. Reopen the database to learn whether the transaction
+    /// survived.
     #[error("the transaction's outcome is unknown until the database is opened again: {0}")]
     Unknown(StorageError),
     /// The calling thread already has an open transaction on this database.
     #[error(
-        "this thread has a transaction of this database open, and a second one would deadlock. Nothing was changed. \
-         Write through the closure's argument, or end the open transaction first"
+        "this thread has a transaction of this database open, and a second one would deadlock. \
+         Nothing was changed. Write through the closure's argument, or end the open transaction \
+         first"
     )]
     Nested,
     /// The database is damaged.
@@ -149,7 +154,8 @@ impl Database {
         Ok(database)
     }
 
-    /// Applies the frames after the last known commit index. Without consensus, every durable frame is committed.
+    /// Applies the frames after the last known commit index. Without consensus, every durable frame
+    /// is committed.
     fn apply_journal_tail(&self) -> Result<(), OpenError> {
         let end = self
             .engine
@@ -170,8 +176,8 @@ impl Database {
         }
     }
 
-    /// Returns a handle to the same database with another durability. Handles of both kinds share one commit order, so
-    /// a durable commit also makes all earlier commits durable.
+    /// Returns a handle to the same database with another durability. Handles of both kinds share
+    /// one commit order, so a durable commit also makes all earlier commits durable.
     #[must_use]
     pub fn with_durability(&self, durability: Durability) -> Self {
         Self {
@@ -180,17 +186,21 @@ impl Database {
         }
     }
 
-    /// Runs `work` as a transaction; the closure may run twice, so it should have no other side effects.
+    /// Runs `work` as a transaction; the closure may run twice, so it should have no other side
+    /// effects.
     ///
-    /// Returns when the transaction is committed. If `work` returns an error or panics, the transaction is rolled
-    /// back and the caller gets the error or the panic. `E` is [`WriteError`], or any type that converts from it.
+    /// Returns when the transaction is committed. If `work` returns an error or panics, the
+    /// transaction is rolled back and the caller gets the error or the panic. `E` is
+    /// [`WriteError`], or any type that converts from it.
     ///
-    /// Concurrent transactions run one after the other, and share one frame of the journal and one sync. If a
-    /// transaction does not fit into the rest of its frame, it is rolled back and runs again in a new frame.
+    /// Concurrent transactions run one after the other, and share one frame of the journal and one
+    /// sync. If a transaction does not fit into the rest of its frame, it is rolled back and runs
+    /// again in a new frame.
     ///
-    /// `work` may read changes that are still being committed; they are committed when this method returns. It must
-    /// write only through its argument. A second transaction on the same thread fails with [`WriteError::Nested`], and
-    /// waiting for a transaction on another thread deadlocks.
+    /// `work` may read changes that are still being committed; they are committed when this method
+    /// returns. It must write only through its argument. A second transaction on the same thread
+    /// fails with [`WriteError::Nested`], and waiting for a transaction on another thread
+    /// deadlocks.
     pub fn transact<T, E: From<WriteError>>(
         &self,
         mut work: impl FnMut(&mut Txn<'_>) -> Result<T, E>,
@@ -206,8 +216,9 @@ impl Database {
 
     /// Like [`Self::transact`], so `work` may run twice, but with direct access to the [`Batch`].
     ///
-    /// The database begins and ends the transaction. If `work` calls [`Batch::begin_txn`], [`Batch::commit_txn`] or
-    /// [`Batch::rollback_txn`], the transaction is rolled back and fails with [`BatchError::EndedWithin`].
+    /// The database begins and ends the transaction. If `work` calls [`Batch::begin_txn`],
+    /// [`Batch::commit_txn`] or [`Batch::rollback_txn`], the transaction is rolled back and fails
+    /// with [`BatchError::EndedWithin`].
     pub fn write<T>(
         &self,
         mut work: impl FnMut(&mut Batch) -> Result<T, BatchError>,
@@ -218,8 +229,8 @@ impl Database {
         Ok(Committed { txn_id, value })
     }
 
-    /// Opens a transaction. It waits for earlier transactions to commit, and blocks other writers until it ends. With
-    /// many writing threads, [`Self::transact`] needs fewer syncs.
+    /// Opens a transaction. It waits for earlier transactions to commit, and blocks other writers
+    /// until it ends. With many writing threads, [`Self::transact`] needs fewer syncs.
     pub fn begin_write(&self) -> Result<WriteTxn<'_>, WriteError> {
         WriteTxn::begin(&self.committer, self.durability)
     }

@@ -1,4 +1,5 @@
-//! The two kinds of write transaction: [`Txn`] for closures, and [`WriteTxn`], which its owner commits.
+//! The two kinds of write transaction: [`Txn`] for closures, and [`WriteTxn`], which its owner
+//! commits.
 
 use std::ops::{Deref, DerefMut, RangeBounds};
 
@@ -14,9 +15,10 @@ use crate::txn::{
 ///
 /// The closure cannot commit or end it, and gets only read access to the underlying [`Batch`].
 ///
-/// The closure may handle an invalid argument, such as a missing tree, and continue. A write that hits a size limit
-/// or an unreadable page may be half done. The whole transaction then fails with that error, whatever the closure
-/// returns. After such an error, [`Self::tree`] fails too, but direct reads of the batch may see the half-done write.
+/// The closure may handle an invalid argument, such as a missing tree, and continue. A write that
+/// hits a size limit or an unreadable page may be half done. The whole transaction then fails with
+/// that error, whatever the closure returns. After such an error, [`Self::tree`] fails too, but
+/// direct reads of the batch may see the half-done write.
 pub struct Txn<'a> {
     batch: &'a mut Batch,
     /// The error of a write that may be half done.
@@ -94,7 +96,8 @@ impl Txn<'_> {
         self.write(|batch| batch.put(tree, key.as_ref(), value.as_ref()))
     }
 
-    /// Puts a value of `length` zero bytes and returns a writer for it: see [`Batch::put_reserved`].
+    /// Puts a value of `length` zero bytes and returns a writer for it: see
+    /// [`Batch::put_reserved`].
     pub fn put_reserved(
         &mut self,
         tree: &str,
@@ -123,7 +126,8 @@ impl Txn<'_> {
         self.write(|batch| batch.delete_range(tree, start, end))
     }
 
-    /// Adds a value to a key of a multi-value tree. Returns `false` if the key already has this value.
+    /// Adds a value to a key of a multi-value tree. Returns `false` if the key already has this
+    /// value.
     pub fn add(
         &mut self,
         tree: &str,
@@ -133,7 +137,8 @@ impl Txn<'_> {
         self.write(|batch| batch.add(tree, key.as_ref(), value.as_ref()))
     }
 
-    /// Removes a value from a key of a multi-value tree. Returns `false` if the value does not exist.
+    /// Removes a value from a key of a multi-value tree. Returns `false` if the value does not
+    /// exist.
     pub fn remove_value(
         &mut self,
         tree: &str,
@@ -173,8 +178,9 @@ impl Deref for Txn<'_> {
     }
 }
 
-/// An open write transaction, with the methods of [`Batch`]. It begins after earlier transactions have committed, and
-/// blocks other writers until it ends. Dropping it without [`Self::commit`] rolls it back.
+/// An open write transaction, with the methods of [`Batch`]. It begins after earlier transactions
+/// have committed, and blocks other writers until it ends. Dropping it without [`Self::commit`]
+/// rolls it back.
 ///
 /// Beginning a second transaction on the same thread fails with [`WriteError::Nested`].
 pub struct WriteTxn<'a> {

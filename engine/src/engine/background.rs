@@ -1,4 +1,5 @@
-//! The engine's background threads, and the loop that runs checkpoints and purges when they are due.
+//! The engine's background threads, and the loop that runs checkpoints and purges when they are
+//! due.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::store::Store;
 /// The delay before a checkpoint that ran out of space is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How often the thread polls for events that do not wake it: space becomes free, or a blocking reader closes.
+/// How often the thread polls for events that do not wake it: space becomes free, or a blocking
+/// reader closes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Wakes the checkpoint thread.
@@ -152,7 +154,8 @@ fn join(name: &str, thread: Option<JoinHandle<()>>) {
     }
 }
 
-/// Runs until the engine closes or fails. After a failure, the engine rejects writers and reports it in its status.
+/// Runs until the engine closes or fails. After a failure, the engine rejects writers and reports
+/// it in its status.
 fn run(core: &Core) {
     if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint_when_due(core))) {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);
@@ -222,7 +225,8 @@ impl Core {
         }
         let waits = store.journal.waits_for() == Some(Shortage::Space);
         if waits || self.checkpoint_found_no_space.load(Ordering::Relaxed) {
-            // The waiting write needs the free space, or the space is unusable because of a limit on bytes or files.
+            // The waiting write needs the free space, or the space is unusable because of a limit
+            // on bytes or files.
             return Ok(());
         }
         // Leave enough free for the accepted writes.
@@ -256,8 +260,8 @@ impl Core {
                 || journal_distance(store, checkpointed.next_index(), target) >= Some(distance))
     }
 
-    /// The thread polls while free space matters, and while a checkpoint would be due without readers. Closing a reader
-    /// must be cheap, so it does not ring the bell.
+    /// The thread polls while free space matters, and while a checkpoint would be due without
+    /// readers. Closing a reader must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();
         if self.reserve.wanted() > 0 || self.wants_room(&store) {

@@ -391,7 +391,8 @@ fn the_record_header_matches_its_golden_bytes() {
     assert_eq!(hex(&frame.payload().bytes()[..104]), expected.concat());
 }
 
-/// Grows the file into a second group of pages, then empties it. The digest and the file must drop that group's bitmap.
+/// Grows the file into a second group of pages, then empties it. The digest and the file must drop
+/// that group's bitmap.
 #[test]
 fn an_emptied_group_frees_its_bitmap() {
     let home = tempfile::tempdir().expect("a temporary directory");

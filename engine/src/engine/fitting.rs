@@ -1,12 +1,14 @@
 //! Keeps the journal within its share of a small disk; [`crate::space::sizes`] has the shares.
 //!
-//! Writers can be faster than checkpoints. On a large disk the journal takes up the difference. On a small one, it would
-//! use the space above the high mark, and the node would refuse writes although its data fits. So the disk counts as
-//! *crowded* a margin before that. A crowded node runs its checkpoints at once and at full speed, and keeps one spare.
-//! Writers wait as long as a checkpoint or a purge can still free space.
+//! Writers can be faster than checkpoints. On a large disk the journal takes up the difference. On
+//! a small one, it would use the space above the high mark, and the node would refuse writes
+//! although its data fits. So the disk counts as *crowded* a margin before that. A crowded node
+//! runs its checkpoints at once and at full speed, and keeps one spare. Writers wait as long as a
+//! checkpoint or a purge can still free space.
 //!
-//! The wait never causes an error. It lasts at most [`LONGEST_WAIT`] for each finished checkpoint, so a checkpoint that
-//! hangs or a purge that is delayed stops no writer for longer. The levels alone decide what is refused.
+//! The wait never causes an error. It lasts at most [`LONGEST_WAIT`] for each finished checkpoint,
+//! so a checkpoint that hangs or a purge that is delayed stops no writer for longer. The levels
+//! alone decide what is refused.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,7 +20,8 @@ use crate::space::{Space, SpaceLevel};
 use crate::store::Store;
 use crate::tree::page::PAGE_BYTES;
 
-/// The longest time that writers wait for one checkpoint and its purge. A follower must answer its leader sooner.
+/// The longest time that writers wait for one checkpoint and its purge. A follower must answer its
+/// leader sooner.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// Since when writers wait for space.
@@ -30,21 +33,24 @@ pub(super) struct SpaceWait {
 }
 
 impl Engine {
-    /// Whether the disk is so close to its high mark that writes should go one at a time. `in_flight` counts the bytes
-    /// of frames that are accepted but not yet passed to [`Self::append`].
+    /// Whether the disk is so close to its high mark that writes should go one at a time.
+    /// `in_flight` counts the bytes of frames that are accepted but not yet passed to
+    /// [`Self::append`].
     #[must_use]
     pub fn is_crowded(&self, in_flight: u64) -> bool {
         self.core.is_crowded(&self.core.store(), in_flight)
     }
 
-    /// Whether new frames should wait for a checkpoint or a purge that frees space. Batches do so by themselves, so this
-    /// is for a follower. Ask again after a short pause; the answer turns to `false` within about a second.
+    /// Whether new frames should wait for a checkpoint or a purge that frees space. Batches do so
+    /// by themselves, so this is for a follower. Ask again after a short pause; the answer turns to
+    /// `false` within about a second.
     #[must_use]
     pub fn is_making_room(&self) -> bool {
         self.core.is_making_room(&self.core.store())
     }
 
-    /// Whether another copy of the database, of `bytes`, would fit on the disk only if this node's files were removed.
+    /// Whether another copy of the database, of `bytes`, would fit on the disk only if this node's
+    /// files were removed.
     #[must_use]
     pub fn fits_only_in_place(&self, bytes: u64) -> bool {
         let store = self.core.store();
@@ -68,7 +74,8 @@ impl Core {
         *self.sizes.lock()
     }
 
-    /// The space that the journal of a new generation needs at first, in bytes: a segment and its spare.
+    /// The space that the journal of a new generation needs at first, in bytes: a segment and its
+    /// spare.
     pub(crate) fn seed_journal_bytes(&self, store: &Store) -> u64 {
         2 * store.journal.next_room_bytes()
     }
@@ -128,7 +135,8 @@ impl Core {
         margin_bytes > 0 && space.room_bytes() < high_mark.saturating_add(margin_bytes)
     }
 
-    /// Whether the disk is short of space or crowded, so that the journal should be as small as it can.
+    /// Whether the disk is short of space or crowded, so that the journal should be as small as it
+    /// can.
     pub(super) fn wants_room(&self, store: &Store) -> bool {
         let space = self.space(store);
         space.level != SpaceLevel::Normal || self.is_within_margin(&space)

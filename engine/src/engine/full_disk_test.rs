@@ -221,7 +221,8 @@ fn an_empty_reserve_rejects_all_writes_until_space_returns() {
     tracked.verify();
 }
 
-/// The disk fills up after a varying number of bytes, so that different calls are the first to fail.
+/// The disk fills up after a varying number of bytes, so that different calls are the first to
+/// fail.
 #[test]
 fn a_full_disk_at_any_point_leaves_no_partial_write() {
     for turn in 0..16_u64 {

@@ -92,8 +92,8 @@ impl Engine {
         self.core.store().journal.chain(index)
     }
 
-    /// Truncates the log after `last`. The removed frames are unreadable at once, and the truncation is durable when
-    /// `done` runs.
+    /// Truncates the log after `last`. The removed frames are unreadable at once, and the
+    /// truncation is durable when `done` runs.
     ///
     /// # Panics
     /// If an applied frame would be removed.
@@ -131,7 +131,8 @@ impl Engine {
         }
     }
 
-    /// The bytes of journal from the frame at `index` to the last frame. Returns 0 if either is not on disk.
+    /// The bytes of journal from the frame at `index` to the last frame. Returns 0 if either is not
+    /// on disk.
     #[must_use]
     pub fn journal_bytes_from(&self, index: LogIndex) -> u64 {
         let store = self.core.store();
@@ -144,8 +145,8 @@ impl Engine {
         self.core.store().journal.log_id(index)
     }
 
-    /// The index of the first frame that could still be lost. All earlier frames are applied and durable on this node,
-    /// so they survive both truncation and a power cut.
+    /// The index of the first frame that could still be lost. All earlier frames are applied and
+    /// durable on this node, so they survive both truncation and a power cut.
     pub(crate) fn stable_end(&self) -> LogIndex {
         self.core.store.with(|store| {
             let applied = store.head.lock().view.applied.log_id;
@@ -156,8 +157,8 @@ impl Engine {
         })
     }
 
-    /// Reads the frames in `from..until_exclusive`, up to about `max_bytes`. Returns at least one frame if the range
-    /// has any.
+    /// Reads the frames in `from..until_exclusive`, up to about `max_bytes`. Returns at least one
+    /// frame if the range has any.
     pub fn read_frames(
         &self,
         from: LogIndex,

@@ -1,5 +1,6 @@
-//! Makes writers wait while page versions take too much memory. [`crate::store`] explains the limit. Writers
-//! wait in the same place while the engine makes room on a small disk: see `fitting`.
+//! Makes writers wait while page versions take too much memory. [`crate::store`] explains the
+//! limit. Writers wait in the same place while the engine makes room on a small disk: see
+//! `fitting`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,10 +29,12 @@ impl Engine {
         Ok(!held && store.has_memory() && !self.core.is_making_room(store))
     }
 
-    /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to begin.
+    /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to
+    /// begin.
     ///
     /// # Errors
-    /// If a checkpoint has failed, or no memory is freed in time. If a reader holds the memory, the error names it.
+    /// If a checkpoint has failed, or no memory is freed in time. If a reader holds the memory, the
+    /// error names it.
     pub fn wait_for_memory(&self) -> Result<(), BatchError> {
         let store = self.core.store();
         let started = Instant::now();

@@ -76,7 +76,8 @@ fn a_reader_that_a_checkpoint_can_catch_up_with_is_never_expired() {
     );
     assert_eq!(reads(&early, 0), Some(true));
     assert_eq!(reads(&early, 1), Some(false));
-    // The checkpoint stops at the early reader's snapshot. From then on, only that reader blocks checkpoints.
+    // The checkpoint stops at the early reader's snapshot. From then on, only that reader blocks
+    // checkpoints.
     follower.checkpoint().unwrap();
     assert_eq!(reads(&early, 0), None);
     assert_eq!(reads(&recent, 39), Some(true));
@@ -141,7 +142,8 @@ fn writers_wait_for_checkpoints_and_not_for_readers() {
     let reader = engine.read();
     engine.checkpoint().unwrap();
     while engine.status().version_bytes <= LIMIT * 3 / 2 {
-        // A reader that blocks checkpoints does not block writers. It expires when it holds too much memory.
+        // A reader that blocks checkpoints does not block writers. It expires when it holds too
+        // much memory.
         assert!(!reader.is_expired());
         put(&engine, round);
         round += 1;

@@ -1,7 +1,8 @@
 //! The engine: the open directory of one node.
 //!
-//! The engine knows nothing of consensus. Its caller executes batches on the leader, appends frames, and applies the
-//! committed frames in order. The engine provides durability, page versions, checkpoints and recovery.
+//! The engine knows nothing of consensus. Its caller executes batches on the leader, appends
+//! frames, and applies the committed frames in order. The engine provides durability, page
+//! versions, checkpoints and recovery.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -87,8 +88,8 @@ use crate::store::versions::ReaderInfo;
 use crate::store::{AppliedState, Counters, Store};
 use crate::txn::ReadTxn;
 
-/// An open directory. Handles are cheap to clone, and dropping the last one closes the directory. It can be opened
-/// again once every reader and batch is dropped too.
+/// An open directory. Handles are cheap to clone, and dropping the last one closes the directory.
+/// It can be opened again once every reader and batch is dropped too.
 #[derive(Clone)]
 pub struct Engine {
     pub(crate) core: Arc<Core>,
@@ -133,8 +134,9 @@ pub(crate) struct MetaGuard<'a> {
 impl MetaGuard<'_> {
     /// Changes the value durably.
     ///
-    /// After an error, the next start may find the old value or the new one. The caller must then leave the directory
-    /// valid for both, and stop. Only after a shortage of resources may a retry succeed: see [`SlotFile::write`].
+    /// After an error, the next start may find the old value or the new one. The caller must then
+    /// leave the directory valid for both, and stop. Only after a shortage of resources may a retry
+    /// succeed: see [`SlotFile::write`].
     pub(crate) fn update(mut self, change: impl FnOnce(&mut NodeMeta)) -> Result<(), StorageError> {
         change(&mut self.value);
         self.slots.write(&self.value.encode())?;
@@ -188,7 +190,8 @@ pub(crate) struct Core {
     /// The first permanent failure. Nothing is written to the data file after it.
     pub(crate) failed: Mutex<Option<StorageError>>,
     scrub: scrub::Scrub,
-    /// The directory lock, shared with the stores. It is the last field, so that it outlives every open file.
+    /// The directory lock, shared with the stores. It is the last field, so that it outlives every
+    /// open file.
     pub(crate) lock: Arc<dyn Send + Sync>,
 }
 
@@ -197,7 +200,8 @@ impl Core {
         self.store.get()
     }
 
-    /// Records a permanent failure, unless one is recorded already, and wakes the writers that wait for memory.
+    /// Records a permanent failure, unless one is recorded already, and wakes the writers that wait
+    /// for memory.
     pub(crate) fn fail(&self, error: &StorageError) {
         self.failed.lock().get_or_insert_with(|| error.clone());
         self.store().notify_memory();
@@ -246,8 +250,8 @@ impl Engine {
         self.core.space(&self.core.store())
     }
 
-    /// Frees space from the reserve until the disk has `bytes` free. Use it for small files outside the engine that a
-    /// node needs in order to start.
+    /// Frees space from the reserve until the disk has `bytes` free. Use it for small files outside
+    /// the engine that a node needs in order to start.
     pub fn keep_free(&self, bytes: u64) {
         let free = self
             .core
@@ -259,8 +263,9 @@ impl Engine {
         }
     }
 
-    /// Fits the sizes to the disk, and refills the reserve. If space is short, releases journal segments that are no
-    /// longer needed. With `EngineOptions::background`, the engine does this automatically.
+    /// Fits the sizes to the disk, and refills the reserve. If space is short, releases journal
+    /// segments that are no longer needed. With `EngineOptions::background`, the engine does this
+    /// automatically.
     ///
     /// # Errors
     /// If the disk fails while segments are released.
@@ -331,7 +336,8 @@ impl Engine {
         }
     }
 
-    /// Stops the background threads, flushes the journal's queue, and attests the end of the journal.
+    /// Stops the background threads, flushes the journal's queue, and attests the end of the
+    /// journal.
     pub fn close(&self) {
         self.core.bell.stop();
         self.core.scrub.stop();
@@ -347,7 +353,8 @@ pub struct EngineStatus {
     pub generation: Generation,
     /// Length of the data file in pages, as of the applied state.
     pub page_count: u64,
-    /// Free pages in the data file; `None` if this node has executed nothing since it last decoded a record.
+    /// Free pages in the data file; `None` if this node has executed nothing since it last decoded
+    /// a record.
     pub free_pages: Option<u64>,
     /// Journal kept on disk.
     pub journal_bytes: u64,
@@ -367,8 +374,8 @@ pub struct EngineStatus {
     pub queued_jobs: usize,
     /// How long the oldest queued job has waited.
     pub pending_sync_age: Option<Duration>,
-    /// Transactions applied after the finished checkpoint. A checkpoint ends at the oldest reader's snapshot, so an old
-    /// reader increases this lag.
+    /// Transactions applied after the finished checkpoint. A checkpoint ends at the oldest reader's
+    /// snapshot, so an old reader increases this lag.
     pub checkpoint_lag_txns: u64,
     /// Bytes of journal from the finished checkpoint to the applied state.
     pub checkpoint_lag_bytes: u64,
@@ -384,9 +391,11 @@ pub struct EngineStatus {
     pub decoded_records: u64,
     /// The disk space.
     pub space: Space,
-    /// Whether accepted writes wait for the resource in [`Self::waits_for`], rather than for a stalled sync.
+    /// Whether accepted writes wait for the resource in [`Self::waits_for`], rather than for a
+    /// stalled sync.
     pub starved: bool,
-    /// The resource that the journal waits for: disk space (once the reserve is used up), file descriptors or memory.
+    /// The resource that the journal waits for: disk space (once the reserve is used up), file
+    /// descriptors or memory.
     pub waits_for: Option<Shortage>,
     /// Open readers.
     pub readers: usize,

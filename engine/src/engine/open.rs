@@ -31,7 +31,8 @@ use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 
-/// Why a directory could not be created or opened. Recovery may already have written to the directory.
+/// Why a directory could not be created or opened. Recovery may already have written to the
+/// directory.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -39,7 +40,8 @@ pub enum OpenError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The directory already holds a database.
-    #[error("{} holds a database already; start it without flags for a new one, or choose another directory", .0.display())]
+    #[error("{} holds a database already; start it without flags for a new one, or choose another \
+             directory", .0.display())]
     Exists(PathBuf),
     /// The directory holds no database.
     #[error("{} holds no database; create one, or check the path", .0.display())]
@@ -48,7 +50,8 @@ pub enum OpenError {
     #[error("{} is in use by another process; stop that one first", .0.display())]
     Locked(PathBuf),
     /// `node.meta` or `vote` cannot be read from either of its slots.
-    #[error("{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a cluster, remove its directory and let it join again, under a new raft id", file.display())]
+    #[error("{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a \
+             cluster, remove its directory and let it join again, under a new raft id", file.display())]
     Meta {
         /// The file.
         file: PathBuf,
@@ -56,7 +59,8 @@ pub enum OpenError {
         what: String,
     },
     /// The files of the directory contradict each other.
-    #[error("{} is damaged: {damage}. If this node is part of a cluster, remove its directory and let it join again", directory.display())]
+    #[error("{} is damaged: {damage}. If this node is part of a cluster, remove its directory and \
+             let it join again", directory.display())]
     Damaged {
         /// The directory.
         directory: PathBuf,
@@ -64,7 +68,8 @@ pub enum OpenError {
         damage: DirectoryDamage,
     },
     /// A durable part of the journal is damaged.
-    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, remove its directory and let it join again", directory.display())]
+    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, remove its \
+             directory and let it join again", directory.display())]
     JournalDamaged {
         /// The directory.
         directory: PathBuf,
@@ -197,10 +202,11 @@ impl Engine {
         disk.exists(&Paths::meta(directory))
     }
 
-    /// Creates a database in `directory`, and opens it. Creates the directory if necessary. Databases with the same
-    /// `database_id` start with identical pages.
+    /// Creates a database in `directory`, and opens it. Creates the directory if necessary.
+    /// Databases with the same `database_id` start with identical pages.
     ///
-    /// `node.meta` is written last. A directory without it is incomplete, and the next call starts over.
+    /// `node.meta` is written last. A directory without it is incomplete, and the next call starts
+    /// over.
     pub fn create(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -259,7 +265,8 @@ impl Engine {
             return Err(OpenError::Missing(directory.to_path_buf()));
         }
         let lock = take_lock(&*disk, directory)?;
-        // The previous process may have been killed before it synced a new directory or a new generation.
+        // The previous process may have been killed before it synced a new directory or a new
+        // generation.
         disk.sync_dir(directory)?;
         Self::open_locked(disk, directory, options, lock, started)
     }
@@ -302,7 +309,8 @@ impl Engine {
                 .data
                 .expect_pages(opened.store.readers.newest().superblock.page_count)?;
         }
-        // Not earlier: if this generation cannot be opened, another one may hold the only copy of the data.
+        // Not earlier: if this generation cannot be opened, another one may hold the only copy of
+        // the data.
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve = Arc::new(Reserve::open(
             disk.clone(),
@@ -402,7 +410,8 @@ pub(crate) fn take_read_lock(
     Ok(Arc::from(lock))
 }
 
-/// Classifies an error from a slot file. An I/O error may be transient; a damaged or missing file is permanent.
+/// Classifies an error from a slot file. An I/O error may be transient; a damaged or missing file
+/// is permanent.
 fn unreadable(file: &Path, error: StorageError) -> OpenError {
     match error {
         StorageError::Io { kind, .. } if kind != std::io::ErrorKind::NotFound => error.into(),
@@ -578,7 +587,8 @@ pub(crate) fn open_store(
     })
 }
 
-/// Applies the frames from the checkpoint target to `commit`. Runs a checkpoint whenever page versions fill their memory.
+/// Applies the frames from the checkpoint target to `commit`. Runs a checkpoint whenever page
+/// versions fill their memory.
 fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let store = core.store();
     let from = LogLength::after(core.meta.lock().value.target.log_id);

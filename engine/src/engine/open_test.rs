@@ -125,7 +125,8 @@ fn create_takes_the_lock_once_and_before_any_check() {
     assert!(matches!(try_create(), Err(OpenError::Exists(_))));
 }
 
-/// The log id and the chain value in `node.meta` must both match the journal, even for an empty log.
+/// The log id and the chain value in `node.meta` must both match the journal, even for an empty
+/// log.
 #[test]
 fn a_checkpoint_that_does_not_match_the_log_is_rejected() {
     let rejected = |checkpointed: bool, change: fn(&mut AppliedState)| {

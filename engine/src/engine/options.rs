@@ -9,8 +9,9 @@ use crate::space::sizes::{DEFAULT_JOURNAL_BYTES, Sizes};
 use crate::space::{Fitted, SpaceOptions};
 use crate::tree::btree::SplitPolicy;
 
-/// Sizes and limits of an engine. The defaults suit a server with at least a gigabyte of memory. On a disk of
-/// less than a few gigabytes, the engine keeps its journal smaller than the defaults say: see [`Self::fitted`].
+/// Sizes and limits of an engine. The defaults suit a server with at least a gigabyte of memory. On
+/// a disk of less than a few gigabytes, the engine keeps its journal smaller than the defaults say:
+/// see [`Self::fitted`].
 ///
 /// Later versions may add options, so start with the defaults and set individual fields:
 ///
@@ -40,36 +41,40 @@ pub struct EngineOptions {
     pub checkpoint_journal_bytes: u64,
     /// The memory limit for page versions, in bytes.
     ///
-    /// - At half the limit, a checkpoint starts. Writers that would reach the limit before it ends are slowed.
+    /// - At half the limit, a checkpoint starts. Writers that would reach the limit before it ends
+    ///   are slowed.
     /// - At the limit, new batches wait for the checkpoint, unless a reader blocks it.
     /// - At 1.5 times the limit, the readers that block it expire.
     ///
-    /// Half the limit should hold the pages that change in one checkpoint interval. A page that changes repeatedly is
-    /// then written to the data file only once.
+    /// Half the limit should hold the pages that change in one checkpoint interval. A page that
+    /// changes repeatedly is then written to the data file only once.
     pub version_bytes_limit: usize,
     /// Bytes of journal kept before the checkpoint, for lagging followers and change feeds.
     pub retention_bytes: u64,
     /// The reserve and the thresholds for a nearly full disk.
     pub space: SpaceOptions,
-    /// Which of the sizes above are upper limits, and are fitted to the disk. By default these are the checkpoint distance
-    /// and the retention, unless they are set to another value.
+    /// Which of the sizes above are upper limits, and are fitted to the disk. By default these are
+    /// the checkpoint distance and the retention, unless they are set to another value.
     pub fitted: Fitted,
-    /// Bytes of the data file to map. This costs address space, not memory. Pages beyond the map are read with system
-    /// calls, which is slower. The engine maps less if the address space is limited.
+    /// Bytes of the data file to map. This costs address space, not memory. Pages beyond the map
+    /// are read with system calls, which is slower. The engine maps less if the address space is
+    /// limited.
     pub map_bytes: u64,
-    /// Whether to verify a mapped page again when it has not been read for a few milliseconds. Otherwise only the first
-    /// read verifies it. This detects a page that the kernel evicted and read back damaged, at the cost of hashing 8
-    /// KiB. Server nodes enable it.
+    /// Whether to verify a mapped page again when it has not been read for a few milliseconds.
+    /// Otherwise only the first read verifies it. This detects a page that the kernel evicted and
+    /// read back damaged, at the cost of hashing 8 KiB. Server nodes enable it.
     pub recheck_pages: bool,
-    /// Whether a background thread runs checkpoints. Deterministic tests run them explicitly instead.
+    /// Whether a background thread runs checkpoints. Deterministic tests run them explicitly
+    /// instead.
     pub background: bool,
-    /// The maximum read rate of the [scrub](crate::engine::scrub). With 0, or without `background`, only
-    /// [`Engine::scrub_now`](crate::Engine::scrub_now) scrubs.
+    /// The maximum read rate of the [scrub](crate::engine::scrub). With 0, or without `background`,
+    /// only [`Engine::scrub_now`](crate::Engine::scrub_now) scrubs.
     pub scrub_bytes_per_second: u64,
-    /// The target duration of a scrub pass. The maximum read rate may lengthen it. The first pass after opening aims at
-    /// an hour at most.
+    /// The target duration of a scrub pass. The maximum read rate may lengthen it. The first pass
+    /// after opening aims at an hour at most.
     pub scrub_pass: Duration,
-    /// How full the left page of a split gets, in percent. Replicas need not agree on it: only the leader splits.
+    /// How full the left page of a split gets, in percent. Replicas need not agree on it: only the
+    /// leader splits.
     pub split_percent: u8,
     /// The fail points that are set.
     #[doc(hidden)]
@@ -106,7 +111,8 @@ impl EngineOptions {
         )
     }
 
-    /// The sizes to fit. A program that sets a size, and knows nothing of fitting, gets what it has set.
+    /// The sizes to fit. A program that sets a size, and knows nothing of fitting, gets what it has
+    /// set.
     pub(crate) fn fitted_sizes(&self) -> Fitted {
         let checkpoint =
             self.fitted.checkpoint && self.checkpoint_journal_bytes == DEFAULT_JOURNAL_BYTES;

@@ -51,7 +51,8 @@ fn commits_continue_during_checkpoints() {
         commits += 1;
         during += u64::from(database.engine().is_checkpointing());
     }
-    // A paced checkpoint takes three quarters of the interval. At full speed it would overlap only a few commits.
+    // A paced checkpoint takes three quarters of the interval. At full speed it would overlap only
+    // a few commits.
     assert!(
         during > commits / 10,
         "{during} of {commits} commits during a checkpoint"

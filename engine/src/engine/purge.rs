@@ -1,14 +1,15 @@
-//! Purging recycles journal segments. A frame is kept while the checkpoint, the consensus layer, the retention or a pin
-//! needs it.
+//! Purging recycles journal segments. A frame is kept while the checkpoint, the consensus layer,
+//! the retention or a pin needs it.
 //!
-//! A pin keeps the journal from a given frame on, up to a size limit. A pin that exceeds its limit is lost and keeps
-//! nothing, so a stalled reader cannot fill the disk. The owner must check the pin before it relies on the journal.
+//! A pin keeps the journal from a given frame on, up to a size limit. A pin that exceeds its limit
+//! is lost and keeps nothing, so a stalled reader cannot fill the disk. The owner must check the
+//! pin before it relies on the journal.
 //!
-//! Pins are not on disk. After a restart the owner takes a new one from its saved position, and gets an error if the
-//! frames are gone.
+//! Pins are not on disk. After a restart the owner takes a new one from its saved position, and
+//! gets an error if the frames are gone.
 //!
-//! Lock order: the store, the pins, `node.meta`. A purge holds the pins' lock from reading them until it ends. So it
-//! cannot remove the frames of a concurrently created pin.
+//! Lock order: the store, the pins, `node.meta`. A purge holds the pins' lock from reading them
+//! until it ends. So it cannot remove the frames of a concurrently created pin.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ pub struct PinInfo {
 pub enum PinError {
     /// The frame is purged already.
     #[error(
-        "the pin {name:?} cannot keep frame {from}: the journal begins with frame {oldest}; start there, or from a copy of the data"
+        "the pin {name:?} cannot keep frame {from}: the journal begins with frame {oldest}; start \
+         there, or from a copy of the data"
     )]
     Purged {
         /// The pin's name.
@@ -55,8 +57,8 @@ pub enum PinError {
     },
     /// The pin exceeded its size limit.
     #[error(
-        "the pin {name:?} was lost: it kept {held_bytes} bytes of journal from frame {from} on, and may keep {max_bytes}; \
-         start again, and read faster or raise the limit"
+        "the pin {name:?} was lost: it kept {held_bytes} bytes of journal from frame {from} on, \
+         and may keep {max_bytes}; start again, and read faster or raise the limit"
     )]
     Overrun {
         /// The pin's name.
@@ -70,7 +72,8 @@ pub enum PinError {
     },
     /// The node was seeded, and its new journal starts after the pinned frame.
     #[error(
-        "the pin {name:?} was lost: the node was seeded, and its journal begins with frame {oldest}, not {from}"
+        "the pin {name:?} was lost: the node was seeded, and its journal begins with frame \
+         {oldest}, not {from}"
     )]
     Replaced {
         /// The pin's name.
@@ -85,8 +88,8 @@ pub enum PinError {
 struct Pinned {
     name: String,
     generation: Generation,
-    /// Whether the pin moves to the new generation after seeding. If not, its owner keeps the old generation's files
-    /// open.
+    /// Whether the pin moves to the new generation after seeding. If not, its owner keeps the old
+    /// generation's files open.
     migrates: bool,
     from: LogIndex,
     max_bytes: u64,
@@ -147,7 +150,8 @@ impl Pins {
         ))
     }
 
-    /// Marks the pins over their limit as lost, then calls `purge` with the first pinned frame. Blocks new pins meanwhile.
+    /// Marks the pins over their limit as lost, then calls `purge` with the first pinned frame.
+    /// Blocks new pins meanwhile.
     fn while_held<T>(
         &self,
         store: &Store,
@@ -208,8 +212,8 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Pins the frames after the finished checkpoint, and returns that checkpoint too. `store` must be the current
-    /// store. The caller holds it and prevents a concurrent generation switch.
+    /// Pins the frames after the finished checkpoint, and returns that checkpoint too. `store` must
+    /// be the current store. The caller holds it and prevents a concurrent generation switch.
     pub(crate) fn after_checkpoint(
         core: &Core,
         store: &Store,
@@ -281,8 +285,8 @@ impl Drop for Pin {
 }
 
 impl Engine {
-    /// Allows the engine to purge the frames up to `upto`. It does so in the background, as far as the checkpoint, the
-    /// pins and the retention permit.
+    /// Allows the engine to purge the frames up to `upto`. It does so in the background, as far as
+    /// the checkpoint, the pins and the retention permit.
     pub fn purge(&self, upto: LogId) -> Result<(), StorageError> {
         let mut allowed = self.core.purge_allowed.lock();
         if allowed.is_none_or(|old| old.index < upto.index) {
@@ -296,12 +300,14 @@ impl Engine {
         Ok(())
     }
 
-    /// Declares that there is no consensus layer. Only the checkpoint, the pins and the retention then limit purging.
+    /// Declares that there is no consensus layer. Only the checkpoint, the pins and the retention
+    /// then limit purging.
     pub(crate) fn set_standalone(&self) {
         self.core.standalone.store(true, Ordering::Relaxed);
     }
 
-    /// The last frame that the checkpoint, the pins and the retention allow the consensus layer to purge.
+    /// The last frame that the checkpoint, the pins and the retention allow the consensus layer to
+    /// purge.
     #[must_use]
     pub fn purge_limit(&self) -> Option<LogId> {
         let store = self.core.store();
@@ -309,9 +315,9 @@ impl Engine {
             .with_purge_bound(&store, |bound| store.journal.log_id(bound))?
     }
 
-    /// Prevents purging of the frames starting at `from`, which may be a future frame, until the pin is dropped. If the
-    /// pin keeps more than `max_bytes` before the finished checkpoint, it is lost and [`Pin::check`] fails. Pins do not
-    /// survive a restart.
+    /// Prevents purging of the frames starting at `from`, which may be a future frame, until the
+    /// pin is dropped. If the pin keeps more than `max_bytes` before the finished checkpoint, it is
+    /// lost and [`Pin::check`] fails. Pins do not survive a restart.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -368,14 +374,16 @@ impl Core {
         .unwrap_or(Ok(()))
     }
 
-    /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention needs, if there is one.
+    /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention
+    /// needs, if there is one.
     pub(super) fn with_purge_bound<T>(
         &self,
         store: &Store,
         purge: impl FnOnce(LogIndex) -> T,
     ) -> Option<T> {
         let checkpointed = self.meta.checkpoint_id()?;
-        // Retention only makes catching up cheaper. Give it up rather than reject writes indefinitely.
+        // Retention only makes catching up cheaper. Give it up rather than reject writes
+        // indefinitely.
         let retention = match self.space(store).level {
             SpaceLevel::NoGrowth if self.options.fitted_sizes().retention => 0,
             SpaceLevel::Normal | SpaceLevel::NoGrowth => self.sizes().retention_bytes,

@@ -33,8 +33,8 @@ fn engine(name: &str) -> Engine {
     .expect("a new directory")
 }
 
-/// Writes `bytes` of journal, or up to a few KiB more. The frames are smaller than that, because writes fill whole
-/// blocks.
+/// Writes `bytes` of journal, or up to a few KiB more. The frames are smaller than that, because
+/// writes fill whole blocks.
 fn write(engine: &Engine, bytes: u64) {
     let end = engine.status().journal_bytes_written + bytes;
     while engine.status().journal_bytes_written < end {

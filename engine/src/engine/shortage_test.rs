@@ -1,4 +1,5 @@
-//! During a temporary shortage of resources, the engine waits, loses nothing, and then resumes writing.
+//! During a temporary shortage of resources, the engine waits, loses nothing, and then resumes
+//! writing.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};

@@ -1,7 +1,9 @@
-//! Bounds the size of the data file relative to its live bytes, which are the bytes of keys and values.
+//! Bounds the size of the data file relative to its live bytes, which are the bytes of keys and
+//! values.
 //!
-//! Each test fills a database in random order. It then makes random changes that amount to ten times the live bytes
-//! (three times if it only deletes), and runs a checkpoint. The only compaction is that of the batches themselves.
+//! Each test fills a database in random order. It then makes random changes that amount to ten
+//! times the live bytes (three times if it only deletes), and runs a checkpoint. The only
+//! compaction is that of the batches themselves.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +19,8 @@ use crate::Database;
 
 const TREE: &str = "t";
 
-/// `delete` and `put` are the percentages of operations that delete a key and insert one. The rest replace a value.
+/// `delete` and `put` are the percentages of operations that delete a key and insert one. The rest
+/// replace a value.
 #[derive(Clone, Copy)]
 struct SpaceWorkload {
     name: &'static str,

@@ -1,11 +1,12 @@
 //! A tail follows the end of the journal and returns each committed frame once, in order.
 //!
-//! It returns only frames that are applied and durable on this node, so neither truncation nor a power cut can undo
-//! them. It reads through the journal's index, so new, recycled and truncated segments do not affect it. After seeding,
-//! it continues in the new generation's journal, if that journal has the next frame and the same history.
+//! It returns only frames that are applied and durable on this node, so neither truncation nor a
+//! power cut can undo them. It reads through the journal's index, so new, recycled and truncated
+//! segments do not affect it. After seeding, it continues in the new generation's journal, if that
+//! journal has the next frame and the same history.
 //!
-//! A tail does not prevent purging; it reports an error if its next frame is gone. A caller that must not miss a frame
-//! pins the journal and advances the pin as it reads ([`Engine::pin`]).
+//! A tail does not prevent purging; it reports an error if its next frame is gone. A caller that
+//! must not miss a frame pins the journal and advances the pin as it reads ([`Engine::pin`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -56,8 +57,8 @@ pub enum TailNext {
 pub enum TailError {
     /// The frame was purged before it was read.
     #[error(
-        "frame {next} is no longer in the journal, which begins with frame {oldest}; begin again from a copy of the data, \
-         and pin the journal before taking the copy"
+        "frame {next} is no longer in the journal, which begins with frame {oldest}; begin again \
+         from a copy of the data, and pin the journal before taking the copy"
     )]
     Purged {
         /// The frame that the tail needs.
@@ -67,7 +68,8 @@ pub enum TailError {
     },
     /// The node was seeded with a different history.
     #[error(
-        "the node was seeded, and frame {next} does not follow what was read before; begin again from a copy of the data"
+        "the node was seeded, and frame {next} does not follow what was read before; begin again \
+         from a copy of the data"
     )]
     OtherHistory {
         /// The frame that the tail needs.
@@ -134,11 +136,12 @@ impl JournalTail {
         }
     }
 
-    /// Waits for the next committed frame. Returns `None` if the tail is closed, or if the engine is closed and all
-    /// frames have been read.
+    /// Waits for the next committed frame. Returns `None` if the tail is closed, or if the engine
+    /// is closed and all frames have been read.
     ///
     /// # Errors
-    /// If the frame was purged. If the journal has failed, once all its committed and durable frames have been read.
+    /// If the frame was purged. If the journal has failed, once all its committed and durable
+    /// frames have been read.
     #[expect(
         clippy::should_implement_trait,
         reason = "fallible; the error says where to resume"

@@ -284,7 +284,8 @@ fn a_tail_continues_after_seeding_if_the_history_matches() {
     let mut foreign = other.tail(LogIndex(0));
     assert_eq!(available(&mut tail), frames[..3]);
     assert_eq!(available(&mut foreign).len(), 1);
-    // A seeded journal starts after the source's checkpoint: at frame 3 for `target`, at frame 1 for `other`.
+    // A seeded journal starts after the source's checkpoint: at frame 3 for `target`, at frame 1
+    // for `other`.
     let seed = |from: &Engine, to: &Engine| {
         let mut stream = from.seed_source(u64::MAX).unwrap();
         let mut receiver = to.seed_receiver().unwrap();

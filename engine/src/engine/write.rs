@@ -1,13 +1,14 @@
 //! The engine's part of the write path.
 //!
-//! 1. [`Engine::admit`] and its variants check that the disk has space. [`crate::space`] explains the levels and
-//!    limits.
-//! 2. On the leader, [`Engine::begin_batch`] begins a batch. Sealing the batch stages its pages and returns its record.
-//!    *A crash here* leaves nothing on disk.
-//! 3. [`Engine::append`] queues the record's frame in the journal, on the leader and on each follower. *A crash before
-//!    the callback* leaves, after recovery, the whole frame or nothing. After the callback the frame is durable.
-//! 4. Once the frame is committed, [`Engine::apply`] makes its pages visible. It writes nothing to disk. *After a
-//!    crash,* the frame is applied again from the log.
+//! 1. [`Engine::admit`] and its variants check that the disk has space. [`crate::space`] explains
+//!    the levels and limits.
+//! 2. On the leader, [`Engine::begin_batch`] begins a batch. Sealing the batch stages its pages and
+//!    returns its record. *A crash here* leaves nothing on disk.
+//! 3. [`Engine::append`] queues the record's frame in the journal, on the leader and on each
+//!    follower. *A crash before the callback* leaves, after recovery, the whole frame or nothing.
+//!    After the callback the frame is durable.
+//! 4. Once the frame is committed, [`Engine::apply`] makes its pages visible. It writes nothing to
+//!    disk. *After a crash,* the frame is applied again from the log.
 //!
 //! A checkpoint copies the pages into the data file later.
 
@@ -24,16 +25,16 @@ use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 use crate::store::{Applied, AppliedState, ApplyError, StagedState, Store};
 use crate::txn::{Batch, BatchError};
 
-/// Space kept for the consensus layer's own entries, which skip admission. Each has a few hundred bytes. A journal with
-/// small segments keeps less.
+/// Space kept for the consensus layer's own entries, which skip admission. Each has a few hundred
+/// bytes. A journal with small segments keeps less.
 const CONSENSUS_BYTES: u64 = 1 << 20;
 
 /// How long a [`SpaceBudget`] is valid.
 const BUDGET_LIFETIME: Duration = Duration::from_millis(100);
 
 impl Engine {
-    /// Begins a batch on the newest staged state. Waits while another batch is open. Also waits while page versions
-    /// exceed their memory limit and a checkpoint can free some.
+    /// Begins a batch on the newest staged state. Waits while another batch is open. Also waits
+    /// while page versions exceed their memory limit and a checkpoint can free some.
     ///
     /// # Errors
     /// Those of [`Self::wait_for_memory`].
@@ -42,8 +43,8 @@ impl Engine {
         self.begin_on(self.core.store())
     }
 
-    /// Like [`Self::begin_batch`], but returns `None` instead of waiting for memory. The caller can then wait with
-    /// [`Self::wait_for_memory`].
+    /// Like [`Self::begin_batch`], but returns `None` instead of waiting for memory. The caller can
+    /// then wait with [`Self::wait_for_memory`].
     ///
     /// # Errors
     /// If a checkpoint has failed, or the newest state cannot be read.
@@ -55,7 +56,8 @@ impl Engine {
         self.begin_on(store).map(Some)
     }
 
-    /// Drops every staged batch, so that the next batch builds on the applied state. Waits for an open batch to end.
+    /// Drops every staged batch, so that the next batch builds on the applied state. Waits for an
+    /// open batch to end.
     pub fn drop_staged(&self) {
         self.core.store().drop_staged();
     }
@@ -72,7 +74,8 @@ impl Engine {
         self.core.store().journal.last_chain()
     }
 
-    /// Queues frames at the end of the log. They are readable at once, and durable when `done` runs.
+    /// Queues frames at the end of the log. They are readable at once, and durable when `done`
+    /// runs.
     ///
     /// # Panics
     /// If the frames do not continue the log.
@@ -82,8 +85,8 @@ impl Engine {
         })
     }
 
-    /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the queue itself, unless
-    /// another thread is already writing.
+    /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the
+    /// queue itself, unless another thread is already writing.
     pub(crate) fn append_inline(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         self.queue(Drainer::Caller, |journal| {
             journal.queue_append(frames, done)
@@ -92,8 +95,9 @@ impl Engine {
 
     /// Queues a job in the current journal, then has `writer` process the queue.
     ///
-    /// A new generation copies the old journal, and would miss a job that is queued after the copy. So the store stays
-    /// locked while `put` runs. It is unlocked before the write, because callbacks need the store too.
+    /// A new generation copies the old journal, and would miss a job that is queued after the copy.
+    /// So the store stays locked while `put` runs. It is unlocked before the write, because
+    /// callbacks need the store too.
     pub(super) fn queue(
         &self,
         writer: Drainer,
@@ -128,7 +132,8 @@ impl Engine {
         let store = self.core.store();
         let applied = store.apply(frame)?;
         store.journal.note_committed(frame.log_id().index);
-        // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per interval.
+        // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per
+        // interval.
         let Core {
             options,
             applied_bytes,
@@ -152,16 +157,17 @@ impl Engine {
         self.core.store().head.lock().view.applied.clone()
     }
 
-    /// Returns the reason if some transactions are rejected for lack of space; its level says which ones. `in_flight`
-    /// counts the bytes of frames that are accepted but not yet passed to [`Self::append`].
+    /// Returns the reason if some transactions are rejected for lack of space; its level says which
+    /// ones. `in_flight` counts the bytes of frames that are accepted but not yet passed to
+    /// [`Self::append`].
     #[must_use]
     pub fn short_of_space(&self, in_flight: u64) -> Option<DiskFull> {
         let space = self.core.space_with(&self.core.store(), in_flight);
         (space.level != SpaceLevel::Normal).then(|| self.core.disk_full(&space))
     }
 
-    /// Whether the disk has space for `bytes` of frames, in addition to all accepted writes. An append without this
-    /// check may wait for space indefinitely.
+    /// Whether the disk has space for `bytes` of frames, in addition to all accepted writes. An
+    /// append without this check may wait for space indefinitely.
     #[must_use]
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
@@ -173,8 +179,9 @@ impl Engine {
         has_room
     }
 
-    /// The size of the largest frame that may be made now, in bytes, unless the level rejects it. It is less than the
-    /// largest frame of the format only on a small disk. `in_flight` is as for [`Self::short_of_space`].
+    /// The size of the largest frame that may be made now, in bytes, unless the level rejects it.
+    /// It is less than the largest frame of the format only on a small disk. `in_flight` is as for
+    /// [`Self::short_of_space`].
     #[must_use]
     pub fn frame_limit(&self, in_flight: u64) -> u64 {
         let store = self.core.store();
@@ -190,8 +197,8 @@ impl Engine {
         limit.max(ordinary)
     }
 
-    /// Checks that the disk has space for a transaction with this footprint and a frame of at most `bytes`. While space
-    /// is plentiful, one measurement serves for up to a tenth of a second.
+    /// Checks that the disk has space for a transaction with this footprint and a frame of at most
+    /// `bytes`. While space is plentiful, one measurement serves for up to a tenth of a second.
     ///
     /// # Errors
     /// If space is short. The engine then starts a checkpoint, which may free some.
@@ -273,8 +280,8 @@ impl Core {
             ..Space::default()
         };
         let mut space = space.with_level(&self.sizes().space, for_ordinary);
-        // A quota or a copy-on-write file system may allow less than the reported free space. So a write that ran out
-        // of space overrides the report.
+        // A quota or a copy-on-write file system may allow less than the reported free space. So a
+        // write that ran out of space overrides the report.
         if store.journal.waits_for() == Some(Shortage::Space) {
             space.level = SpaceLevel::Full;
         } else if self.checkpoint_found_no_space.load(Ordering::Relaxed) {
@@ -291,8 +298,8 @@ impl Core {
     }
 }
 
-/// Bytes to accept before free space is measured again. A measurement takes a few microseconds, almost as long as a commit
-/// that does not wait for the disk.
+/// Bytes to accept before free space is measured again. A measurement takes a few microseconds,
+/// almost as long as a commit that does not wait for the disk.
 #[derive(Default)]
 pub(super) struct SpaceBudget {
     left: u64,
@@ -300,8 +307,8 @@ pub(super) struct SpaceBudget {
 }
 
 impl SpaceBudget {
-    /// A sixteenth of the space above the high mark and `margin`. That is safe: a frame takes its size in the data file,
-    /// and at most three times its size plus a segment in the journal.
+    /// A sixteenth of the space above the high mark and `margin`. That is safe: a frame takes its
+    /// size in the data file, and at most three times its size plus a segment in the journal.
     fn new(space: &Space, options: &SpaceOptions, margin: u64) -> Self {
         let marks = options
             .reserve_bytes

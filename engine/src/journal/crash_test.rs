@@ -4,8 +4,9 @@ use calamus_disk::{CrashChoice, SimDisk};
 
 use crate::journal::rig_test::{JournalRig, Op};
 
-/// Covers groups of one and several frames; starting, truncating, purging and recycling segments; truncation inside a
-/// group, at its start, at a segment's start and of everything; attests; and jobs queued together.
+/// Covers groups of one and several frames; starting, truncating, purging and recycling segments;
+/// truncation inside a group, at its start, at a segment's start and of everything; attests; and
+/// jobs queued together.
 fn scenario() -> Vec<Op> {
     let append = |length: usize, count: usize| Op::Append(vec![length; count]);
     vec![
@@ -98,12 +99,14 @@ fn acknowledged_frames_survive_and_truncated_frames_stay_gone() {
     }
 }
 
-/// A frame is durably truncated and overwritten by another of the same index and length, but only the new group block
-/// reaches the disk. The old frame then looks valid and continues the log, yet must be rejected.
+/// A frame is durably truncated and overwritten by another of the same index and length, but only
+/// the new group block reaches the disk. The old frame then looks valid and continues the log, yet
+/// must be rejected.
 #[test]
 fn a_truncated_frame_does_not_reappear_under_a_new_block() {
     let append = |length| Op::Append(vec![length]);
-    // The first frame ends at byte 384 of a sector, so a truncation block and a group block fill that sector.
+    // The first frame ends at byte 384 of a sector, so a truncation block and a group block fill
+    // that sector.
     let scenario = [
         append(240),
         append(100),
@@ -139,7 +142,8 @@ fn kills_and_then_a_power_cut() {
             rig.run(&scenario());
             for choice in [CrashChoice::LoseAll, CrashChoice::Seeded(boundary)] {
                 let context = format!(
-                    "killed after operation {boundary} of {operations}, syncs failed: {failed_syncs}, {choice:?}"
+                    "killed after operation {boundary} of {operations}, syncs failed: \
+                     {failed_syncs}, {choice:?}"
                 );
                 let _context = OnPanic(&context);
                 let Some(mut opened) = rig.kill(failed_syncs) else {

@@ -1,5 +1,5 @@
-//! Bad bytes are damage below the attested position, and an unfinished group above it. Forged blocks, and stale blocks
-//! in recycled files, are neither.
+//! Bad bytes are damage below the attested position, and an unfinished group above it. Forged
+//! blocks, and stale blocks in recycled files, are neither.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,7 +71,8 @@ const GROUPS: [&[usize]; 7] = [
     &[600, 700],
 ];
 
-/// A disk that holds `GROUPS`: either closed and attested, or after a power cut just after the last sync.
+/// A disk that holds `GROUPS`: either closed and attested, or after a power cut just after the last
+/// sync.
 fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) {
     let disk = SimDisk::new(1);
     let journal = create(&disk);
@@ -94,7 +95,8 @@ fn sample(attested: bool) -> (SimDisk, Vec<(LogIndex, JournalPosition, usize)>) 
     (disk.crash(CrashChoice::KeepAll), places)
 }
 
-/// Checks that opening reports the damage and changes nothing, and that the journal works after a truncation.
+/// Checks that opening reports the damage and changes nothing, and that the journal works after a
+/// truncation.
 fn check_damage(disk: &SimDisk, at: (PathBuf, u64), index: LogIndex) {
     let (journal, scan) = open(disk);
     let damage = scan
@@ -204,7 +206,8 @@ fn bad_bytes_above_the_attested_position_end_the_journal() {
     let last_group = group_start(places.last().expect("frames").0);
     for (index, position, bytes) in places {
         let (file, offset) = place(position);
-        // If all headers are intact, the frames before a bad payload are kept. Otherwise the group is discarded.
+        // If all headers are intact, the frames before a bad payload are kept. Otherwise the group
+        // is discarded.
         for (at, kept) in [(60, last_group), (72, index)] {
             let changed = disk.crash(CrashChoice::KeepAll);
             if at < bytes as u64 {
@@ -362,7 +365,8 @@ fn stale_frames_in_a_recycled_segment_are_ignored() {
     );
 }
 
-/// A value that holds the bytes of a journal, even with the right positions in its blocks, is only a value.
+/// A value that holds the bytes of a journal, even with the right positions in its blocks, is only
+/// a value.
 #[test]
 fn a_payload_that_looks_like_a_journal_is_a_payload() {
     let disk = SimDisk::new(1);
@@ -370,7 +374,8 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
     append(&journal, &[&[100, 200]]);
     let begin = SEGMENT_BYTES + SEGMENT_HEADER_BYTES + 64 + 192 + 320;
     let mut payload = vec![0; 56];
-    // Frame header at `begin + 64`, so the payload's unit boundaries are 56 bytes in and every 64 bytes from there.
+    // Frame header at `begin + 64`, so the payload's unit boundaries are 56 bytes in and every 64
+    // bytes from there.
     for number in 0..20_u64 {
         let position = JournalPosition(begin + 64 + (FRAME_HEADER_BYTES + payload.len()) as u64);
         assert!(position.0.is_multiple_of(64));
@@ -409,8 +414,8 @@ fn a_payload_that_looks_like_a_journal_is_a_payload() {
     assert_eq!((scan.damage, scan.frames), (None, 2));
 }
 
-/// A truncation shifts later writes by one unit, so a client's stale bytes can end up where a block is expected. Forged
-/// blocks there are not accepted and cannot exhaust the epochs.
+/// A truncation shifts later writes by one unit, so a client's stale bytes can end up where a block
+/// is expected. Forged blocks there are not accepted and cannot exhaust the epochs.
 #[test]
 fn forged_blocks_after_the_end_change_nothing() {
     for kind in [GroupKind::Append, GroupKind::Cut, GroupKind::Attest] {

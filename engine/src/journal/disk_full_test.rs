@@ -1,4 +1,5 @@
-//! The journal never underestimates the space that it needs, and takes none for a spare that cannot fit.
+//! The journal never underestimates the space that it needs, and takes none for a spare that cannot
+//! fit.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +56,8 @@ fn new_segments_never_exceed_the_estimate() {
     );
 }
 
-/// Every attempt would fill the disk for a moment, and fail the writes of checkpoints and of other programs.
+/// Every attempt would fill the disk for a moment, and fail the writes of checkpoints and of other
+/// programs.
 #[test]
 fn a_spare_is_prepared_only_once_it_fits() {
     const SEGMENT_BYTES: u64 = 4 << 20;

@@ -1,7 +1,8 @@
 //! The journal's on-disk format: frames, group blocks and segments.
 //!
-//! A journal position is `segment number * segment size + offset in the segment`. Blocks and frames start at multiples
-//! of [`UNIT_BYTES`], so a block never straddles a 512-byte sector. This makes truncation atomic.
+//! A journal position is `segment number * segment size + offset in the segment`. Blocks and frames
+//! start at multiples of [`UNIT_BYTES`], so a block never straddles a 512-byte sector. This makes
+//! truncation atomic.
 //!
 //! ```text
 //! segment:  0       header
@@ -36,7 +37,8 @@
 //!
 //! # Group block
 //!
-//! Starts a group, truncates the journal or attests its end. Unlike frames, blocks are local to a node.
+//! Starts a group, truncates the journal or attests its end. Unlike frames, blocks are local to a
+//! node.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -143,7 +145,8 @@ impl LogEnd {
             .map_or(LogIndex(0), |previous| previous.index.next())
     }
 
-    /// Advances over `frame` if it has the next index, no lower term, and continues the chain. Returns whether it did.
+    /// Advances over `frame` if it has the next index, no lower term, and continues the chain.
+    /// Returns whether it did.
     #[must_use]
     pub fn accept(&mut self, frame: &Frame) -> bool {
         let LogId { term, index } = frame.log_id();
@@ -650,7 +653,8 @@ impl GroupBlock {
         bytes
     }
 
-    /// Decodes the bytes read at `position`. Returns `None` unless they are a valid block for that position.
+    /// Decodes the bytes read at `position`. Returns `None` unless they are a valid block for that
+    /// position.
     #[must_use]
     pub fn decode(bytes: &[u8], position: JournalPosition) -> Option<Self> {
         let bytes = bytes.first_chunk::<GROUP_BLOCK_BYTES>()?;

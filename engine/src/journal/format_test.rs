@@ -246,7 +246,8 @@ fn a_small_journal_byte_by_byte() {
         };
     // Two frames of 88 and 176 bytes, padded to 128 and 192.
     put(GroupKind::Append, 1, 0, 4096, 4480, 0, &frames[..2]);
-    // The second group was at 4480. The truncation block overwrites its block, and the third group its frame.
+    // The second group was at 4480. The truncation block overwrites its block, and the third group
+    // its frame.
     put(GroupKind::Cut, 3, 1, 4480, 4544, 2, &[]);
     put(GroupKind::Append, 4, 1, 4544, 4736, 2, &other);
     put(GroupKind::Attest, 5, 1, 4736, 4800, 3, &[]);

@@ -116,8 +116,8 @@ impl Journal {
     /// Queues frames, which are readable at once. Calls `done` when all of them are durable.
     ///
     /// # Errors
-    /// If the journal is stopped, closed or damaged, or a frame does not fit into a segment. Nothing is queued then,
-    /// and `done` is not called.
+    /// If the journal is stopped, closed or damaged, or a frame does not fit into a segment.
+    /// Nothing is queued then, and `done` is not called.
     ///
     /// # Panics
     /// If the frames do not continue the log, by index, term or chain value.
@@ -153,8 +153,8 @@ impl Journal {
         self.queue(|state| state.append(frames, done))
     }
 
-    /// Queues a job. It runs after all earlier frames are durable and before any later frame is written. If the job
-    /// fails, the journal stops.
+    /// Queues a job. It runs after all earlier frames are durable and before any later frame is
+    /// written. If the job fails, the journal stops.
     ///
     /// # Errors
     /// If the journal is stopped or closed. Then neither `job` nor `done` is called.
@@ -164,7 +164,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Waits until everything queued so far is durable. Writes it on this thread, unless another thread is writing.
+    /// Waits until everything queued so far is durable. Writes it on this thread, unless another
+    /// thread is writing.
     ///
     /// # Errors
     /// If the journal is stopped or closed, or stops meanwhile.
@@ -180,8 +181,8 @@ impl Journal {
         wait()
     }
 
-    /// Truncates the journal after `last`; `None` empties a journal that starts at index 0. The frames become
-    /// unreadable at once. Calls `done` when the truncation is durable.
+    /// Truncates the journal after `last`; `None` empties a journal that starts at index 0. The
+    /// frames become unreadable at once. Calls `done` when the truncation is durable.
     ///
     /// # Errors
     /// If the journal is stopped or closed. Nothing is truncated then, and `done` is not called.
@@ -203,8 +204,8 @@ impl Journal {
         self.queue(|state| state.truncate_after(last, done))
     }
 
-    /// Recycles the segments that hold only durable frames up to `upto`, unless a truncation is pending. Returns the
-    /// last frame purged so far.
+    /// Recycles the segments that hold only durable frames up to `upto`, unless a truncation is
+    /// pending. Returns the last frame purged so far.
     ///
     /// # Errors
     /// If the journal is stopped or closed. In inline mode, also on I/O errors.
@@ -226,8 +227,8 @@ impl Journal {
         Ok(start)
     }
 
-    /// Queues an attest block, which records how far the journal is durable. The journal does this automatically when
-    /// it is idle and when it closes.
+    /// Queues an attest block, which records how far the journal is durable. The journal does this
+    /// automatically when it is idle and when it closes.
     ///
     /// # Errors
     /// If the journal is stopped or closed.
@@ -285,8 +286,8 @@ impl Journal {
         (entry.position != JournalPosition(0)).then_some(entry.position)
     }
 
-    /// Reads the frames in `from..until_exclusive`, up to `max_bytes` in total or to the end of the journal. The first
-    /// frame is returned whatever its size. Frames read from disk are verified.
+    /// Reads the frames in `from..until_exclusive`, up to `max_bytes` in total or to the end of the
+    /// journal. The first frame is returned whatever its size. Frames read from disk are verified.
     ///
     /// # Errors
     /// `NotFound` if `from` is purged, `DamagedFrame` if verification fails, and I/O errors.
@@ -306,7 +307,8 @@ impl Journal {
         state.geometry.position(state.segments[0].number, 0)
     }
 
-    /// Enables retries: on a full disk, writes now draw on `reserve` and then wait. See [`crate::space::retry`].
+    /// Enables retries: on a full disk, writes now draw on `reserve` and then wait. See
+    /// [`crate::space::retry`].
     pub(crate) fn enable_retries(&self, reserve: Arc<Reserve>) {
         let shared = self.shared();
         shared
@@ -340,7 +342,8 @@ impl Journal {
         }
     }
 
-    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would need.
+    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would
+    /// need.
     pub(crate) fn space_needed(&self, bytes: u64) -> u64 {
         self.shared().state.lock().space_needed(bytes)
     }
@@ -396,8 +399,8 @@ impl Journal {
         self.shared().state.lock().poisoned.clone()
     }
 
-    /// Drains the queue, attests the end and stops the threads. Later jobs are rejected. When called from a callback,
-    /// it does not wait for the threads.
+    /// Drains the queue, attests the end and stops the threads. Later jobs are rejected. When
+    /// called from a callback, it does not wait for the threads.
     pub fn close(&self) {
         self.inner.close();
     }
@@ -430,8 +433,8 @@ impl JournalOwner {
             .iter()
             .any(|thread| thread.thread().id() == this_thread);
         if within_callback && !is_ours {
-            // Joining would deadlock: the writer thread waits for this callback. The draining thread holds a handle,
-            // and dropping the last handle joins the threads.
+            // Joining would deadlock: the writer thread waits for this callback. The draining
+            // thread holds a handle, and dropping the last handle joins the threads.
             return;
         }
         let threads = std::mem::take(&mut *threads);

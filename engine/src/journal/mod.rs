@@ -4,14 +4,19 @@
 //!
 //! - Frames are stored in log order. A frame's chain value covers the whole history before it.
 //! - [`Journal::append`] only queues. Queued frames are readable at once, from memory.
-//! - The writer stores all queued frames as one *group*, with one positioned write and one sync. Callbacks run after
-//!   the sync, in queue order. Starting a new segment also costs a rename and a directory sync.
-//! - A truncation ([`Journal::cut_after`]) is durable before its callback runs. Truncated frames never reappear.
+//! - The writer stores all queued frames as one *group*, with one positioned write and one sync.
+//!   Callbacks run after the sync, in queue order. Starting a new segment also costs a rename and a
+//!   directory sync.
+//! - A truncation ([`Journal::cut_after`]) is durable before its callback runs. Truncated frames
+//!   never reappear.
 //! - Only segments below the purge point are recycled.
-//! - A write that fails for lack of space, file handles or memory is retried (see [`crate::space`]).
-//! - Any other failed write, and every failed sync, stops the journal. All pending callbacks receive the error.
+//! - A write that fails for lack of space, file handles or memory is retried (see
+//!   [`crate::space`]).
+//! - Any other failed write, and every failed sync, stops the journal. All pending callbacks
+//!   receive the error.
 //!
-//! Items that the crate root does not re-export are for tools and tests, and are [not stable](crate#what-is-stable).
+//! Items that the crate root does not re-export are for tools and tests, and are [not
+//! stable](crate#what-is-stable).
 //!
 //! | file | job |
 //! | --- | --- |
@@ -30,14 +35,15 @@
 //!
 //! # On disk
 //!
-//! The journal is a run of consecutively numbered segments of equal length. A segment is a header followed by groups,
-//! and its unused end may be a hole. A group is a 64-byte block followed by its frames. A block lies within one
-//! sector, so it is written atomically. The pair (epoch, number) increases from block to block.
+//! The journal is a run of consecutively numbered segments of equal length. A segment is a header
+//! followed by groups, and its unused end may be a hole. A group is a 64-byte block followed by its
+//! frames. A block lies within one sector, so it is written atomically. The pair (epoch, number)
+//! increases from block to block.
 //!
-//! Every block *attests* a position: everything before that position was durable when the block was written. Two kinds
-//! of block have no frames:
-//! - An *attest block* follows the last group when the journal is idle, with a copy in the segment header. It is not
-//!   synced, and the next group overwrites it.
+//! Every block *attests* a position: everything before that position was durable when the block was
+//! written. Two kinds of block have no frames:
+//! - An *attest block* follows the last group when the journal is idle, with a copy in the segment
+//!   header. It is not synced, and the next group overwrites it.
 //! - A *truncation block* overwrites the bytes after the last retained frame, and raises the epoch.
 //!
 //! # Finding the end
@@ -53,58 +59,65 @@
 //!
 //! A next segment of the wrong length, or with a header that is neither valid nor zeros, is damage.
 //!
-//! When the walk stops at position `p`, it searches the rest of the journal, including segment headers, for a
-//! *witness*. A witness is a block that has its own position, at least the current epoch and a higher number, and that
-//! attests more than `p`.
-//! - With a witness, `p` is **damage**. Opening writes nothing, and appends are rejected until the caller truncates.
-//! - Without a witness, `p` is the **end**, and the rest is an unfinished group. If all its frame headers are intact,
-//!   the frames before the first bad payload are kept: they were never acknowledged, but the leader did send them.
-//!   Otherwise the whole group is discarded. Opening then rewrites and syncs everything from the last attested position
-//!   to the end. Finally it always writes and syncs a truncation block there.
+//! When the walk stops at position `p`, it searches the rest of the journal, including segment
+//! headers, for a *witness*. A witness is a block that has its own position, at least the current
+//! epoch and a higher number, and that attests more than `p`.
+//! - With a witness, `p` is **damage**. Opening writes nothing, and appends are rejected until the
+//!   caller truncates.
+//! - Without a witness, `p` is the **end**, and the rest is an unfinished group. If all its frame
+//!   headers are intact, the frames before the first bad payload are kept: they were never
+//!   acknowledged, but the leader did send them. Otherwise the whole group is discarded. Opening
+//!   then rewrites and syncs everything from the last attested position to the end. Finally it
+//!   always writes and syncs a truncation block there.
 //!
 //! # Crash by crash
 //!
-//! - *While writing a group.* Any subset of its sectors may be on disk. Its block attests only earlier groups, and the
-//!   next group starts after the sync, so no witness exists. Its frames are kept or discarded as above. None of its
-//!   callbacks has run.
-//! - *While writing a group over truncated frames.* If only the new block reaches the disk, it may be followed by a
-//!   truncated frame with the right index, length and history. Frames are identical on all nodes, so they cannot name
-//!   the local write they belong to. But the block names the chain value of its last frame, and if that matches, so do
-//!   all earlier frames. (The block stores 32 bits of it, so this rare case is missed once in four billion times.)
-//! - *While writing the first group of a segment.* The file already has its durable name, and header and group are one
-//!   write. Without the header, the segment is rejected and recycled. With the header and a torn group, the walk stops
-//!   at the start of the segment. Either way the truncation block goes into the previous segment, which makes the
-//!   header's epoch obsolete.
-//! - *While writing an attest block.* Finding the end does not need this block; it only distinguishes damage from an
-//!   unfinished group. The group that later overwrites it attests the same position.
-//! - *While writing a truncation block.* The write is atomic. If it is lost, the old bytes are intact and the callback
-//!   has not run. Nothing is appended before it is durable.
-//! - *After a truncation, before the later segments are recycled.* Their headers and blocks have a lower epoch, so they
-//!   are neither accepted nor witnesses. Opening removes these segments. Stale bytes in the truncated segment stay
-//!   invalid for the same reason.
-//! - *A restart, followed by a power cut.* Opening may read bytes that are only in the page cache. A sync would cover
-//!   dirty pages, but after a failed sync the kernel marks them clean and never writes them. Only the last group can be
-//!   affected, because its block attests that the previous sync succeeded. So opening rewrites that group, with the
-//!   segment header if it is the segment's first. It syncs the group *before* writing the truncation block that attests
-//!   it. If both shared a sync and that failed too, the next opening would trust the block.
-//! - *While opening.* The rewrite is the same as writing a group. If the truncation block is lost, the next opening
-//!   finds the same state. Otherwise it truncates at the same position again, with a higher epoch. So a torn group is
-//!   never continued, and its remains never have the current epoch.
-//! - *While purging.* Segments are removed one at a time, oldest first, each durably, so their numbers have no gap. A
-//!   recycled file becomes a spare once its new name is durable. Its old blocks are invalid because their positions no
-//!   longer match.
-//! - *After an acknowledged sync.* Any later block attests the acknowledged frames, so their loss is reported as
-//!   damage. Two cases look like an unfinished group instead: damage to the last group before it is attested, and
-//!   damage to a truncation block in the middle of a group. (The search for a witness skips the current group, whose
-//!   bytes may be payload.)
+//! - *While writing a group.* Any subset of its sectors may be on disk. Its block attests only
+//!   earlier groups, and the next group starts after the sync, so no witness exists. Its frames are
+//!   kept or discarded as above. None of its callbacks has run.
+//! - *While writing a group over truncated frames.* If only the new block reaches the disk, it may
+//!   be followed by a truncated frame with the right index, length and history. Frames are
+//!   identical on all nodes, so they cannot name the local write they belong to. But the block
+//!   names the chain value of its last frame, and if that matches, so do all earlier frames. (The
+//!   block stores 32 bits of it, so this rare case is missed once in four billion times.)
+//! - *While writing the first group of a segment.* The file already has its durable name, and
+//!   header and group are one write. Without the header, the segment is rejected and recycled. With
+//!   the header and a torn group, the walk stops at the start of the segment. Either way the
+//!   truncation block goes into the previous segment, which makes the header's epoch obsolete.
+//! - *While writing an attest block.* Finding the end does not need this block; it only
+//!   distinguishes damage from an unfinished group. The group that later overwrites it attests the
+//!   same position.
+//! - *While writing a truncation block.* The write is atomic. If it is lost, the old bytes are
+//!   intact and the callback has not run. Nothing is appended before it is durable.
+//! - *After a truncation, before the later segments are recycled.* Their headers and blocks have a
+//!   lower epoch, so they are neither accepted nor witnesses. Opening removes these segments. Stale
+//!   bytes in the truncated segment stay invalid for the same reason.
+//! - *A restart, followed by a power cut.* Opening may read bytes that are only in the page cache.
+//!   A sync would cover dirty pages, but after a failed sync the kernel marks them clean and never
+//!   writes them. Only the last group can be affected, because its block attests that the previous
+//!   sync succeeded. So opening rewrites that group, with the segment header if it is the segment's
+//!   first. It syncs the group *before* writing the truncation block that attests it. If both
+//!   shared a sync and that failed too, the next opening would trust the block.
+//! - *While opening.* The rewrite is the same as writing a group. If the truncation block is lost,
+//!   the next opening finds the same state. Otherwise it truncates at the same position again, with
+//!   a higher epoch. So a torn group is never continued, and its remains never have the current
+//!   epoch.
+//! - *While purging.* Segments are removed one at a time, oldest first, each durably, so their
+//!   numbers have no gap. A recycled file becomes a spare once its new name is durable. Its old
+//!   blocks are invalid because their positions no longer match.
+//! - *After an acknowledged sync.* Any later block attests the acknowledged frames, so their loss
+//!   is reported as damage. Two cases look like an unfinished group instead: damage to the last
+//!   group before it is attested, and damage to a truncation block in the middle of a group. (The
+//!   search for a witness skips the current group, whose bytes may be payload.)
 //!
 //! # Payloads that look like blocks
 //!
-//! A client can store bytes that look like a block with the right position, epoch and number. The walk skips the
-//! payloads of live frames, but the payload of a truncated frame may end up where a block is expected. The walk does
-//! not accept such a forgery: a group needs headers that continue the chain, and a truncation needs half of the
-//! previous chain value, which no client knows. A forgery cannot exhaust epochs or numbers either, because blocks that
-//! are too far ahead are ignored. It can make them jump, so a truncation block may be any distance ahead. It can be a
+//! A client can store bytes that look like a block with the right position, epoch and number. The
+//! walk skips the payloads of live frames, but the payload of a truncated frame may end up where a
+//! block is expected. The walk does not accept such a forgery: a group needs headers that continue
+//! the chain, and a truncation needs half of the previous chain value, which no client knows. A
+//! forgery cannot exhaust epochs or numbers either, because blocks that are too far ahead are
+//! ignored. It can make them jump, so a truncation block may be any distance ahead. It can be a
 //! false witness if it lies after the end, or in a torn group whose own block is missing.
 
 pub mod format;
@@ -167,12 +180,12 @@ pub use walk::JournalDamage;
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub enum JournalMode {
-    /// A writer thread, and a thread that prepares spare segments. A caller of [`Journal::sync`] drains the queue
-    /// itself if the writer thread is idle.
+    /// A writer thread, and a thread that prepares spare segments. A caller of [`Journal::sync`]
+    /// drains the queue itself if the writer thread is idle.
     #[default]
     Threaded,
-    /// The calling thread, before the call returns. For deterministic tests. The end is attested only on closing and by
-    /// [`Journal::attest`].
+    /// The calling thread, before the call returns. For deterministic tests. The end is attested
+    /// only on closing and by [`Journal::attest`].
     Inline,
 }
 
@@ -180,14 +193,17 @@ pub enum JournalMode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct JournalOptions {
-    /// The segment size: a multiple of 512, at least 64 KiB. An existing journal keeps the size it was created with.
+    /// The segment size: a multiple of 512, at least 64 KiB. An existing journal keeps the size it
+    /// was created with.
     pub segment_bytes: u64,
-    /// The disk space of a new journal's first segment, in bytes. Later segments double up to `segment_bytes`, as far
-    /// as the disk can afford them. It is rounded up to a multiple of 64 KiB.
+    /// The disk space of a new journal's first segment, in bytes. Later segments double up to
+    /// `segment_bytes`, as far as the disk can afford them. It is rounded up to a multiple of
+    /// 64 KiB.
     pub first_segment_bytes: u64,
     /// The maximum size of a group. A larger frame is written alone.
     pub max_group_bytes: usize,
-    /// The size of the cache of recent frames. Frames that are not yet durable stay in memory regardless.
+    /// The size of the cache of recent frames. Frames that are not yet durable stay in memory
+    /// regardless.
     pub cache_bytes: usize,
     /// Which threads do the work.
     pub mode: JournalMode,

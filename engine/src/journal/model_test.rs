@@ -1,7 +1,8 @@
-//! Compares random journal operations with a plain list of frames, with power cuts at random points.
+//! Compares random journal operations with a plain list of frames, with power cuts at random
+//! points.
 //!
-//! `CALAMUS_CASES=10000 cargo test -p calamus-engine --release --lib journal::model` is the long run. A failure prints
-//! the smallest case found and its seed.
+//! `CALAMUS_CASES=10000 cargo test -p calamus-engine --release --lib
+//! journal::model` is the long run. A failure prints the smallest case found and its seed.
 
 use calamus_disk::{CrashChoice, SimDisk};
 use proptest::prelude::*;

@@ -1,7 +1,8 @@
 //! Creates a journal, or opens one: finds its end and makes that end durable.
 //!
-//! Opening rewrites and syncs the last group, so that every frame found is durable even after a failed sync. It then
-//! writes and syncs a truncation block, which invalidates all bytes after the end. If it finds damage, it does neither.
+//! Opening rewrites and syncs the last group, so that every frame found is durable even after a
+//! failed sync. It then writes and syncs a truncation block, which invalidates all bytes after the
+//! end. If it finds damage, it does neither.
 
 use std::io::{ErrorKind, IoSlice};
 use std::path::Path;
@@ -42,10 +43,12 @@ pub struct Scan {
 }
 
 impl Journal {
-    /// Durably creates a journal whose first frame will follow `start`. Creates `directory` if necessary.
+    /// Durably creates a journal whose first frame will follow `start`. Creates `directory` if
+    /// necessary.
     ///
     /// # Errors
-    /// I/O errors, `InvalidInput` for a bad segment size, and `AlreadyExists` if the directory has segments.
+    /// I/O errors, `InvalidInput` for a bad segment size, and `AlreadyExists` if the directory has
+    /// segments.
     pub fn create(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -63,7 +66,8 @@ impl Journal {
         };
         if !is_segment_size(segment_bytes) {
             let what = format!(
-                "invalid segment size {segment_bytes}: use a multiple of 512 from {MIN_SEGMENT_BYTES}"
+                "invalid segment size {segment_bytes}: use a multiple of 512 from \
+                 {MIN_SEGMENT_BYTES}"
             );
             return reject(ErrorKind::InvalidInput, what);
         }
@@ -116,13 +120,15 @@ impl Journal {
         Self::start(disk, directory, options, state, writer)
     }
 
-    /// Opens the journal in `directory`: verifies every frame, finds the end and makes it durable (see [`super`]).
+    /// Opens the journal in `directory`: verifies every frame, finds the end and makes it durable
+    /// (see [`super`]).
     ///
-    /// A damaged journal opens too, with [`Scan::damage`] set. The frames before the damage are readable, but appends
-    /// are rejected until [`Self::cut_after`] discards the rest.
+    /// A damaged journal opens too, with [`Scan::damage`] set. The frames before the damage are
+    /// readable, but appends are rejected until [`Self::cut_after`] discards the rest.
     ///
     /// # Errors
-    /// I/O errors, a bad header in the first segment, or an epoch or group number that no journal reaches.
+    /// I/O errors, a bad header in the first segment, or an epoch or group number that no journal
+    /// reaches.
     pub fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -147,7 +153,8 @@ impl Journal {
         (writer.number, writer.epoch, writer.must_truncate) =
             (walker.ending().number, walker.ending().epoch, true);
 
-        // A segment whose first group is torn holds no frame, so the journal ends in the previous segment.
+        // A segment whose first group is torn holds no frame, so the journal ends in the previous
+        // segment.
         walker.segments.retain(|kept| kept.number <= segment);
         let mut strays: Vec<u64> = walker
             .numbers
@@ -161,7 +168,8 @@ impl Journal {
             state.strays = std::mem::take(&mut strays);
         } else {
             if scan.end > walker.attested {
-                // A group that attests another segment is the first in its own, so the header is rewritten too.
+                // A group that attests another segment is the first in its own, so the header is
+                // rewritten too.
                 let (attested_segment, attested) = geometry.place(walker.attested);
                 rewrite(
                     &*writer.file,
@@ -212,7 +220,8 @@ fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
     ))
 }
 
-/// Rewrites a range with its own bytes and syncs it. This makes it durable even if an earlier sync failed.
+/// Rewrites a range with its own bytes and syncs it. This makes it durable even if an earlier sync
+/// failed.
 fn rewrite(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> {
     const PIECE_BYTES: u64 = 1 << 20;
     for start in (from..to).step_by(PIECE_BYTES as usize) {

@@ -1,11 +1,13 @@
 //! Reads frames by index, and waits for new frames.
 //!
-//! Recent frames come from the cache. Older frames come from disk and are verified against the index. The lock is
-//! released during I/O, so the segment may be purged or truncated concurrently. A mismatch or read error is therefore
-//! damage only if the index still has the same frame; otherwise the lookup is retried.
+//! Recent frames come from the cache. Older frames come from disk and are verified against the
+//! index. The lock is released during I/O, so the segment may be purged or truncated concurrently.
+//! A mismatch or read error is therefore damage only if the index still has the same frame;
+//! otherwise the lookup is retried.
 //!
-//! A tail waits for frames that are *final*: committed, and durable on this node. Neither truncation nor a power cut
-//! can remove those. Every condition that ends the wait changes under the state lock, so no wake-up is lost.
+//! A tail waits for frames that are *final*: committed, and durable on this node. Neither
+//! truncation nor a power cut can remove those. Every condition that ends the wait changes under
+//! the state lock, so no wake-up is lost.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,9 +24,9 @@ use crate::journal::writer::Shared;
 
 /// The most bytes to read from disk at once, unless a single frame is larger.
 const RUN_BYTES: u64 = 4 << 20;
-/// Runs of at least this size bypass the page cache, in calls of this size. Segments are written with direct I/O, and
-/// bulk readers (backups, lagging followers) read them only once. The kernel's read-ahead of up to 8 MiB would delay
-/// the sync of a commit.
+/// Runs of at least this size bypass the page cache, in calls of this size. Segments are written
+/// with direct I/O, and bulk readers (backups, lagging followers) read them only once. The kernel's
+/// read-ahead of up to 8 MiB would delay the sync of a commit.
 const CALL_BYTES: usize = 256 << 10;
 
 /// Consecutive frames in one segment.
@@ -213,7 +215,8 @@ fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError>
     Ok(Ok(frames))
 }
 
-/// Reads a run frame by frame, to find the one that the disk cannot read. `first` is the position of its first frame.
+/// Reads a run frame by frame, to find the one that the disk cannot read. `first` is the position
+/// of its first frame.
 fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let mut frames = Vec::with_capacity(run.frames.len());
     for &(id, entry) in &run.frames {

@@ -1,17 +1,20 @@
 //! Rebuilds damaged group blocks and segment headers from the frame index.
 //!
-//! Blocks are local, so no other node can supply them. The index provides most fields: the frames, their end and the
-//! last chain value. A rebuilt block attests its own position, because everything before it is durable by now. Its
-//! number and epoch come from the neighbouring blocks:
-//! - A gap between two frames holds a group block. A truncation block ([`GroupKind::Cut`]) precedes it if the journal
-//!   was truncated or reopened there.
-//! - A group block has the epoch of the previous block and the next number, even after a truncation block.
+//! Blocks are local, so no other node can supply them. The index provides most fields: the frames,
+//! their end and the last chain value. A rebuilt block attests its own position, because everything
+//! before it is durable by now. Its number and epoch come from the neighbouring blocks:
+//! - A gap between two frames holds a group block. A truncation block ([`GroupKind::Cut`]) precedes
+//!   it if the journal was truncated or reopened there.
+//! - A group block has the epoch of the previous block and the next number, even after a truncation
+//!   block.
 //!
-//! So one intact block determines its neighbours, but not across the epoch change of a truncation. If the neighbours
-//! are missing or disagree, nothing is rebuilt. A segment header takes number and epoch from its first group, unless a
-//! truncation block comes first. The first segment of a journal starts with group 1.
+//! So one intact block determines its neighbours, but not across the epoch change of a truncation.
+//! If the neighbours are missing or disagree, nothing is rebuilt. A segment header takes number and
+//! epoch from its first group, unless a truncation block comes first. The first segment of a
+//! journal starts with group 1.
 //!
-//! The writer stores a rebuilt block with one atomic sector write. A crash before that leaves the damage as it was.
+//! The writer stores a rebuilt block with one atomic sector write. A crash before that leaves the
+//! damage as it was.
 
 use calamus_disk::ids::LogIndex;
 

@@ -1,8 +1,10 @@
-//! Runs a journal on a simulated disk and checks it against a plain list of frames, across power cuts.
+//! Runs a journal on a simulated disk and checks it against a plain list of frames, across power
+//! cuts.
 //!
-//! Each requested change produces a new *state*: the list of all frames, including purged ones. Callbacks must run in
-//! order, and advance `acked`. After a power cut, the candidates are the states from `acked` on. The journal must be a
-//! prefix of a candidate, and no shorter than the shortest candidate.
+//! Each requested change produces a new *state*: the list of all frames, including purged ones.
+//! Callbacks must run in order, and advance `acked`. After a power cut, the candidates are the
+//! states from `acked` on. The journal must be a prefix of a candidate, and no shorter than the
+//! shortest candidate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -215,7 +217,8 @@ impl JournalRig {
             .unwrap_or_else(|error| panic!("opening failed: {error}"))
     }
 
-    /// Like `crash`, but only kills the process. With `failed_syncs`, a sync of every file fails before reopening.
+    /// Like `crash`, but only kills the process. With `failed_syncs`, a sync of every file fails
+    /// before reopening.
     pub fn kill(&mut self, failed_syncs: bool) -> Option<Self> {
         let next = self.disk.kill();
         let directory = Path::new(DIRECTORY);
@@ -246,7 +249,8 @@ impl JournalRig {
         Ok(Some(rig))
     }
 
-    /// Cuts the power, and again after each operation of opening. Then checks an uninterrupted opening.
+    /// Cuts the power, and again after each operation of opening. Then checks an uninterrupted
+    /// opening.
     pub fn crash_while_opening(&mut self, choice: CrashChoice) {
         for boundary in 0.. {
             let disk = self.disk.crash(choice);

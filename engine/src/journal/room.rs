@@ -1,21 +1,24 @@
 //! The room of a segment: the part of its file that takes space on the disk.
 //!
-//! Every segment file has the journal's segment size as its length, which the format requires. Only a prefix is
-//! allocated, and the rest is a hole. The writer starts the next segment when a frame does not fit into that prefix.
-//! The format has always allowed a segment to end early, so nothing on disk records the room.
+//! Every segment file has the journal's segment size as its length, which the format requires. Only
+//! a prefix is allocated, and the rest is a hole. The writer starts the next segment when a frame
+//! does not fit into that prefix. The format has always allowed a segment to end early, so nothing
+//! on disk records the room.
 //!
-//! The first segment has [`JournalOptions::first_segment_bytes`](super::JournalOptions). Each later one has twice the
-//! room of the one before it, up to the limit that the engine derives from the disk. A frame that needs more gets it.
-//! So a journal that was hardly written is small, and one under load soon has whole segments.
+//! The first segment has [`JournalOptions::first_segment_bytes`](super::JournalOptions). Each later
+//! one has twice the room of the one before it, up to the limit that the engine derives from the
+//! disk. A frame that needs more gets it. So a journal that was hardly written is small, and one
+//! under load soon has whole segments.
 //!
 //! # Crash by crash
 //!
 //! - *While a spare is made.* It gets its full length last. Opening removes a shorter file.
-//! - *While a segment is enlarged for a large frame.* A hole and allocated space both read as zeros, so the walk finds
-//!   the same either way.
-//! - *After any crash,* opening asks the file system how much of each file is allocated. A wrong answer loses nothing.
-//!   If it is too low, a segment ends early. If it is too high, a write goes into a hole, and on a full disk draws on
-//!   the reserve or waits, as on a file system that copies on write.
+//! - *While a segment is enlarged for a large frame.* A hole and allocated space both read as
+//!   zeros, so the walk finds the same either way.
+//! - *After any crash,* opening asks the file system how much of each file is allocated. A wrong
+//!   answer loses nothing. If it is too low, a segment ends early. If it is too high, a write goes
+//!   into a hole, and on a full disk draws on the reserve or waits, as on a file system that copies
+//!   on write.
 //!
 //! On a disk without sparse files, every segment is allocated whole.
 
@@ -148,7 +151,8 @@ impl JournalState {
 
     /// The bytes of disk from a position to the end of the last written group.
     ///
-    /// A truncation block may fill the last segment. The end then has no position within a retained segment.
+    /// A truncation block may fill the last segment. The end then has no position within a retained
+    /// segment.
     fn distance_to_end(&self, from: JournalPosition) -> u64 {
         let start = self.geometry.position(self.segments[0].number, 0);
         self.bytes_kept().saturating_sub(self.distance(start, from))
@@ -167,11 +171,13 @@ impl JournalState {
         self.distance(start, last_start) + self.end_offset
     }
 
-    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would need.
+    /// An upper bound on the bytes of new segments that the pending frames and `bytes` more would
+    /// need.
     ///
-    /// Each frame may need a group block and padding. If the total overflows the current segment, more segments follow.
-    /// A segment ends only when the next frame does not fit, so it leaves less unused than that frame takes. All new
-    /// segments but the last therefore take less than twice the bytes.
+    /// Each frame may need a group block and padding. If the total overflows the current segment,
+    /// more segments follow. A segment ends only when the next frame does not fit, so it leaves
+    /// less unused than that frame takes. All new segments but the last therefore take less than
+    /// twice the bytes.
     pub fn space_needed(&self, bytes: u64) -> u64 {
         let rooms = self.spares.rooms;
         let overhead = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
@@ -227,7 +233,8 @@ impl Journal {
         self.shared().state.lock().spares.rooms.next()
     }
 
-    /// Limits the room of later segments to about `bytes`. No segment gets less than a journal's first.
+    /// Limits the room of later segments to about `bytes`. No segment gets less than a journal's
+    /// first.
     pub(crate) fn limit_room(&self, bytes: u64) {
         let rooms = &mut self.shared().state.lock().spares.rooms;
         rooms.most = rooms.round_down(bytes);

@@ -26,7 +26,8 @@ fn options() -> JournalOptions {
     }
 }
 
-/// The space that each segment takes on a real disk, in multiples of the first. Asserts that each has the whole length.
+/// The space that each segment takes on a real disk, in multiples of the first. Asserts that each
+/// has the whole length.
 fn rooms(directory: &Path) -> Vec<u64> {
     let names = RealDisk::new().list_dir(directory).unwrap();
     let segments = names.iter().filter(|name| name.ends_with(".seg"));
@@ -162,7 +163,8 @@ fn growing_segments_never_exceed_the_estimate() {
     }
 }
 
-/// Appends one frame at a time until the power fails. Returns how many were acknowledged, or `None` without a journal.
+/// Appends one frame at a time until the power fails. Returns how many were acknowledged, or `None`
+/// without a journal.
 fn append_until_the_power_fails(disk: &SimDisk, frames: &[Frame]) -> Option<usize> {
     let journal = Journal::create(
         Arc::new(Sparse(disk.clone(), 0)),

@@ -1,21 +1,22 @@
 //! Verifies the durable part of an open journal, bypassing all caches, and repairs it.
 //!
-//! The scrub checks segment headers, frames (checksums, log id and chain value) and the blocks in the gaps between
-//! frames.
+//! The scrub checks segment headers, frames (checksums, log id and chain value) and the blocks in
+//! the gaps between frames.
 //!
-//! The lock is released during I/O, so frames may be purged or truncated concurrently. A mismatch is therefore damage
-//! only if the index still has the same frame. The writer may also rewrite the last disk block, but it leaves the bytes
-//! of durable frames unchanged.
+//! The lock is released during I/O, so frames may be purged or truncated concurrently. A mismatch
+//! is therefore damage only if the index still has the same frame. The writer may also rewrite the
+//! last disk block, but it leaves the bytes of durable frames unchanged.
 //!
-//! A repair runs as a queued job between two groups, so no other write is concurrent. After a crash, the frame is
-//! either repaired or still damaged. Its neighbours keep their bytes.
+//! A repair runs as a queued job between two groups, so no other write is concurrent. After a
+//! crash, the frame is either repaired or still damaged. Its neighbours keep their bytes.
 //!
 //! # Unreadable disk blocks
 //!
-//! A partial write to a disk block with a bad sector fails, because the kernel must read the rest. The repair then
-//! zeroes the whole block, which lets the disk remap the sector. The zeroed bytes were already lost, and are repaired
-//! like any other damage. If a crash comes first, opening must not mistake the zeros for the end of the journal. So
-//! only blocks before the last durable group are zeroed, since that group attests them.
+//! A partial write to a disk block with a bad sector fails, because the kernel must read the rest.
+//! The repair then zeroes the whole block, which lets the disk remap the sector. The zeroed bytes
+//! were already lost, and are repaired like any other damage. If a crash comes first, opening must
+//! not mistake the zeros for the end of the journal. So only blocks before the last durable group
+//! are zeroed, since that group attests them.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -86,7 +87,8 @@ struct FailedCheck {
 }
 
 impl Journal {
-    /// Verifies about `max_bytes` of durable frames, starting at `from`. Returns `None` after the last durable frame.
+    /// Verifies about `max_bytes` of durable frames, starting at `from`. Returns `None` after the
+    /// last durable frame.
     pub(crate) fn scrub_from(
         &self,
         from: LogIndex,
@@ -395,8 +397,8 @@ fn locate(shared: &Shared, frame: &Frame) -> Option<(u64, u64)> {
     (matches && position.0 > 0).then(|| shared.geometry.place(position))
 }
 
-/// Writes and syncs `parts`. Returns `false` if that requires zeroing an unreadable disk block, and either `may_erase`
-/// is not set or no later group attests the block yet.
+/// Writes and syncs `parts`. Returns `false` if that requires zeroing an unreadable disk block, and
+/// either `may_erase` is not set or no later group attests the block yet.
 fn overwrite(
     shared: &Shared,
     segment: u64,
@@ -457,8 +459,8 @@ fn has_group_from(state: &JournalState, position: u64) -> bool {
 }
 
 impl Journal {
-    /// Durably overwrites a damaged frame with a good copy. Returns `false` if the copy does not match the index, or
-    /// cannot be written yet.
+    /// Durably overwrites a damaged frame with a good copy. Returns `false` if the copy does not
+    /// match the index, or cannot be written yet.
     ///
     /// # Errors
     /// If the journal is stopped or closed. An I/O error stops it.
@@ -488,7 +490,8 @@ impl Journal {
             if shared.state.lock().index.log_id(rebuilt.before.index) != Some(rebuilt.before) {
                 return Ok(false);
             }
-            // Only the header's disk block has no frames. Frames may be the only copy, and the read error temporary.
+            // Only the header's disk block has no frames. Frames may be the only copy, and the read
+            // error temporary.
             overwrite(
                 shared,
                 rebuilt.segment,

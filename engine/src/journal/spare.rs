@@ -1,24 +1,27 @@
-//! Spare segments: files that are zeroed in advance or recycled, so that starting a segment costs only a rename.
+//! Spare segments: files that are zeroed in advance or recycled, so that starting a segment costs
+//! only a rename.
 //!
-//! A file becomes a spare once its new name is durable. Before that, a crash could bring it back under its old name
-//! with new contents. Purged segments are retired one at a time, oldest first, each durably, so a crash leaves no gap
-//! in their numbers.
+//! A file becomes a spare once its new name is durable. Before that, a crash could bring it back
+//! under its old name with new contents. Purged segments are retired one at a time, oldest first,
+//! each durably, so a crash leaves no gap in their numbers.
 //!
-//! A checkpoint purges several segments at once, so several spares are kept. With only one, zeroing would be a quarter
-//! of all writes. If creating a spare fails, recycling continues and the creation is retried later.
+//! A checkpoint purges several segments at once, so several spares are kept. With only one, zeroing
+//! would be a quarter of all writes. If creating a spare fails, recycling continues and the
+//! creation is retried later.
 //!
-//! In a new directory, zeroing writes as much as the journal itself, so it pauses while the journal is busy. The writer
-//! never waits for zeros: if it needs the segment now, the rest is allocated without being written. Allocated space is
-//! just as safe, since it reads as zeros and cannot run out. It is faster for large groups and slower, once, for small
-//! ones.
+//! In a new directory, zeroing writes as much as the journal itself, so it pauses while the journal
+//! is busy. The writer never waits for zeros: if it needs the segment now, the rest is allocated
+//! without being written. Allocated space is just as safe, since it reads as zeros and cannot run
+//! out. It is faster for large groups and slower, once, for small ones.
 //!
 //! # A full disk
 //!
-//! The writer cannot reject frames that are already queued. If it needs a spare during a shortage, it draws on the
-//! reserve or waits, and retries ([`crate::space::retry`]). [`crate::space`] explains why that should be rare. A
-//! spare created in advance never uses the reserve, and is not begun unless the free space can hold it. The writer's
-//! own attempt ignores the reported free space, which can be too low. While space is short, surplus spares are deleted.
-//! So is a spare that is too small or far too large for the next segment ([`super::room`]).
+//! The writer cannot reject frames that are already queued. If it needs a spare during a shortage,
+//! it draws on the reserve or waits, and retries ([`crate::space::retry`]). [`crate::space`]
+//! explains why that should be rare. A spare created in advance never uses the reserve, and is not
+//! begun unless the free space can hold it. The writer's own attempt ignores the reported free
+//! space, which can be too low. While space is short, surplus spares are deleted. So is a spare
+//! that is too small or far too large for the next segment ([`super::room`]).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -35,7 +38,8 @@ use crate::journal::room::Rooms;
 use crate::journal::writer::Shared;
 use crate::space::retry::{Retrier, Shortage};
 
-/// The most spares to keep. It matches what one checkpoint purges: four segments, plus those started meanwhile.
+/// The most spares to keep. It matches what one checkpoint purges: four segments, plus those
+/// started meanwhile.
 pub(super) const KEPT_SPARES: usize = 6;
 /// While space is short, only the next segment is kept.
 const KEPT_WHEN_SHORT: usize = 1;
@@ -148,7 +152,8 @@ impl Spares {
         }
     }
 
-    /// The spare number for a retired segment, or `None` if it does not suit or there are enough spares.
+    /// The spare number for a retired segment, or `None` if it does not suit or there are enough
+    /// spares.
     fn keep_as(&mut self, segment: Retired) -> Option<u64> {
         (self.rooms.suits(segment.room) && self.suitable() < self.kept()).then(|| self.next())
     }
@@ -293,7 +298,8 @@ fn create(
     Ok(finished.then_some(Spare { path, room }))
 }
 
-/// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as unlimited.
+/// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as
+/// unlimited.
 fn fits(shared: &Shared, bytes: u64) -> bool {
     shared
         .disk
@@ -371,7 +377,8 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
             }
             return Ok(spare);
         }
-        // The failure stays recorded during the wait, so that the spare thread does not retry early.
+        // The failure stays recorded during the wait, so that the spare thread does not retry
+        // early.
         if let Some(error) = state
             .spares
             .create_failure
@@ -408,7 +415,8 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
     }
 }
 
-/// Runs all due tasks (inline mode). A shortage is not an error here, because the spare is not needed yet.
+/// Runs all due tasks (inline mode). A shortage is not an error here, because the spare is not
+/// needed yet.
 pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     loop {
         match housekeep(shared, Runner::Caller) {
@@ -420,8 +428,8 @@ pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     }
 }
 
-/// The spare thread. While closing, it still retires purged segments but creates no spares. The next opening removes an
-/// unfinished spare.
+/// The spare thread. While closing, it still retires purged segments but creates no spares. The
+/// next opening removes an unfinished spare.
 pub(super) fn run(shared: &Shared) {
     loop {
         {
@@ -442,7 +450,8 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Collects the spares when a journal opens. Deletes incomplete and surplus spares, and retires the `strays`.
+/// Collects the spares when a journal opens. Deletes incomplete and surplus spares, and retires the
+/// `strays`.
 pub(super) fn tidy(
     disk: &dyn Disk,
     directory: &Path,
@@ -485,7 +494,8 @@ pub(super) fn tidy(
     Ok(spares)
 }
 
-/// Zeros are written and synced in pieces of this size. Syncing a whole segment at once would delay commits.
+/// Zeros are written and synced in pieces of this size. Syncing a whole segment at once would delay
+/// commits.
 const ZERO_PIECE_BYTES: usize = 1 << 20;
 
 /// The next step in zeroing a file.
@@ -510,11 +520,11 @@ pub(super) fn create_empty(
     disk.open(path, OpenMode::CreateNew)
 }
 
-/// Makes a spare of an empty file: `room` bytes of zeros, written and synced so that later writes change no metadata,
-/// and then a hole up to the length of a segment.
+/// Makes a spare of an empty file: `room` bytes of zeros, written and synced so that later writes
+/// change no metadata, and then a hole up to the length of a segment.
 ///
-/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`]. On error, tries to
-/// remove the file so that a full disk does not get fuller.
+/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`].
+/// On error, tries to remove the file so that a full disk does not get fuller.
 pub(super) fn make_spare(
     disk: &dyn Disk,
     file: &dyn DiskFile,

@@ -1,5 +1,5 @@
-//! The journal's in-memory state: job queue, frame index and frame cache. One lock guards it, and is never held during
-//! I/O.
+//! The journal's in-memory state: job queue, frame index and frame cache. One lock guards it, and
+//! is never held during I/O.
 //!
 //! The log positions, and the operations that move them:
 //!
@@ -8,8 +8,9 @@
 //!    purge          sync, truncate    append, truncate
 //! ```
 //!
-//! The queue holds only live frames. A truncation removes its frames from the queue at once, and lowers the target of
-//! earlier queued truncations. For the group being written, it lowers [`InFlight::live_below`].
+//! The queue holds only live frames. A truncation removes its frames from the queue at once, and
+//! lowers the target of earlier queued truncations. For the group being written, it lowers
+//! [`InFlight::live_below`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -329,7 +330,8 @@ impl JournalState {
         if matches!(self.queue.front()?.job, Job::Append(_)) {
             return Some(self.take_group(since, offset, max_group_bytes));
         }
-        // Resolved before the job is dequeued: if this panics, the callback must not run under the lock.
+        // Resolved before the job is dequeued: if this panics, the callback must not run under the
+        // lock.
         let target = match self.queue.front()?.job {
             Job::Truncate(last) => Some(self.truncation_point(last)),
             _ => None,
@@ -405,7 +407,8 @@ impl JournalState {
         (work, completions)
     }
 
-    /// Locates the end of frame `last`. That frame was queued before the truncation, so it is already written.
+    /// Locates the end of frame `last`. That frame was queued before the truncation, so it is
+    /// already written.
     fn truncation_point(&self, last: Option<LogId>) -> TruncationPoint {
         if last == self.index.start().previous {
             let first = self.segments[0].number;
@@ -470,7 +473,8 @@ impl JournalState {
         self.stats.bytes_written += written.bytes;
     }
 
-    /// Records that the truncation in flight is durable. Returns the segments that it emptied, ascending.
+    /// Records that the truncation in flight is durable. Returns the segments that it emptied,
+    /// ascending.
     pub fn finish_truncation(
         &mut self,
         target: &TruncationPoint,
@@ -583,11 +587,12 @@ impl JournalState {
     }
 }
 
-/// A completion callback. The thread that drains the queue calls these in queue order, so they must be quick and must
-/// not wait for the journal.
+/// A completion callback. The thread that drains the queue calls these in queue order, so they must
+/// be quick and must not wait for the journal.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// Returns a callback, and a function that blocks until the callback has run and returns its result.
+/// Returns a callback, and a function that blocks until the callback has run and returns its
+/// result.
 pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) {
     let (sender, receiver) = std::sync::mpsc::channel();
     (
@@ -596,7 +601,8 @@ pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) 
     )
 }
 
-/// Completion callbacks; each is called exactly once. If their holder panics, they receive an error.
+/// Completion callbacks; each is called exactly once. If their holder panics, they receive an
+/// error.
 #[derive(Default)]
 pub(super) struct Completions(VecDeque<Done>);
 
@@ -804,9 +810,11 @@ impl Index {
     }
 }
 
-/// The newest frames, for replication, for applying, and for reading frames that are not yet written.
+/// The newest frames, for replication, for applying, and for reading frames that are not yet
+/// written.
 ///
-/// Cached frames are consecutive and end with the last appended frame. Only durable frames are evicted.
+/// Cached frames are consecutive and end with the last appended frame. Only durable frames are
+/// evicted.
 #[derive(Default)]
 pub(super) struct Cache {
     frames: VecDeque<Frame>,

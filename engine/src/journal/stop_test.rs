@@ -295,8 +295,8 @@ fn after_a_failed_sync_nothing_is_retried_or_accepted() {
     );
 }
 
-/// A sync fails and the node restarts. Another sync may fail during opening. After a successful opening, the power
-/// fails.
+/// A sync fails and the node restarts. Another sync may fail during opening. After a successful
+/// opening, the power fails.
 #[test]
 fn a_failed_sync_does_not_become_a_success_by_opening_again() {
     let options = small(JournalMode::Inline);

@@ -1,9 +1,10 @@
 //! Read-only access to the journal of a stopped node, for tools.
 //!
-//! [`frames`] and [`inspect`] stop at the first damage. [`survey`] continues: it searches every unit for a plausible
-//! later block and resumes there. Each stretch that it finds is verified by its own checksums and chain values, but
-//! nothing proves that it follows the previous stretch. Unreadable bytes count as damage too. After a read error, the
-//! survey reads small pieces so that it misses as little as possible.
+//! [`frames`] and [`inspect`] stop at the first damage. [`survey`] continues: it searches every
+//! unit for a plausible later block and resumes there. Each stretch that it finds is verified by
+//! its own checksums and chain values, but nothing proves that it follows the previous stretch.
+//! Unreadable bytes count as damage too. After a read error, the survey reads small pieces so that
+//! it misses as little as possible.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,11 +77,12 @@ pub struct Survey {
     pub damage: Vec<JournalDamage>,
 }
 
-/// Reads the whole journal in `directory`. Calls `each` for every readable frame, in order. Its last argument is
-/// whether all earlier frames were readable too.
+/// Reads the whole journal in `directory`. Calls `each` for every readable frame, in order. Its
+/// last argument is whether all earlier frames were readable too.
 ///
 /// # Errors
-/// If the directory cannot be listed or a file cannot be opened. Read errors are reported as damage.
+/// If the directory cannot be listed or a file cannot be opened. Read errors are reported as
+/// damage.
 pub fn survey(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -463,7 +465,8 @@ pub fn frame_hash(frame: &Frame) -> u64 {
     hasher.digest()
 }
 
-/// Iterates over the verified frames in `directory` and their positions. Damage ends the iteration with an error.
+/// Iterates over the verified frames in `directory` and their positions. Damage ends the iteration
+/// with an error.
 ///
 /// # Errors
 /// I/O errors, or a bad header in the first segment.

@@ -139,7 +139,8 @@ fn a_bad_header_costs_the_rest_of_its_group_and_a_bad_segment_header_no_frame() 
     assert_eq!(later, (first..13).collect::<Vec<_>>());
 }
 
-/// The last disk block holds the last groups and their attest block. The copy in the segment header reveals its loss.
+/// The last disk block holds the last groups and their attest block. The copy in the segment header
+/// reveals its loss.
 #[test]
 fn a_lost_block_at_the_end_is_damage() {
     let (disk, places) = sample();

@@ -1,4 +1,5 @@
-//! Walks a journal from its first retained frame to its end, verifying everything and writing nothing.
+//! Walks a journal from its first retained frame to its end, verifying everything and writing
+//! nothing.
 //!
 //! Opening and the read-only tools both use this walk. [`super`] explains its rules.
 
@@ -81,7 +82,8 @@ pub(super) struct Walker {
     pub last: LogEnd,
     /// The segment and offset where the last frame ends.
     pub tail: (u64, u64),
-    /// The position attested by the last frame's group or a later truncation block. Initially the start of the journal.
+    /// The position attested by the last frame's group or a later truncation block. Initially the
+    /// start of the journal.
     pub attested: JournalPosition,
     window: Window,
     headers: Window,
@@ -99,8 +101,9 @@ pub(super) struct Walker {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct NoHeader {
     pub what: String,
-    /// The header was never written: it is all zeros, and the file has its full length. Any other defect is damage,
-    /// because a file is zeroed before it becomes a segment, and headers are written atomically.
+    /// The header was never written: it is all zeros, and the file has its full length. Any other
+    /// defect is damage, because a file is zeroed before it becomes a segment, and headers are
+    /// written atomically.
     pub is_fresh: bool,
 }
 
@@ -255,7 +258,8 @@ impl Walker {
         }
     }
 
-    /// Where to resume searching after damage: (segment, offset) and (epoch, number of the previous group).
+    /// Where to resume searching after damage: (segment, offset) and (epoch, number of the previous
+    /// group).
     pub fn resume_point(&self) -> ((u64, u64), (u64, u64)) {
         let whole = self.group.is_none();
         let (offset, number) = if whole {
@@ -301,7 +305,8 @@ impl Walker {
         block.kind == GroupKind::Cut
             && block.epoch > self.epoch
             && block.number > self.number
-            // Not `is_near`: opening writes this block one beyond the farthest near block, which may be a forgery.
+            // Not `is_near`: opening writes this block one beyond the farthest near block, which
+            // may be a forgery.
             && block.epoch.max(block.number) < NEVER_REACHED
             && block.first_index == last.next_index()
             && block.chain_low == chain_low(last.chain)
@@ -318,7 +323,8 @@ impl Walker {
             && block.end <= limit
     }
 
-    /// Enters a group. Ends the walk instead if the group is torn: it has a bad frame header that no witness attests.
+    /// Enters a group. Ends the walk instead if the group is torn: it has a bad frame header that
+    /// no witness attests.
     fn enter_group(&mut self, block: &GroupBlock) -> Result<(), StorageError> {
         let end_offset = self.offset + (block.end.0 - block.position.0);
         let frames_left = block.frames;
@@ -343,8 +349,8 @@ impl Walker {
         Ok(())
     }
 
-    /// Checks the current group's frame headers, up to its last frame or a truncation block. Returns the offset and
-    /// defect of the first bad header.
+    /// Checks the current group's frame headers, up to its last frame or a truncation block.
+    /// Returns the offset and defect of the first bad header.
     fn bad_header(
         &mut self,
         mut group: CurrentGroup,
@@ -377,7 +383,8 @@ impl Walker {
         Ok(None)
     }
 
-    /// A truncation block follows the last retained frame, so it never removes a frame that the walk has returned.
+    /// A truncation block follows the last retained frame, so it never removes a frame that the
+    /// walk has returned.
     fn step_over_cut(&mut self, block: &GroupBlock) {
         self.group = None;
         self.epoch = block.epoch;
@@ -414,8 +421,8 @@ impl Walker {
             .map_err(|error| error.to_string()))
     }
 
-    /// Enters the next segment if it continues the log, or ends the walk if that segment is damaged. Returns `false` in
-    /// any other case.
+    /// Enters the next segment if it continues the log, or ends the walk if that segment is
+    /// damaged. Returns `false` in any other case.
     fn enter_next_segment(&mut self) -> Result<bool, StorageError> {
         let number = self.segment + 1;
         if self.numbers.binary_search(&number).is_err() {
@@ -551,8 +558,9 @@ pub(super) struct WitnessSearch {
 }
 
 impl Walker {
-    /// Searches for a block that attests more than `position`. Checks every unit from offset `search_from` of the
-    /// current segment to the end of the last segment, and the segment headers.
+    /// Searches for a block that attests more than `position`. Checks every unit from offset
+    /// `search_from` of the current segment to the end of the last segment, and the segment
+    /// headers.
     fn find_witness(
         &self,
         search_from: u64,
@@ -587,8 +595,8 @@ impl Walker {
             };
             loop {
                 let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
-                    // At `from`, a read error may hide an acknowledged group. Elsewhere it hides at most a witness, as bad
-                    // bytes would.
+                    // At `from`, a read error may hide an acknowledged group. Elsewhere it hides at
+                    // most a witness, as bad bytes would.
                     Err(error) if error.is_unreadable() && (segment, offset) != from => {
                         offset = if offset == SECOND_ATTEST_OFFSET {
                             begin
@@ -658,7 +666,8 @@ impl Window {
             offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
         if !covered {
             let bytes = match self.read(offset, length.max(self.read_bytes)) {
-                // The bad sector may be in the read-ahead only. From now on, read just the requested blocks.
+                // The bad sector may be in the read-ahead only. From now on, read just the
+                // requested blocks.
                 Err(error) if error.is_unreadable() => {
                     self.read_bytes = 0;
                     self.read(

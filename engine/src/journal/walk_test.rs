@@ -1,7 +1,7 @@
 //! Walks hand-built segments, to test each rule separately.
 //!
-//! Each case changes one field and keeps the checksum valid. Real crashes and bit rot would break several rules at
-//! once.
+//! Each case changes one field and keeps the checksum valid. Real crashes and bit rot would break
+//! several rules at once.
 
 use std::io::IoSlice;
 use std::path::Path;

@@ -1,27 +1,33 @@
-//! The writer: drains the queue, writes each group with one positioned write and one sync, and runs the callbacks.
+//! The writer: drains the queue, writes each group with one positioned write and one sync, and runs
+//! the callbacks.
 //!
-//! One thread drains at a time, and it handles the jobs of all threads. Usually that is the writer thread. A caller
-//! that would wait anyway may drain instead, which saves two thread switches per commit.
+//! One thread drains at a time, and it handles the jobs of all threads. Usually that is the writer
+//! thread. A caller that would wait anyway may drain instead, which saves two thread switches per
+//! commit.
 //!
-//! The writer keeps `attested <= durable = end of the written groups`. Only attest blocks are not synced, and they do
-//! not move the end.
+//! The writer keeps `attested <= durable = end of the written groups`. Only attest blocks are not
+//! synced, and they do not move the end.
 //!
 //! # Whole disk blocks
 //!
-//! A group is written in whole blocks of [`BLOCK_BYTES`]: the existing bytes of the first block, the group, then zeros.
-//! So the write can bypass the page cache, and the disk needs no read-modify-write. This is crash-safe:
-//! - The existing bytes are rewritten unchanged, so it does not matter which sectors reach the disk.
-//! - Only bytes after the end of the journal are overwritten: stale bytes, or an attest block that the group's block
-//!   replaces.
+//! A group is written in whole blocks of [`BLOCK_BYTES`]: the existing bytes of the first block,
+//! the group, then zeros. So the write can bypass the page cache, and the disk needs no
+//! read-modify-write. This is crash-safe:
+//! - The existing bytes are rewritten unchanged, so it does not matter which sectors reach the
+//!   disk.
+//! - Only bytes after the end of the journal are overwritten: stale bytes, or an attest block that
+//!   the group's block replaces.
 //!
 //! # Attesting twice
 //!
-//! An attest block usually shares a disk block with the last groups. If the disk lost that block, it would lose frames
-//! together with their only witness. So the segment header gets a copy, which is also updated after a truncation.
+//! An attest block usually shares a disk block with the last groups. If the disk lost that block,
+//! it would lose frames together with their only witness. So the segment header gets a copy, which
+//! is also updated after a truncation.
 //!
-//! The copy counts as a witness only if its position, epoch and number fit. So a copy from before a truncation, or in a
-//! recycled file, is ignored. It is written after the attested frames are durable, and is not synced: losing it is no
-//! worse than never having been idle. The rest of its disk block is the header, rewritten unchanged.
+//! The copy counts as a witness only if its position, epoch and number fit. So a copy from before a
+//! truncation, or in a recycled file, is ignored. It is written after the attested frames are
+//! durable, and is not synced: losing it is no worse than never having been idle. The rest of its
+//! disk block is the header, rewritten unchanged.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -77,7 +83,8 @@ impl Shared {
         later.complete(Err(error));
     }
 
-    /// Runs all queued jobs. Returns at once if a drain is in progress, even on this thread: that drain will run them.
+    /// Runs all queued jobs. Returns at once if a drain is in progress, even on this thread: that
+    /// drain will run them.
     pub fn drain(&self) {
         {
             let mut state = self.state.lock();
@@ -107,7 +114,8 @@ impl Shared {
     }
 }
 
-/// Runs one work item and its callbacks. Returns `false` if the queue is empty or the journal has stopped.
+/// Runs one work item and its callbacks. Returns `false` if the queue is empty or the journal has
+/// stopped.
 fn step(shared: &Shared, writer: &mut SegmentWriter) -> bool {
     let taken = {
         let mut state = shared.state.lock();
@@ -189,7 +197,8 @@ fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageErro
     Ok(())
 }
 
-/// Stops the journal if a journal thread or a draining caller panics, so that every callback still runs.
+/// Stops the journal if a journal thread or a draining caller panics, so that every callback still
+/// runs.
 struct PoisonOnPanic<'a>(&'a Shared);
 
 impl PoisonOnPanic<'_> {
@@ -391,8 +400,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Durably renames a spare to be the next segment. The header is written later, with the first group, for
-    /// whose `frames` the segment is enlarged if necessary.
+    /// Durably renames a spare to be the next segment. The header is written later, with the first
+    /// group, for whose `frames` the segment is enlarged if necessary.
     fn begin_segment(
         &mut self,
         shared: &Shared,
@@ -496,8 +505,8 @@ impl SegmentWriter {
         Ok(tail)
     }
 
-    /// Writes `before` at the block-aligned `offset`, then `parts` up to `end`, then zeros to fill the last disk block.
-    /// Returns the bytes written.
+    /// Writes `before` at the block-aligned `offset`, then `parts` up to `end`, then zeros to fill
+    /// the last disk block. Returns the bytes written.
     fn write_blocks(
         &mut self,
         offset: u64,
@@ -560,11 +569,11 @@ fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
 }
 
 impl SegmentWriter {
-    /// Writes and syncs a truncation block. Returns the bytes written, or `None` if no truncated frame was ever
-    /// written.
+    /// Writes and syncs a truncation block. Returns the bytes written, or `None` if no truncated
+    /// frame was ever written.
     ///
-    /// The block raises the epoch, which invalidates everything after it, in any segment or recycled file. The caller
-    /// may recycle later segments only after this returns.
+    /// The block raises the epoch, which invalidates everything after it, in any segment or
+    /// recycled file. The caller may recycle later segments only after this returns.
     pub fn truncate(
         &mut self,
         disk: &dyn Disk,

@@ -1,8 +1,8 @@
 //! What a consensus layer needs from the engine.
 //!
-//! The consensus layer drives an [`Engine`]. It seals batches into records ([`Staged`]), appends them as [`Frame`]s, and
-//! applies the frames once they are committed. [`seed`] copies a whole database to a new node. [`feed`] and
-//! [`JournalTail`] read committed changes.
+//! The consensus layer drives an [`Engine`]. It seals batches into records ([`Staged`]), appends
+//! them as [`Frame`]s, and applies the frames once they are committed. [`seed`] copies a whole
+//! database to a new node. [`feed`] and [`JournalTail`] read committed changes.
 
 pub mod feed;
 pub mod seed;

@@ -1,29 +1,33 @@
-//! Disk space: the reserve, the watermarks, and which transactions are admitted when space is short.
+//! Disk space: the reserve, the watermarks, and which transactions are admitted when space is
+//! short.
 //!
-//! An admitted frame always gets its space, first in the journal and later in the data file. The check happens before
-//! queuing ([`crate::Engine::admit`]). The journal itself never rejects a frame for lack of space, because later frames
-//! may already build on it.
+//! An admitted frame always gets its space, first in the journal and later in the data file. The
+//! check happens before queuing ([`crate::Engine::admit`]). The journal itself never rejects a
+//! frame for lack of space, because later frames may already build on it.
 //!
 //! # Needed space
 //!
-//! - *In the journal*: new segments for all pending frames and the new frame, minus the spares that are ready or partly
-//!   written.
-//! - *In the data file*: at most the size of all frames since the finished checkpoint. Overwriting is free on file
-//!   systems that write in place, such as ext4 and XFS. Only newly allocated pages need space, and those frames contain
-//!   each of them in full.
-//! - *Elsewhere*: nothing. `node.meta`, `vote`, truncation blocks and attest blocks overwrite existing bytes.
+//! - *In the journal*: new segments for all pending frames and the new frame, minus the spares that
+//!   are ready or partly written.
+//! - *In the data file*: at most the size of all frames since the finished checkpoint. Overwriting
+//!   is free on file systems that write in place, such as ext4 and XFS. Only newly allocated pages
+//!   need space, and those frames contain each of them in full.
+//! - *Elsewhere*: nothing. `node.meta`, `vote`, truncation blocks and attest blocks overwrite
+//!   existing bytes.
 //!
-//! The needed space drops to almost zero after a checkpoint. So when space is short, a checkpoint runs, and purged
-//! segments are deleted instead of recycled.
+//! The needed space drops to almost zero after a checkpoint. So when space is short, a checkpoint
+//! runs, and purged segments are deleted instead of recycled.
 //!
 //! # The reserve
 //!
-//! `DIR/reserve` is a file that only occupies space. It shrinks when the journal or a checkpoint finds the disk full,
-//! and grows back later. So on a full disk the node can still finish admitted writes, accept deletes, and run the
-//! checkpoint that frees their pages. `sizes` says how large it must be for that, and fits it to the disk.
+//! `DIR/reserve` is a file that only occupies space. It shrinks when the journal or a checkpoint
+//! finds the disk full, and grows back later. So on a full disk the node can still finish admitted
+//! writes, accept deletes, and run the checkpoint that frees their pages. `sizes` says how large it
+//! must be for that, and fits it to the disk.
 //!
-//! A crash cannot harm the reserve, because only its length matters. A rejected transaction leaves no trace. Recovery
-//! needs no new space, since it only overwrites existing bytes, and its checkpoint can use the reserve.
+//! A crash cannot harm the reserve, because only its length matters. A rejected transaction leaves
+//! no trace. Recovery needs no new space, since it only overwrites existing bytes, and its
+//! checkpoint can use the reserve.
 //!
 //! # Levels
 //!
@@ -40,9 +44,9 @@
 //!
 //! # When the reserve runs out
 //!
-//! Another process may use up the free space after the check. If the reserve is exhausted too, an admitted frame has no
-//! space after all. The journal and the checkpointer then wait and retry. The frame is not acknowledged until it is
-//! written.
+//! Another process may use up the free space after the check. If the reserve is exhausted too, an
+//! admitted frame has no space after all. The journal and the checkpointer then wait and retry. The
+//! frame is not acknowledged until it is written.
 
 pub(crate) mod retry;
 pub(crate) mod sizes;
@@ -67,8 +71,8 @@ const PIECE_BYTES: u64 = 16 << 20;
 /// The reserve shrinks in steps of a sixteenth, but at least this size.
 const MIN_RELEASE_BYTES: u64 = 1 << 20;
 
-/// How much space to keep free, in bytes. With the defaults of 0, only admitted frames are accounted for.
-/// [`EngineOptions`](crate::EngineOptions) shows how to set them.
+/// How much space to keep free, in bytes. With the defaults of 0, only admitted frames are
+/// accounted for. [`EngineOptions`](crate::EngineOptions) shows how to set them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct SpaceOptions {
@@ -80,8 +84,8 @@ pub struct SpaceOptions {
     pub high_bytes: u64,
 }
 
-/// A transaction's effect on the size of the database: see [`crate::Batch::footprint`]. Exhaustive: admission must
-/// handle every case.
+/// A transaction's effect on the size of the database: see [`crate::Batch::footprint`]. Exhaustive:
+/// admission must handle every case.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Footprint {
     /// It changed nothing.
@@ -94,7 +98,8 @@ pub enum Footprint {
     Grows,
 }
 
-/// How short of space a node is, from best to worst. Exhaustive: nodes exchange the index in [`Self::ALL`].
+/// How short of space a node is, from best to worst. Exhaustive: nodes exchange the index in
+/// [`Self::ALL`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum SpaceLevel {
     /// All transactions are admitted.
@@ -139,7 +144,8 @@ impl SpaceLevel {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Space {
-    /// Free bytes on the file system. `None` if it does not report them; space then counts as unlimited.
+    /// Free bytes on the file system. `None` if it does not report them; space then counts as
+    /// unlimited.
     pub free_bytes: Option<u64>,
     /// Bytes that the reserve holds.
     pub reserve_bytes: u64,
@@ -183,8 +189,9 @@ impl Space {
 /// A transaction was rejected for lack of space. It changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk of {} is short of space ({}): {} bytes are free, {} in the reserve, and {needed_bytes} may be needed for \
-     accepted writes{}. Nothing was changed. Free space on that file system, or delete data; {}",
+    "the disk of {} is short of space ({}): {} bytes are free, {} in the reserve, and \
+     {needed_bytes} may be needed for accepted writes{}. Nothing was changed. Free space on that \
+     file system, or delete data; {}",
     directory.display(), level.words(), free_bytes.unwrap_or(u64::MAX), reserve_bytes,
     quota_hint(*free_bytes, *needed_bytes), still_admitted(*level)
 )]
@@ -232,7 +239,8 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// Opens the directory's reserve and shrinks it to at most `wanted` bytes. [`Self::fill`] grows it.
+    /// Opens the directory's reserve and shrinks it to at most `wanted` bytes. [`Self::fill`] grows
+    /// it.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -278,7 +286,8 @@ impl Reserve {
         self.wanted.store(bytes, Ordering::Relaxed);
     }
 
-    /// Releases `bytes`, or one step if that is more, if `error` reports a full disk. Returns whether to retry.
+    /// Releases `bytes`, or one step if that is more, if `error` reports a full disk. Returns
+    /// whether to retry.
     pub(crate) fn release_for(&self, error: &StorageError, bytes: u64) -> bool {
         error.wants_space() && self.give(bytes.max(MIN_RELEASE_BYTES).max(self.wanted() / 16)) > 0
     }
@@ -296,7 +305,8 @@ impl Reserve {
         }
     }
 
-    /// Releases up to `bytes` to the file system. Returns the bytes released: 0 if the reserve is empty.
+    /// Releases up to `bytes` to the file system. Returns the bytes released: 0 if the reserve is
+    /// empty.
     pub(crate) fn give(&self, bytes: u64) -> u64 {
         let given = self.shrink(bytes);
         if given > 0 {

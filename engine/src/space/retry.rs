@@ -1,7 +1,7 @@
 //! Retries journal I/O during a temporary shortage of disk space, file handles or memory.
 //!
-//! The journal cannot reject queued frames, because later frames may already build on them. Shortages usually pass, so
-//! it retries until the call succeeds or the journal closes.
+//! The journal cannot reject queued frames, because later frames may already build on them.
+//! Shortages usually pass, so it retries until the call succeeds or the journal closes.
 //!
 //! | error | reaction |
 //! | --- | --- |
@@ -9,17 +9,20 @@
 //! | too many open files, no memory | wait |
 //! | any other error, and any failed sync | stop the journal |
 //!
-//! Only a journal in service retries. A journal that is still being built fails, and its files are deleted. Inline mode
-//! never waits, because only the caller could end the shortage.
+//! Only a journal in service retries. A journal that is still being built fails, and its files are
+//! deleted. Inline mode never waits, because only the caller could end the shortage.
 //!
 //! # Why retrying a write is safe
 //!
-//! On copy-on-write file systems such as btrfs and ZFS, even an overwrite may run out of space halfway.
-//! - The retry writes the same bytes to the same offset. Later jobs wait, and no callback runs before the sync.
-//! - A crash between attempts leaves a mix of old and new sectors, like a crash during one write: an unfinished group.
-//! - A network file system may report the failure of an *earlier* write. So a retry repeats everything since the last
-//!   sync: the whole group, both slots, or the whole checkpoint. Attest blocks are the exception, and may always be
-//!   lost.
+//! On copy-on-write file systems such as btrfs and ZFS, even an overwrite may run out of space
+//! halfway.
+//! - The retry writes the same bytes to the same offset. Later jobs wait, and no callback runs
+//!   before the sync.
+//! - A crash between attempts leaves a mix of old and new sectors, like a crash during one write:
+//!   an unfinished group.
+//! - A network file system may report the failure of an *earlier* write. So a retry repeats
+//!   everything since the last sync: the whole group, both slots, or the whole checkpoint. Attest
+//!   blocks are the exception, and may always be lost.
 //! - A failed sync is never retried, because the state of the disk is then unknown.
 
 use std::io::ErrorKind;
@@ -48,7 +51,8 @@ pub enum Shortage {
 }
 
 impl Shortage {
-    /// The shortage that caused `error`. Returns `None` for permanent errors and for all failed syncs.
+    /// The shortage that caused `error`. Returns `None` for permanent errors and for all failed
+    /// syncs.
     pub(crate) fn of(error: &StorageError) -> Option<Self> {
         match error {
             error if error.wants_space() => Some(Self::Space),
@@ -95,7 +99,8 @@ pub(crate) struct Retrier {
 }
 
 impl Retrier {
-    /// Enables retries that draw on `reserve`. With `waits`, any shortage is also retried after a pause.
+    /// Enables retries that draw on `reserve`. With `waits`, any shortage is also retried after a
+    /// pause.
     pub(crate) fn begin(&self, reserve: Arc<Reserve>, waits: bool) {
         // A second call would pass the same reserve.
         let _ = self.settings.set(RetrySettings { reserve, waits });
@@ -114,7 +119,8 @@ impl Retrier {
         *self.waits_for.lock()
     }
 
-    /// Runs `call` until it succeeds or fails permanently. Each attempt must repeat all of its writes: see above.
+    /// Runs `call` until it succeeds or fails permanently. Each attempt must repeat all of its
+    /// writes: see above.
     pub(crate) fn retry<T>(
         &self,
         mut call: impl FnMut() -> Result<T, StorageError>,
@@ -134,8 +140,8 @@ impl Retrier {
         }
     }
 
-    /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or pauses if that does
-    /// not help.
+    /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or
+    /// pauses if that does not help.
     pub(crate) fn should_retry(&self, error: &StorageError, bytes: u64) -> bool {
         let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else {
             return false;

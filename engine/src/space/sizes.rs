@@ -2,24 +2,28 @@
 //!
 //! # What the reserve must cover
 //!
-//! The reserve matters when another program takes all free space. The node must then finish its accepted writes, and
-//! still accept a delete. That needs:
-//! - *The data file's growth.* It is at most the bytes of the frames after the checkpoint, and those are part of the
-//!   journal. The checkpoint distance keeps them near a twelfth of the journal's share of the disk.
-//! - *Segments for the pending frames.* The next segment is usually a spare already. Otherwise it has at most twice the
-//!   room of the current one, and at most a thirty-second of the journal's share.
-//! - *One delete.* An *ordinary frame* needs three times its size and a segment. It has at most 1/128 of the capacity,
-//!   or 1 MiB. A larger frame is accepted only if it fits when it is made.
+//! The reserve matters when another program takes all free space. The node must then finish its
+//! accepted writes, and still accept a delete. That needs:
+//! - *The data file's growth.* It is at most the bytes of the frames after the checkpoint, and
+//!   those are part of the journal. The checkpoint distance keeps them near a twelfth of the
+//!   journal's share of the disk.
+//! - *Segments for the pending frames.* The next segment is usually a spare already. Otherwise it
+//!   has at most twice the room of the current one, and at most a thirty-second of the journal's
+//!   share.
+//! - *One delete.* An *ordinary frame* needs three times its size and a segment. It has at most
+//!   1/128 of the capacity, or 1 MiB. A larger frame is accepted only if it fits when it is made.
 //!
-//! So a young node needs no more than its journal and [`LEAST_RESERVE_BYTES`], and the reserve grows with the node's
-//! files. It stops at a sixteenth of the capacity. Near that limit, a burst of writes can need more than the reserve
-//! holds. The journal then gives back its spares and its retention, which are larger than the checkpoint distance. If
-//! even that is too little, the node waits for space and acknowledges nothing: no size here can lose a write.
+//! So a young node needs no more than its journal and [`LEAST_RESERVE_BYTES`], and the reserve
+//! grows with the node's files. It stops at a sixteenth of the capacity. Near that limit, a burst
+//! of writes can need more than the reserve holds. The journal then gives back its spares and its
+//! retention, which are larger than the checkpoint distance. If even that is too little, the node
+//! waits for space and acknowledges nothing: no size here can lose a write.
 //!
 //! # The shares
 //!
-//! The *capacity* is the free space plus the node's own files. The *journal's share* is the capacity minus the data
-//! file, the reserve and the high mark, so the journal yields to the data. The options are upper limits.
+//! The *capacity* is the free space plus the node's own files. The *journal's share* is the
+//! capacity minus the data file, the reserve and the high mark, so the journal yields to the data.
+//! The options are upper limits.
 //!
 //! | size | share | at least | a server's default is reached at |
 //! | --- | --- | --- | --- |
@@ -30,8 +34,8 @@
 //! | checkpoint distance | 1/12 of the journal's share | 1 MiB | 3 GiB |
 //! | segment | 1/32 of the journal's share | the first segment | 2 GiB |
 //!
-//! A steady load keeps the retention, two checkpoint distances and six spares, and may need two more distances in the
-//! data file. Together that is two thirds of the journal's share.
+//! A steady load keeps the retention, two checkpoint distances and six spares, and may need two
+//! more distances in the data file. Together that is two thirds of the journal's share.
 
 use super::SpaceOptions;
 
@@ -45,8 +49,8 @@ pub(crate) const LEAST_CHECKPOINT_BYTES: u64 = MIB;
 /// A node that is not full has space for a frame of this many bytes, however small its disk is.
 pub const LEAST_ORDINARY_FRAME_BYTES: u64 = MIB;
 
-/// Which sizes of [`EngineOptions`](crate::EngineOptions) are only upper limits. The engine fits those to the disk and
-/// to the load, and uses the others as they are.
+/// Which sizes of [`EngineOptions`](crate::EngineOptions) are only upper limits. The engine fits
+/// those to the disk and to the load, and uses the others as they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 #[allow(
@@ -79,7 +83,8 @@ impl Default for Fitted {
 }
 
 impl Fitted {
-    /// The reserve and the watermarks for a node that has `capacity_bytes` of disk, and whose files take `own_bytes`.
+    /// The reserve and the watermarks for a node that has `capacity_bytes` of disk, and whose files
+    /// take `own_bytes`.
     #[must_use]
     pub fn space(self, limits: SpaceOptions, capacity_bytes: u64, own_bytes: u64) -> SpaceOptions {
         let share = |divisor: u64, least: u64| (capacity_bytes / divisor / MIB * MIB).max(least);
@@ -125,13 +130,16 @@ pub(crate) struct Sizes {
     pub segment_bytes: u64,
     /// A node is full unless a frame of this size fits. A larger frame is checked by itself.
     pub ordinary_frame_bytes: u64,
-    /// Writers wait for checkpoints and purges when less than this is available above the high mark. 0 if they never do.
+    /// Writers wait for checkpoints and purges when less than this is available above the high
+    /// mark. 0 if they never do.
     pub margin_bytes: u64,
 }
 
-/// The margin holds the batches that a leader has in flight, with their pages and the unused ends of their segments.
+/// The margin holds the batches that a leader has in flight, with their pages and the unused ends
+/// of their segments.
 const MARGIN_BYTES: u64 = 24 * MIB;
-/// With this much free space above the high mark, no load reaches the margin before the sizes are fitted again.
+/// With this much free space above the high mark, no load reaches the margin before the sizes are
+/// fitted again.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 impl Sizes {
@@ -154,7 +162,8 @@ impl Sizes {
         let own = usage.journal + usage.data;
         let capacity = usage.free.saturating_add(usage.reserve + own);
         let mut space = fitted.space(self.space, capacity, own);
-        // The capacity falls when another program fills the disk. That is when the reserve is needed, so it stays.
+        // The capacity falls when another program fills the disk. That is when the reserve is
+        // needed, so it stays.
         space.reserve_bytes = space.reserve_bytes.max(usage.reserve);
 
         let marks = space.reserve_bytes.saturating_add(space.high_bytes);

@@ -82,9 +82,9 @@ fn the_error_gives_cause_and_remedy() {
     };
     assert_eq!(
         full.to_string(),
-        "the disk of /db is short of space (deletes only): 7 bytes are free, 8 in the reserve, and 9 may be needed for \
-         accepted writes. Nothing was changed. Free space on that file system, or delete data; deletes and drops are \
-         still accepted"
+        "the disk of /db is short of space (deletes only): 7 bytes are free, 8 in the reserve, \
+         and 9 may be needed for accepted writes. Nothing was changed. Free space on that file \
+         system, or delete data; deletes and drops are still accepted"
     );
 }
 

@@ -1,27 +1,28 @@
 //! Holds the staged batches and applies committed frames.
 //!
-//! If a frame equals the oldest staged batch, applying publishes the versions that are already in memory. Any other
-//! record drops all staged batches and is *decoded*, as on a follower: its page bytes are copied, and nothing is
-//! executed. Decoding verifies each page's checksum and then the digest. A mismatch means that this replica differs
-//! from the leader, and the node must stop.
+//! If a frame equals the oldest staged batch, applying publishes the versions that are already in
+//! memory. Any other record drops all staged batches and is *decoded*, as on a follower: its page
+//! bytes are copied, and nothing is executed. Decoding verifies each page's checksum and then the
+//! digest. A mismatch means that this replica differs from the leader, and the node must stop.
 //!
-//! A record is *void* if it does not build on the applied txn id, digest and timeline. That depends only on the log, so
-//! all nodes agree.
+//! A record is *void* if it does not build on the applied txn id, digest and timeline. That depends
+//! only on the log, so all nodes agree.
 //!
 //! # Locking
 //!
-//! `head` is the lock over the applied state and the staged batches. The consensus needs it often, and decoding may read
-//! many pages from disk. So `head` is released during decoding. This is safe because:
+//! `head` is the lock over the applied state and the staged batches. The consensus needs it often,
+//! and decoding may read many pages from disk. So `head` is released during decoding. This is safe
+//! because:
 //! - only `apply` advances the applied state, on one thread at a time and in log order;
 //! - staging or dropping a batch needs the batch lock, which decoding holds throughout;
-//! - pages are read as of the applied txn id. A checkpoint never passes that id, and drops a version only after writing
-//!   it to the data file.
+//! - pages are read as of the applied txn id. A checkpoint never passes that id, and drops a
+//!   version only after writing it to the data file.
 //!
-//! The first two are asserted when `head` is locked again. The record's versions are inserted before that. Only the
-//! next batch could see them, and it waits for the batch lock.
+//! The first two are asserted when `head` is locked again. The record's versions are inserted
+//! before that. Only the next batch could see them, and it waits for the batch lock.
 //!
-//! Obsolete versions are also pruned outside `head`. A snapshot opened meanwhile needs only the newest applied
-//! versions, which are kept.
+//! Obsolete versions are also pruned outside `head`. A snapshot opened meanwhile needs only the
+//! newest applied versions, which are kept.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -71,8 +72,9 @@ pub enum Published {
 }
 
 /// What to do when a replica and the leader differ.
-const ADVICE: &str = "This node's copy is damaged if the other followers have applied that frame: then remove its directory and \
-let it join again. If they stop at it too, the leader's copy is the damaged one: remove nothing, and restore a backup";
+const ADVICE: &str = "This node's copy is damaged if the other followers have applied that frame: \
+                      then remove its directory and let it join again. If they stop at it too, \
+                      the leader's copy is the damaged one: remove nothing, and restore a backup";
 
 /// Why a committed frame could not be applied. The node must stop.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -91,8 +93,8 @@ pub enum ApplyError {
     },
     /// This replica's page differs from the leader's.
     #[error(
-        "page {page} differs from the leader's after frame {log_id}: its checksum should be {expected:016x} and is \
-         {found:016x}. {ADVICE}"
+        "page {page} differs from the leader's after frame {log_id}: its checksum should be \
+         {expected:016x} and is {found:016x}. {ADVICE}"
     )]
     PageDiffers {
         /// The frame.
@@ -140,7 +142,8 @@ impl Store {
     /// Applies the next frame.
     ///
     /// # Panics
-    /// If the frame does not follow the applied state, because the caller skipped a frame or mixed two histories.
+    /// If the frame does not follow the applied state, because the caller skipped a frame or mixed
+    /// two histories.
     pub fn apply(&self, frame: &Frame) -> Result<Applied, ApplyError> {
         let applied = self.apply_frame(frame)?;
         // Only one thread applies at a time, so `head` still has this frame's state.
@@ -250,7 +253,8 @@ impl Store {
         head
     }
 
-    /// Decodes a record onto the applied state `before`. The caller holds the batch lock, and nothing is staged.
+    /// Decodes a record onto the applied state `before`. The caller holds the batch lock, and
+    /// nothing is staged.
     fn decode(&self, before: &Arc<View>, frame: &Frame) -> Result<Applied, ApplyError> {
         let mut applied = advanced(before, frame);
         let log_id = frame.log_id();
@@ -419,7 +423,8 @@ fn advanced(view: &View, frame: &Frame) -> AppliedState {
     }
 }
 
-/// Compares two payloads. The hash or the pointer usually decides, which avoids comparing megabytes.
+/// Compares two payloads. The hash or the pointer usually decides, which avoids comparing
+/// megabytes.
 fn same_payload(staged: &Payload, committed: &Payload) -> bool {
     let a = staged.bytes();
     let b = committed.bytes();
@@ -509,8 +514,8 @@ impl Store {
 
     /// The allocator of the newest staged state. The caller must hold the batch lock.
     ///
-    /// Loading an allocator reads every bitmap, so it happens outside `head` and the result is cached. The batch lock
-    /// keeps the state from changing meanwhile.
+    /// Loading an allocator reads every bitmap, so it happens outside `head` and the result is
+    /// cached. The batch lock keeps the state from changing meanwhile.
     pub(crate) fn newest_allocator(&self) -> Result<Allocator, ReadError> {
         let view = {
             let head = self.head.lock();

@@ -32,8 +32,9 @@ impl Store {
         }
     }
 
-    /// Copies pages of the data file for a seeding or a backup. A damaged page is registered, and is an error. A page
-    /// that a checkpoint may be writing is copied as it is: replay makes it whole.
+    /// Copies pages of the data file for a seeding or a backup. A damaged page is registered, and
+    /// is an error. A page that a checkpoint may be writing is copied as it is: replay makes it
+    /// whole.
     pub(crate) fn copy_pages(
         &self,
         first: PageNumber,
@@ -65,7 +66,8 @@ impl Store {
         Ok(())
     }
 
-    /// Reads one page again, with the scrub's steps against false alarms: see `engine/scrub/mod.rs`.
+    /// Reads one page again, with the scrub's steps against false alarms: see
+    /// `engine/scrub/mod.rs`.
     fn copy_suspect(
         &self,
         number: PageNumber,

@@ -1,7 +1,7 @@
 //! The register of known damage: bytes on disk that differ from the bytes written.
 //!
-//! A registered page is never served from the data file and never used as the base of a change, so damage cannot
-//! spread. It leaves the register when a repair or a checkpoint rewrites it.
+//! A registered page is never served from the data file and never used as the base of a change, so
+//! damage cannot spread. It leaves the register when a repair or a checkpoint rewrites it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ use crate::tree::page::Page;
 
 pub use calamus_disk::error::DamagedPart;
 
-/// The activity that found the damage. Checkpoints never read the data file, so they are not listed.
+/// The activity that found the damage. Checkpoints never read the data file, so they are not
+/// listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FoundBy {
@@ -73,7 +74,8 @@ pub(crate) struct Register {
     repaired: AtomicU64,
 }
 
-/// Candidate contents for damaged pages whose expected checksum is unknown: see [`crate::engine::scrub`].
+/// Candidate contents for damaged pages whose expected checksum is unknown: see
+/// [`crate::engine::scrub`].
 pub(crate) type Offers = BTreeMap<PageNumber, Box<Page>>;
 
 /// Damage counters since the directory was opened.
@@ -105,7 +107,8 @@ impl Register {
         }
         list.insert(damage.part, damage);
         drop(list);
-        // Pairs with the fence in `DataFile::read_first`, which marks a page verified and then checks the register.
+        // Pairs with the fence in `DataFile::read_first`, which marks a page verified and then
+        // checks the register.
         fence(Ordering::SeqCst);
         true
     }

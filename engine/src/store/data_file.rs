@@ -1,44 +1,48 @@
 //! The data file. Page `n` is at byte `n * 8192`.
 //!
-//! The first read of a page is a verified `pread`; later reads use the memory map. Pages past the end of the file read
-//! as zeros, because a checkpoint sets the length only when it finishes.
+//! The first read of a page is a verified `pread`; later reads use the memory map. Pages past the
+//! end of the file read as zeros, because a checkpoint sets the length only when it finishes.
 //!
 //! # Why the map never faults
 //!
-//! The checkpointer truncates the file while readers use the map, and touching the map past the end raises SIGBUS. Take
-//! a reader at snapshot `s` that finds no version of a page. Let `c` be the finished checkpoint and `t` the target of a
-//! running one, so `c <= t <= s` (see [`crate::store::versions`]).
-//! - If the page is allocated at `s`, it has not changed since `c`. So it is allocated at `t`, and truncation keeps it.
-//! - If the page is free at `s`, it may lie past the end at `t`, but it is not read through the map. Only *verified*
-//!   pages are, and a checkpoint clears that flag *before* it zeroes or truncates a page. The page was already free at
-//!   `c`, so its flag was cleared. No reader has set it since: `c` waited for all snapshots that saw content, and
-//!   reading zeros does not set it.
+//! The checkpointer truncates the file while readers use the map, and touching the map past the end
+//! raises SIGBUS. Take a reader at snapshot `s` that finds no version of a page. Let `c` be the
+//! finished checkpoint and `t` the target of a running one, so `c <= t <= s` (see
+//! [`crate::store::versions`]).
+//! - If the page is allocated at `s`, it has not changed since `c`. So it is allocated at `t`, and
+//!   truncation keeps it.
+//! - If the page is free at `s`, it may lie past the end at `t`, but it is not read through the
+//!   map. Only *verified* pages are, and a checkpoint clears that flag *before* it zeroes or
+//!   truncates a page. The page was already free at `c`, so its flag was cleared. No reader has set
+//!   it since: `c` waited for all snapshots that saw content, and reading zeros does not set it.
 //!
 //! # Half pages
 //!
-//! An insert into a leaf that is over half full changes only the first of its two disk blocks. The second block is not
-//! written if the page is *verified* and the file already holds those bytes. A crash then leaves what a whole write
-//! could have left too.
+//! An insert into a leaf that is over half full changes only the first of its two disk blocks. The
+//! second block is not written if the page is *verified* and the file already holds those bytes. A
+//! crash then leaves what a whole write could have left too.
 //!
-//! The comparison sees the page cache, which after a failed sync may hold bytes that never reach the disk. But a failed
-//! sync stops the engine, and the next start replays every page of the unfinished checkpoint without marking it as
-//! verified. So these pages are written whole.
+//! The comparison sees the page cache, which after a failed sync may hold bytes that never reach
+//! the disk. But a failed sync stops the engine, and the next start replays every page of the
+//! unfinished checkpoint without marking it as verified. So these pages are written whole.
 //!
-//! The disk may also damage a block under an intact cache. The scrub skips a page that has a version in memory, and a
-//! busy page always has one. So the next write of a skipped page is whole: each pass verifies or renews every block.
+//! The disk may also damage a block under an intact cache. The scrub skips a page that has a
+//! version in memory, and a busy page always has one. So the next write of a skipped page is whole:
+//! each pass verifies or renews every block.
 //!
 //! # Read errors
 //!
-//! An unreadable page counts as damaged. The error may be temporary, and an embedded database has no peer to repair
-//! from, so later reads retry the disk. A retry verifies the page like a first read, and writes nothing.
+//! An unreadable page counts as damaged. The error may be temporary, and an embedded database has
+//! no peer to repair from, so later reads retry the disk. A retry verifies the page like a first
+//! read, and writes nothing.
 //!
 //! # Zeroed pages
 //!
-//! A page of zeros is a valid free page, so its checksum cannot show that the disk erased it. The file's allocation
-//! bitmap can. A page that is read from the file has not changed from `c` to `s`, and a valid bitmap in the file dates
-//! from between `c` and `t`. So that bitmap has the right bit for the page. This requires that the file held a single
-//! state when it was opened. Blind replay may write a page without its bitmap, so afterwards only the digest detects a
-//! zeroed page.
+//! A page of zeros is a valid free page, so its checksum cannot show that the disk erased it. The
+//! file's allocation bitmap can. A page that is read from the file has not changed from `c` to `s`,
+//! and a valid bitmap in the file dates from between `c` and `t`. So that bitmap has the right bit
+//! for the page. This requires that the file held a single state when it was opened. Blind replay
+//! may write a page without its bitmap, so afterwards only the digest detects a zeroed page.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -60,14 +64,15 @@ use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};
 use crate::tree::raw::mapped_page;
 
-/// Free runs of at least this length are punched; shorter runs are overwritten with zeros. Punching a single page takes
-/// 145 us and cuts the journal's sync rate to a third.
+/// Free runs of at least this length are punched; shorter runs are overwritten with zeros. Punching
+/// a single page takes 145 us and cuts the journal's sync rate to a third.
 pub(crate) const PUNCH_FROM_PAGES: u32 = 32;
 /// The most bytes that one call truncates.
 const TRUNCATE_STEP_BYTES: u64 = 128 << 20;
 /// Overflow pages per write: 256 KiB.
 const PAGES_PER_CALL: usize = 32;
-/// A failed read that took this long is not repeated at once: a disk may spend seconds on a bad sector.
+/// A failed read that took this long is not repeated at once: a disk may spend seconds on a bad
+/// sector.
 const SLOW_READ: Duration = Duration::from_millis(100);
 /// The pause after such a read, as a multiple of the time it took.
 const SLOW_READ_PAUSE: u32 = 10;
@@ -123,7 +128,8 @@ impl DataFile {
         file.sync_data()
     }
 
-    /// Opens a data file and maps up to `map_bytes`, as the address space allows. Pages beyond the map use `pread`.
+    /// Opens a data file and maps up to `map_bytes`, as the address space allows. Pages beyond the
+    /// map use `pread`.
     pub(crate) fn open(
         disk: &dyn Disk,
         path: &Path,
@@ -157,7 +163,8 @@ impl DataFile {
         }
     }
 
-    /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too short for that.
+    /// Declares that the file holds a finished checkpoint of `page_count` pages. Fails if it is too
+    /// short for that.
     pub(crate) fn expect_pages(&self, page_count: u32) -> Result<(), StorageError> {
         let found = self.bytes()?;
         let expected = offset_of(PageNumber(page_count));
@@ -227,8 +234,8 @@ impl DataFile {
         // Without a map, as on a simulated disk, the flag only permits half pages.
         if self.map.is_none() || offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes {
             self.verified.insert(number);
-            // `note` registers damage and then clears the flag. The order here is the reverse, so at least one side
-            // sees the other's write.
+            // `note` registers damage and then clears the flag. The order here is the reverse, so
+            // at least one side sees the other's write.
             fence(Ordering::SeqCst);
             if let Some(damage) = self.damage_of(number) {
                 self.verified.remove(number);
@@ -303,8 +310,8 @@ impl DataFile {
         is_sound
     }
 
-    /// Verifies a page read from the file, and registers it as damaged on a mismatch. The caller must know that the
-    /// file's copy is current.
+    /// Verifies a page read from the file, and registers it as damaged on a mismatch. The caller
+    /// must know that the file's copy is current.
     pub(crate) fn compare(&self, number: PageNumber, page: &Page, found_by: FoundBy) {
         if let Some(what) = self.mismatch(number, page) {
             self.note(number, &what, found_by);
@@ -379,8 +386,8 @@ impl DataFile {
         self.offers.lock()
     }
 
-    /// Records the checksums of the pages that a checkpoint has written and synced. Call it before dropping their
-    /// versions.
+    /// Records the checksums of the pages that a checkpoint has written and synced. Call it before
+    /// dropping their versions.
     pub(crate) fn written(&self, pages: &[(PageNumber, u64)]) {
         for (number, checksum) in pages {
             self.checksums.set(*number, *checksum);
@@ -391,7 +398,8 @@ impl DataFile {
         }
     }
 
-    /// Durably overwrites a damaged page with its correct content, and reads it back. See [`crate::engine::scrub`].
+    /// Durably overwrites a damaged page with its correct content, and reads it back. See
+    /// [`crate::engine::scrub`].
     pub(crate) fn repair(&self, number: PageNumber, page: &Page) -> Result<(), StorageError> {
         self.file
             .write_at(&[IoSlice::new(page.bytes())], offset_of(number))?;
@@ -409,7 +417,8 @@ impl DataFile {
         Ok(())
     }
 
-    /// Reads pages starting at `first`, bypassing the page cache. Bytes past the end of the file are zeros.
+    /// Reads pages starting at `first`, bypassing the page cache. Bytes past the end of the file
+    /// are zeros.
     pub(crate) fn read_from_disk(
         &self,
         first: PageNumber,
@@ -427,14 +436,16 @@ impl DataFile {
     ) -> Result<Option<Box<Page>>, StorageError> {
         let mut page = Page::zeroed();
         let got = self.file.read_at(page.bytes_mut(), offset_of(number))?;
-        // A partial last page comes from an unfinished write. Its rest reads as zeros, and replay completes it.
+        // A partial last page comes from an unfinished write. Its rest reads as zeros, and replay
+        // completes it.
         Ok((got > 0).then_some(page))
     }
 
     /// Writes consecutive pages, and passes the page count of each write to `wrote`.
     ///
-    /// Each page gets its own write: the page cache keeps one write in one folio, and later writes back the whole folio
-    /// for any change. Overflow pages only change together, so they share larger writes.
+    /// Each page gets its own write: the page cache keeps one write in one folio, and later writes
+    /// back the whole folio for any change. Overflow pages only change together, so they share
+    /// larger writes.
     pub(crate) fn write_run(
         &self,
         first: PageNumber,
@@ -505,8 +516,8 @@ impl DataFile {
                 u32::try_from(old.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
             self.clear_verified(page_count..end);
         }
-        // Truncation blocks page faults on the file, so it is done in steps. A crash between steps leaves a file that
-        // is too long, just like a crash before the first.
+        // Truncation blocks page faults on the file, so it is done in steps. A crash between steps
+        // leaves a file that is too long, just like a crash before the first.
         let mut end = old;
         while end > length {
             end = length.max(end.saturating_sub(TRUNCATE_STEP_BYTES));

@@ -1,12 +1,14 @@
 //! Notices when the kernel evicts pages of the data file, so that reads do not fault them back in.
 //!
-//! A fault reads the device's whole read-ahead window, up to megabytes, which evicts still more. A `pread` reads one
-//! page, and reads ahead only for a scan. But asking the kernel whether a page is in memory costs a system call. So a
-//! thread asks only now and then. Once it finds a page missing, it asks before every read, until the misses end.
+//! A fault reads the device's whole read-ahead window, up to megabytes, which evicts still more. A
+//! `pread` reads one page, and reads ahead only for a scan. But asking the kernel whether a page is
+//! in memory costs a system call. So a thread asks only now and then. Once it finds a page missing,
+//! it asks before every read, until the misses end.
 
 use std::cell::Cell;
 
-/// Reads per question while no page is missing. A prime, so that the questions reach all levels of a tree.
+/// Reads per question while no page is missing. A prime, so that the questions reach all levels of
+/// a tree.
 const SAMPLE_EVERY: u64 = 1021;
 /// Reads that ask after each miss. Together they cost about as much as one fault.
 const WARY_READS: u64 = 512;

@@ -1,14 +1,15 @@
 //! A lock sharded by thread, for data that many threads read and few change.
 //!
-//! Frequent operations lock only their thread's lane, so threads do not share cache lines. Global operations lock all
-//! lanes in order, which is as exclusive as a single lock.
+//! Frequent operations lock only their thread's lane, so threads do not share cache lines. Global
+//! operations lock all lanes in order, which is as exclusive as a single lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// More than the concurrent readers on most machines. Threads that share a lane merely contend for its lock.
+/// More than the concurrent readers on most machines. Threads that share a lane merely contend for
+/// its lock.
 const LANES: usize = 16;
 
 /// One lane, aligned to two cache lines because processors fetch them in pairs.

@@ -1,8 +1,9 @@
-//! A sparse index from txn ids to log positions. A change feed uses it to find the frame that follows a transaction.
+//! A sparse index from txn ids to log positions. A change feed uses it to find the frame that
+//! follows a transaction.
 //!
-//! Applying adds a mark every [`MARK_EVERY_BYTES`], which keeps both the index and the scan from a mark short. Marks
-//! are not on disk: after a restart, feeds rebuild older marks on demand. Applying also drops the marks of purged
-//! frames, so the index stays bounded when no feed uses it.
+//! Applying adds a mark every [`MARK_EVERY_BYTES`], which keeps both the index and the scan from a
+//! mark short. Marks are not on disk: after a restart, feeds rebuild older marks on demand.
+//! Applying also drops the marks of purged frames, so the index stays bounded when no feed uses it.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +46,8 @@ struct MarkIndex {
 pub(crate) struct Marks(Mutex<MarkIndex>);
 
 impl Marks {
-    /// Counts an applied frame. When a mark is due, `state` supplies it, together with the first retained index.
+    /// Counts an applied frame. When a mark is due, `state` supplies it, together with the first
+    /// retained index.
     pub(super) fn note(&self, frame_bytes: usize, state: impl FnOnce() -> (Mark, LogIndex)) {
         let mut inner = self.0.lock();
         inner.bytes_since += frame_bytes as u64;
@@ -61,7 +63,8 @@ impl Marks {
         self.0.lock().by_next.insert(mark.end.next_index(), mark);
     }
 
-    /// Drops the marks before index `first`. Returns the newest mark at or before `txn_id`, and the oldest mark.
+    /// Drops the marks before index `first`. Returns the newest mark at or before `txn_id`, and the
+    /// oldest mark.
     pub(crate) fn around(&self, txn_id: TxnId, first: LogIndex) -> (Option<Mark>, Option<Mark>) {
         let mut inner = self.0.lock();
         inner.by_next = inner.by_next.split_off(&first);

@@ -184,7 +184,10 @@ impl NodeMeta {
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         read_all(bytes, |reader| {
             if reader.u32()? != FORMAT_VERSION {
-                return reader.fail("a format version that this program does not know; use the program that wrote it");
+                return reader.fail(
+                    "a format version that this program does not know; use the program that wrote \
+                     it",
+                );
             }
             reader.take(4)?;
             let generation = Generation(reader.u64()?);

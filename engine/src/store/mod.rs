@@ -6,7 +6,8 @@
 //!                     +-- drop_staged            +-- decode (a frame that is not the head of the staged batches)
 //! ```
 //!
-//! Invariant, asserted wherever these positions move: `checkpointed <= target <= min(applied, durable here)`.
+//! Invariant, asserted wherever these positions move:
+//! `checkpointed <= target <= min(applied, durable here)`.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -20,12 +21,14 @@
 //! | `marks` | finds the frame that follows a txn id |
 //! | `lanes` | a lock sharded by thread |
 //!
-//! Readers and batches may outlive the engine's handles, so the store owns the directory lock. Otherwise a second
-//! engine could overwrite pages that a reader has mapped, and two writers could attest one journal. The journal closes
-//! earlier, with the engine's last handle, because readers need only pages.
+//! Readers and batches may outlive the engine's handles, so the store owns the directory lock.
+//! Otherwise a second engine could overwrite pages that a reader has mapped, and two writers could
+//! attest one journal. The journal closes earlier, with the engine's last handle, because readers
+//! need only pages.
 //!
-//! Lock order: the batch lock, `head`, the reader registry, a shard of the version table. The batch lock allows one
-//! open batch. It is also held to decode a record or drop staged versions, so pages never change under an open batch.
+//! Lock order: the batch lock, `head`, the reader registry, a shard of the version table. The batch
+//! lock allows one open batch. It is also held to decode a record or drop staged versions, so pages
+//! never change under an open batch.
 //!
 //! # The memory limit for page versions
 //!
@@ -35,14 +38,15 @@
 //! | 100 % | new batches wait for a checkpoint, unless a reader blocks it |
 //! | 150 % | blocking readers expire |
 //!
-//! A reader *blocks* checkpoints if its snapshot is the finished checkpoint and the applied state is newer. Any other
-//! reader lets the next checkpoint advance to its snapshot. So slow checkpoints stall writers but not readers, while
-//! a slow reader expires instead of stalling writers. An expired reader may still hold slices of the map. Until it is
-//! dropped, writers wait and eventually fail.
+//! A reader *blocks* checkpoints if its snapshot is the finished checkpoint and the applied state
+//! is newer. Any other reader lets the next checkpoint advance to its snapshot. So slow checkpoints
+//! stall writers but not readers, while a slow reader expires instead of stalling writers. An
+//! expired reader may still hold slices of the map. Until it is dropped, writers wait and
+//! eventually fail.
 //!
-//! Staged versions count too. Waiting cannot deadlock: the waiter holds no lock and no open batch, and other threads
-//! apply, drop and checkpoint. If commits stop, the wait times out. The limit is checked only when a batch begins, so a
-//! single batch may exceed it.
+//! Staged versions count too. Waiting cannot deadlock: the waiter holds no lock and no open batch,
+//! and other threads apply, drop and checkpoint. If commits stop, the wait times out. The limit is
+//! checked only when a batch begins, so a single batch may exceed it.
 
 mod apply;
 mod copy_out;
@@ -156,7 +160,8 @@ pub struct Store {
     /// Where compaction resumes. Locked under the batch lock.
     pub(crate) compaction: Mutex<Compaction>,
     pub(crate) marks: Marks,
-    /// Set once another generation has replaced this one. Dropping the store then deletes its directory.
+    /// Set once another generation has replaced this one. Dropping the store then deletes its
+    /// directory.
     pub(crate) retired: std::sync::OnceLock<Arc<dyn Disk>>,
     /// The last field, so that the directory stays locked until all files are closed.
     _lock: Arc<dyn Send + Sync>,
@@ -174,7 +179,8 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// A store whose applied state is `view` and whose finished checkpoint is of `checkpointed`, with no versions.
+    /// A store whose applied state is `view` and whose finished checkpoint is of `checkpointed`,
+    /// with no versions.
     pub(crate) fn new(
         home: Home,
         data: DataFile,
@@ -217,7 +223,8 @@ impl Store {
         let _ = self.retired.set(disk.clone());
     }
 
-    /// The page as of `snapshot`. The caller must have registered the snapshot, or hold the batch lock.
+    /// The page as of `snapshot`. The caller must have registered the snapshot, or hold the batch
+    /// lock.
     pub(crate) fn page_at(
         &self,
         number: PageNumber,
@@ -230,9 +237,11 @@ impl Store {
         }
     }
 
-    /// The checksum of [`Self::page_at`], or 0 for a free page. Avoids reading the page if its checksum is known.
+    /// The checksum of [`Self::page_at`], or 0 for a free page. Avoids reading the page if its
+    /// checksum is known.
     ///
-    /// Without a version, the checksum table is current, because a checkpoint updates it before dropping versions.
+    /// Without a version, the checksum table is current, because a checkpoint updates it before
+    /// dropping versions.
     pub(crate) fn checksum_at(
         &self,
         number: PageNumber,
@@ -305,8 +314,8 @@ impl AppliedState {
         }
     }
 
-    /// Whether a record applies to this state on `timeline`; otherwise it is void. Applying, recovery, seeding and
-    /// checking all use this test, so all nodes agree.
+    /// Whether a record applies to this state on `timeline`; otherwise it is void. Applying,
+    /// recovery, seeding and checking all use this test, so all nodes agree.
     pub(crate) fn is_changed_by(&self, record: &RecordHeader, timeline: Timeline) -> bool {
         record.builds_on(self) && record.timeline == timeline
     }
@@ -371,7 +380,8 @@ impl Store {
     }
 }
 
-/// A reader's reference to the store. Each lane has its own outer `Arc`, so threads do not contend for one counter.
+/// A reader's reference to the store. Each lane has its own outer `Arc`, so threads do not contend
+/// for one counter.
 pub(crate) type ReadersStore = Arc<Arc<Store>>;
 
 /// The store in use. Every operation fetches it, and seeding replaces it.
@@ -387,7 +397,8 @@ impl CurrentStore {
         Arc::clone(&**self.0.mine().lock())
     }
 
-    /// Runs `work` while the store cannot be replaced. `work` must be quick and must not call back into `self`.
+    /// Runs `work` while the store cannot be replaced. `work` must be quick and must not call back
+    /// into `self`.
     pub(crate) fn with<T>(&self, work: impl FnOnce(&Store) -> T) -> T {
         work(&self.0.mine().lock())
     }

@@ -2,30 +2,34 @@
 //!
 //! # Writing
 //!
-//! Pages are written in large pieces that bypass the page cache, either by a background thread ([`WriteBehind`]) or by
-//! the caller ([`SyncSink`]). Large *cached* writes would leave large folios that slow down later checkpoints (see
-//! [`DataFile::write_run`](crate::store::DataFile::write_run)). So without direct I/O, [`DiskFile::write_past_cache`]
-//! writes one page at a time.
+//! Pages are written in large pieces that bypass the page cache, either by a background thread
+//! ([`WriteBehind`]) or by the caller ([`SyncSink`]). Large *cached* writes would leave large
+//! folios that slow down later checkpoints (see
+//! [`DataFile::write_run`](crate::store::DataFile::write_run)). So without direct I/O,
+//! [`DiskFile::write_past_cache`] writes one page at a time.
 //!
-//! The file must not be read or replayed onto until [`NewPages::end`] returns. The order of writes does not matter,
-//! even for a crash, because the file is not yet in use.
+//! The file must not be read or replayed onto until [`NewPages::end`] returns. The order of writes
+//! does not matter, even for a crash, because the file is not yet in use.
 //!
 //! The input omits free pages. Short runs of them are written as zeros, and long runs stay holes.
 //!
 //! # Verifying
 //!
-//! After writing, replay and sync, every page is read back from the disk itself. Each page must match its checksum, and
-//! all pages together must match the digest of the last record. This detects:
-//! - a page that was wrong at the source or changed in the backup, even if the backup's checksums were recomputed;
+//! After writing, replay and sync, every page is read back from the disk itself. Each page must
+//! match its checksum, and all pages together must match the digest of the last record. This
+//! detects:
+//! - a page that was wrong at the source or changed in the backup, even if the backup's checksums
+//!   were recomputed;
 //! - frames from another history;
 //! - lost, short and misdirected writes, whether caused by a bug or by the disk.
 //!
-//! Checksumming the pages before writing would save this pass, but miss the last case. Later damage is found by reads
-//! and the scrub, as in any data file. If memory holds a newer version of a page, that version counts, since readers
-//! and the next checkpoint use it.
+//! Checksumming the pages before writing would save this pass, but miss the last case. Later damage
+//! is found by reads and the scrub, as in any data file. If memory holds a newer version of a page,
+//! that version counts, since readers and the next checkpoint use it.
 //!
-//! Several threads read, to keep the disk busy. The digest is a sum, so their order does not matter. They claim blocks
-//! in ascending order and finish the blocks they have claimed, so the lowest damaged page is always the one reported.
+//! Several threads read, to keep the disk busy. The digest is a sum, so their order does not
+//! matter. They claim blocks in ascending order and finish the blocks they have claimed, so the
+//! lowest damaged page is always the one reported.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -196,7 +200,8 @@ pub(crate) enum DigestError {
     Stopped,
 }
 
-/// Given a page as read from the file, returns the checksum that counts for the digest, or describes the damage.
+/// Given a page as read from the file, returns the checksum that counts for the digest, or
+/// describes the damage.
 pub(crate) type ChecksumOf<'s> = &'s (dyn Fn(PageNumber, &Page) -> Result<u64, String> + Sync);
 
 /// The page's checksum, if its content matches.
@@ -210,7 +215,8 @@ pub(crate) fn verified_checksum(number: PageNumber, page: &Page) -> Result<u64, 
     ))
 }
 
-/// The digest of the first `page_count` pages. Calls `progress` with the bytes read since the previous call.
+/// The digest of the first `page_count` pages. Calls `progress` with the bytes read since the
+/// previous call.
 pub(crate) fn digest_of_file(
     file: &dyn DiskFile,
     page_count: u32,
@@ -306,7 +312,8 @@ mod tests {
     use super::*;
     use calamus_disk::{Disk, OpenMode, SimDisk};
 
-    /// Runs of any length with gaps of any length: the file has each page in its place, and zeros elsewhere.
+    /// Runs of any length with gaps of any length: the file has each page in its place, and zeros
+    /// elsewhere.
     #[test]
     fn every_page_is_in_its_place() {
         let disk = SimDisk::new(1);

@@ -1,4 +1,5 @@
-//! Lock-free tables indexed by page number: expected checksums, sets of pages, and recent verifications.
+//! Lock-free tables indexed by page number: expected checksums, sets of pages, and recent
+//! verifications.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ const _: () = assert!(
     "every page number has an entry"
 );
 
-/// Special entries. Checksum 0 (a free page) is stored as `FREE`, so a real checksum of 1 is stored as `UNKNOWN`.
+/// Special entries. Checksum 0 (a free page) is stored as `FREE`, so a real checksum of 1 is stored
+/// as `UNKNOWN`.
 const UNKNOWN: u64 = 0;
 const FREE: u64 = 1;
 
@@ -23,11 +25,13 @@ type Branch = [OnceLock<Box<Leaf>>; WIDTH];
 
 /// The checksum that each page of the data file must have, as far as this process knows.
 ///
-/// A page's own checksum cannot reveal a lost write, because stale content is self-consistent. This table can. Its
-/// entries have two sources:
-/// - A checkpoint sets them after its sync and before it drops its versions. Until then, readers use the versions.
-/// - The first read of an unknown page adopts the checksum that it finds. The scrub later confirms all entries by
-///   comparing their digest with that of the finished checkpoint ([`crate::engine::scrub`]).
+/// A page's own checksum cannot reveal a lost write, because stale content is self-consistent. This
+/// table can. Its entries have two sources:
+/// - A checkpoint sets them after its sync and before it drops its versions. Until then, readers
+///   use the versions.
+/// - The first read of an unknown page adopts the checksum that it finds. The scrub later confirms
+///   all entries by comparing their digest with that of the finished checkpoint
+///   ([`crate::engine::scrub`]).
 ///
 /// The table takes 8 bytes per page, a thousandth of the file, in lazily allocated leaves of 8 KiB.
 pub(crate) struct PageChecksums {
@@ -95,7 +99,8 @@ impl PageChecksums {
         }
     }
 
-    /// The digest of the first `page_count` pages, and at most `limit` pages whose checksum is unknown.
+    /// The digest of the first `page_count` pages, and at most `limit` pages whose checksum is
+    /// unknown.
     pub(crate) fn digest(&self, page_count: u32, limit: usize) -> (Digest, Vec<PageNumber>) {
         let mut digest = Digest::default();
         let mut unknown = Vec::new();
@@ -119,7 +124,8 @@ const _: () = assert!(
 
 type Chunk = [AtomicU64; BITS_PER_CHUNK / 64];
 
-/// A lock-free set of page numbers. Chunks of 64 Ki pages (512 MiB of data) are allocated on first use.
+/// A lock-free set of page numbers. Chunks of 64 Ki pages (512 MiB of data) are allocated on first
+/// use.
 pub struct PageBits {
     chunks: Box<[OnceLock<Box<Chunk>>]>,
 }
@@ -174,9 +180,10 @@ const SLOTS: usize = 1024;
 
 /// The mapped pages that were verified in the current period.
 ///
-/// The kernel may evict a verified page and silently read it back corrupted. A leader that changed that page would seal
-/// the damage under a new checksum, and every follower would stop at its frame. So a verification is valid only for
-/// [`PERIOD_MILLIS`]. A page in use stays cached that long, and rechecking hot pages costs little.
+/// The kernel may evict a verified page and silently read it back corrupted. A leader that changed
+/// that page would seal the damage under a new checksum, and every follower would stop at its
+/// frame. So a verification is valid only for [`PERIOD_MILLIS`]. A page in use stays cached that
+/// long, and rechecking hot pages costs little.
 pub(super) struct Recheck {
     began: Instant,
     /// Each slot holds `period << 32 | page`. Periods count from 1.

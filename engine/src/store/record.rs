@@ -26,12 +26,12 @@
 //!               operations: see below
 //! ```
 //!
-//! The base digest distinguishes two states with the same txn id. A batch that was staged on top of one that never
-//! commits is therefore void, even if the txn ids match.
+//! The base digest distinguishes two states with the same txn id. A batch that was staged on top of
+//! one that never commits is therefore void, even if the txn ids match.
 //!
-//! A page has a full image if this batch allocated it or wrote a long value into it, or if a diff would save too
-//! little. Otherwise it has a diff. No page appears twice. The ranges of a diff ascend and do not overlap, so replaying
-//! a diff twice, or onto a torn page, gives the same bytes.
+//! A page has a full image if this batch allocated it or wrote a long value into it, or if a diff
+//! would save too little. Otherwise it has a diff. No page appears twice. The ranges of a diff
+//! ascend and do not overlap, so replaying a diff twice, or onto a torn page, gives the same bytes.
 //!
 //! # Operations
 //!
@@ -147,8 +147,8 @@ impl RecordWriter {
         );
     }
 
-    /// Fills in the header. The result wastes at most a quarter of its length in capacity, because the frame cache
-    /// counts only lengths.
+    /// Fills in the header. The result wastes at most a quarter of its length in capacity, because
+    /// the frame cache counts only lengths.
     pub(crate) fn finish(mut self, header: &RecordHeader, counts: Counts) -> Bytes {
         let fixed = &mut self.bytes[..RECORD_HEADER_BYTES];
         fixed[0..4].copy_from_slice(&MAGIC);
@@ -222,7 +222,8 @@ pub struct PageDiff {
 }
 
 impl PageDiff {
-    /// Copies the changed bytes into `page`. `record` must be the bytes that this diff was decoded from.
+    /// Copies the changed bytes into `page`. `record` must be the bytes that this diff was decoded
+    /// from.
     pub(crate) fn patch(&self, record: &[u8], page: &mut Page) {
         let mut rest = &record[self.encoded.clone()];
         while let Some((header, body)) = rest.split_at_checked(RANGE_HEADER_BYTES) {
@@ -238,7 +239,8 @@ impl PageDiff {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Listing {
     Everything,
-    /// Neither operations nor the ranges of diffs, which cost an allocation each. Enough for [`PageDiff::patch`].
+    /// Neither operations nor the ranges of diffs, which cost an allocation each. Enough for
+    /// [`PageDiff::patch`].
     Pages,
 }
 
@@ -298,7 +300,8 @@ impl<'a> FieldReader<'a> {
         String::from_utf8(self.take(length)?.to_vec()).or_else(|_| self.fail(not_utf8))
     }
 
-    /// A count of items of at least `item_bytes` each. Fails if the record is too short to hold them.
+    /// A count of items of at least `item_bytes` each. Fails if the record is too short to hold
+    /// them.
     fn count(&mut self, item_bytes: usize) -> Result<usize, RecordError> {
         let count = self.u32()? as usize;
         self.ensure(
@@ -310,8 +313,9 @@ impl<'a> FieldReader<'a> {
 }
 
 impl Record {
-    /// The number of pages that a record changes or frees, as an estimate of the cost of applying it. Reads only the
-    /// counts and the freed runs. The result is meaningless for a malformed record.
+    /// The number of pages that a record changes or frees, as an estimate of the cost of applying
+    /// it. Reads only the counts and the freed runs. The result is meaningless for a malformed
+    /// record.
     #[must_use]
     pub fn pages_touched(bytes: &[u8]) -> u64 {
         let count_at = |offset: usize| {
@@ -451,8 +455,8 @@ impl Record {
                 .any(|diff| freed(diff.page) || imaged(diff.page))
     }
 
-    /// Checks that all freed pages exist in a file of `page_count` pages. Call it before visiting them: an 8-byte run
-    /// can claim four billion pages.
+    /// Checks that all freed pages exist in a file of `page_count` pages. Call it before visiting
+    /// them: an 8-byte run can claim four billion pages.
     pub(crate) fn check_freed(&self, page_count: u32) -> Result<(), RecordError> {
         if self.freed.last().is_some_and(|(first, count)| {
             u64::from(first.0) + u64::from(*count) > page_count.into()
@@ -465,7 +469,8 @@ impl Record {
         Ok(())
     }
 
-    /// Checks the record against the superblock that it produces. Call it before publishing the record.
+    /// Checks the record against the superblock that it produces. Call it before publishing the
+    /// record.
     pub(crate) fn check_superblock(&self, superblock: &Superblock) -> Result<(), RecordError> {
         let fail = |what| Err(RecordError { offset: 0, what });
         let header = &self.header;
@@ -522,7 +527,8 @@ impl Record {
     }
 }
 
-/// The kind of an operation. Exhaustive: a feed consumer that skipped an unknown kind would diverge.
+/// The kind of an operation. Exhaustive: a feed consumer that skipped an unknown kind would
+/// diverge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum OperationKind {

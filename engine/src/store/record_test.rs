@@ -16,7 +16,8 @@ use crate::store::record::{RECORD_HEADER_BYTES, Record};
 const LAST_TXN_OFFSET: usize = 24;
 const FREED_COUNT_OFFSET: usize = 80;
 
-/// A follower with one tree, and the leader's next record, which has freed runs, a full image and diffs.
+/// A follower with one tree, and the leader's next record, which has freed runs, a full image and
+/// diffs.
 fn next_record() -> (Engine, Bytes) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let leader = create(&disk, Path::new("/leader"), 1);

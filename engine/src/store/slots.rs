@@ -1,4 +1,5 @@
-//! A small, atomically replaced file with two slots that both hold the payload. Used for `node.meta` and `vote`.
+//! A small, atomically replaced file with two slots that both hold the payload. Used for
+//! `node.meta` and `vote`.
 //!
 //! ```text
 //! file:   slot 0, slot 1; each of the slot size (a multiple of 4096 bytes)
@@ -14,28 +15,30 @@
 //!             28   484  that part of the payload, then zeros
 //! ```
 //!
-//! A write updates and syncs slot 0, then updates and syncs slot 1, and only then succeeds. If the old and new payloads
-//! each fit one part, both slots share one sync. That speeds up elections, which wait for a vote to be saved on every
-//! node.
+//! A write updates and syncs slot 0, then updates and syncs slot 1, and only then succeeds. If the
+//! old and new payloads each fit one part, both slots share one sync. That speeds up elections,
+//! which wait for a vote to be saved on every node.
 //!
 //! # Crash by crash
 //!
 //! - *While writing slot 0.* It may be torn. Slot 1 holds the last acknowledged payload.
-//! - *While writing slot 1.* It may be torn. Slot 0 holds the new payload, durably. Using it completes the interrupted
-//!   write.
-//! - *While writing both slots, one part each.* A sector cannot tear, so each slot holds the old or the new payload,
-//!   and the higher sequence wins. If a disk did tear both sectors, opening would fail rather than forget a payload.
+//! - *While writing slot 1.* It may be torn. Slot 0 holds the new payload, durably. Using it
+//!   completes the interrupted write.
+//! - *While writing both slots, one part each.* A sector cannot tear, so each slot holds the old or
+//!   the new payload, and the higher sequence wins. If a disk did tear both sectors, opening would
+//!   fail rather than forget a payload.
 //!
 //! # A full disk
 //!
-//! On a copy-on-write file system, a write may run out of space halfway. The next write then completes that payload
-//! first, starting again at slot 0. The crash argument still holds: slot 0 is torn only while slot 1 is whole, and
-//! rewriting a part does not change it. After a failed sync, whatever its cause, all writes are rejected.
+//! On a copy-on-write file system, a write may run out of space halfway. The next write then
+//! completes that payload first, starting again at slot 0. The crash argument still holds: slot 0
+//! is torn only while slot 1 is whole, and rewriting a part does not change it. After a failed
+//! sync, whatever its cause, all writes are rejected.
 //!
 //! # Torn or damaged
 //!
-//! Sector writes are atomic. So a *torn* slot has valid parts from different writes, while an invalid or unreadable
-//! part is *damage*.
+//! Sector writes are atomic. So a *torn* slot has valid parts from different writes, while an
+//! invalid or unreadable part is *damage*.
 //!
 //! | one slot | the other slot | result |
 //! | --- | --- | --- |
@@ -43,19 +46,22 @@
 //! | whole | torn or damaged | the whole slot |
 //! | torn or damaged | torn or damaged | an error |
 //!
-//! One whole slot is enough, because every acknowledged payload was durable in both. If a slot lost a write, the other
-//! slot has the higher sequence. Faults in both slots are reported, unless both lost the same writes.
+//! One whole slot is enough, because every acknowledged payload was durable in both. If a slot lost
+//! a write, the other slot has the higher sequence. Faults in both slots are reported, unless both
+//! lost the same writes.
 //!
-//! Writing the slots alternately would not be safe. The bad slot might hold the newest payload, and falling back would
-//! forget a vote, a checkpoint target or a generation. The node could then vote twice, misjudge its data file or delete
-//! its data. The cost is a second sync per checkpoint step when `node.meta` needs several parts.
+//! Writing the slots alternately would not be safe. The bad slot might hold the newest payload, and
+//! falling back would forget a vote, a checkpoint target or a generation. The node could then vote
+//! twice, misjudge its data file or delete its data. The cost is a second sync per checkpoint step
+//! when `node.meta` needs several parts.
 //!
 //! # Opening
 //!
-//! Opening rewrites and syncs the slot with the newest payload, and then the other slot, which also repairs it. The
-//! payload may be only in the page cache, if the previous process died before its sync or the sync failed. It must be
-//! durable before the node acts on it by deleting files, writing pages or repeating a vote. The other slot comes second
-//! because it may hold the only durable payload. The rewrite either changes nothing or completes the interrupted write.
+//! Opening rewrites and syncs the slot with the newest payload, and then the other slot, which also
+//! repairs it. The payload may be only in the page cache, if the previous process died before its
+//! sync or the sync failed. It must be durable before the node acts on it by deleting files,
+//! writing pages or repeating a vote. The other slot comes second because it may hold the only
+//! durable payload. The rewrite either changes nothing or completes the interrupted write.
 
 use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
@@ -102,9 +108,11 @@ pub struct SlotFile {
     sequence: u64,
     payload: Vec<u8>,
     mended: Option<SlotDamage>,
-    /// The sequence and payload of a write that ran out of space. The next write completes it first.
+    /// The sequence and payload of a write that ran out of space. The next write completes it
+    /// first.
     unfinished: Option<(u64, Vec<u8>)>,
-    /// A write failed with an unknown outcome. Another write would reuse its sequence, so none is allowed.
+    /// A write failed with an unknown outcome. Another write would reuse its sequence, so none is
+    /// allowed.
     failed: Option<StorageError>,
 }
 
@@ -153,7 +161,8 @@ impl SlotFile {
             disk.remove_file(&temporary)?;
         }
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
-        // Writing every part now means that later writes change no metadata, and that an invalid part is always damage.
+        // Writing every part now means that later writes change no metadata, and that an invalid
+        // part is always damage.
         let parts = (0..2 * parts_of(slot_bytes))
             .flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
         let empty: Vec<u8> = parts.collect();
@@ -182,8 +191,8 @@ impl SlotFile {
         })
     }
 
-    /// Opens the file, makes its newest payload durable in both slots, and returns that payload. This repairs a damaged
-    /// slot. It does not sync the directory.
+    /// Opens the file, makes its newest payload durable in both slots, and returns that payload.
+    /// This repairs a damaged slot. It does not sync the directory.
     ///
     /// # Errors
     /// I/O errors; `Corrupted` if the newest payload may be lost.
@@ -247,8 +256,8 @@ impl SlotFile {
         Ok(Self::look(disk, path, slot_bytes)?.payload)
     }
 
-    /// Durably replaces the payload. After a [`Shortage`], the write may be retried. After any other error the content
-    /// is unknown, and the file must be reopened.
+    /// Durably replaces the payload. After a [`Shortage`], the write may be retried. After any
+    /// other error the content is unknown, and the file must be reopened.
     ///
     /// # Errors
     /// I/O errors, and `Poisoned` after an earlier failure.
@@ -291,7 +300,8 @@ impl SlotFile {
         }
     }
 
-    /// Reads both slots, bypassing the page cache, and repairs them from memory. Works even if both are damaged.
+    /// Reads both slots, bypassing the page cache, and repairs them from memory. Works even if both
+    /// are damaged.
     ///
     /// # Errors
     /// I/O errors; `Poisoned` after a write that failed.
@@ -656,7 +666,8 @@ pub struct UnsoundPart {
 
 /// A check of every part of a slot file, for offline tools.
 ///
-/// Creating the file writes all parts, and each write of a part is atomic. So even an unused part must be valid.
+/// Creating the file writes all parts, and each write of a part is atomic. So even an unused part
+/// must be valid.
 #[derive(Clone, Debug)]
 pub struct SlotsSurvey {
     /// The newest payload, or why it is lost.

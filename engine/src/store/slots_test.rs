@@ -101,7 +101,8 @@ impl Drop for Flipped<'_> {
     }
 }
 
-/// For damage at any byte of one slot, the other slot supplies the payload. Opening reports and repairs the damage.
+/// For damage at any byte of one slot, the other slot supplies the payload. Opening reports and
+/// repairs the damage.
 #[test]
 fn a_flipped_bit_in_one_slot_loses_nothing() {
     let disk = SimDisk::new(1);
@@ -165,8 +166,8 @@ fn a_flipped_bit_in_both_slots_is_damage() {
     }
 }
 
-/// Each write in turn is lost or misdirected despite a successful sync. The other slot still has the acknowledged
-/// payload.
+/// Each write in turn is lost or misdirected despite a successful sync. The other slot still has
+/// the acknowledged payload.
 #[test]
 fn a_lost_or_misdirected_write_loses_nothing() {
     use calamus_disk::{Fault, Trouble};
@@ -186,7 +187,8 @@ fn a_lost_or_misdirected_write_loses_nothing() {
                 assert_eq!(look.payload, [payload; 900], "{fault:?} of write {writes}");
             }
             assert_eq!(disk.faults_happened(), 1);
-            // Only a scrub detects a fault in the last write, because it knows the expected payload.
+            // Only a scrub detects a fault in the last write, because it knows the expected
+            // payload.
             let found = slots.scrub().expect("works");
             assert_eq!(
                 found.is_empty(),
@@ -304,8 +306,8 @@ fn a_short_file_is_damage() {
     );
 }
 
-/// Kills the process at every operation, with and without a failed sync. The payload that the next process reads must
-/// survive a power cut.
+/// Kills the process at every operation, with and without a failed sync. The payload that the next
+/// process reads must survive a power cut.
 #[test]
 fn kills_and_then_a_power_cut() {
     let payloads: Vec<Vec<u8>> = (1..6_u8)
@@ -356,7 +358,8 @@ fn kills_and_then_a_power_cut() {
     assert!(opened > 15, "only {opened} kills left a file");
 }
 
-/// The power may also fail during opening, so the older slot must stay intact until the newer slot is durable.
+/// The power may also fail during opening, so the older slot must stay intact until the newer slot
+/// is durable.
 #[test]
 fn opening_risks_no_older_payload() {
     let path = Path::new("/vote");
@@ -401,7 +404,8 @@ fn reading_changes_nothing() {
     assert_eq!(disk.operation_count(), operations);
 }
 
-/// After a power cut at any operation, the file holds the last acknowledged payload or the payload in flight.
+/// After a power cut at any operation, the file holds the last acknowledged payload or the payload
+/// in flight.
 #[test]
 fn power_cuts() {
     power_cuts_of(
@@ -478,7 +482,8 @@ fn power_cuts_of(payloads: &[Vec<u8>], operations: u64) {
     }
 }
 
-/// Each write in turn runs out of space, and so does one write of the retry. The power may fail at any time.
+/// Each write in turn runs out of space, and so does one write of the retry. The power may fail at
+/// any time.
 #[test]
 fn a_payload_that_found_no_space_is_finished_before_the_next_one() {
     let path = Path::new("/vote");

@@ -1,25 +1,26 @@
 //! Page versions and the registry of readers: which content of a page each snapshot sees.
 //!
-//! A page never changes its number. A batch that modifies it creates a *version*: the whole page as of the batch's last
-//! txn id. A reader at snapshot `s` uses the newest version at or below `s`, or else the data file. Three rules make
-//! that correct:
-//! - A checkpoint writes only versions at or below its own snapshot, which is no newer than any reader's. Later readers
-//!   open at the applied state, which is at least as new. So the checkpointer never overwrites a page that a reader
-//!   sees through the map.
-//! - A version is dropped only after a finished checkpoint has written it, or when no registered snapshot lies between
-//!   it and the page's next applied version.
-//! - Staged versions are newer than every snapshot, so only the open batch sees them. Dropping them requires the batch
-//!   lock.
+//! A page never changes its number. A batch that modifies it creates a *version*: the whole page as
+//! of the batch's last txn id. A reader at snapshot `s` uses the newest version at or below `s`, or
+//! else the data file. Three rules make that correct:
+//! - A checkpoint writes only versions at or below its own snapshot, which is no newer than any
+//!   reader's. Later readers open at the applied state, which is at least as new. So the
+//!   checkpointer never overwrites a page that a reader sees through the map.
+//! - A version is dropped only after a finished checkpoint has written it, or when no registered
+//!   snapshot lies between it and the page's next applied version.
+//! - Staged versions are newer than every snapshot, so only the open batch sees them. Dropping them
+//!   requires the batch lock.
 //!
 //! # The registry
 //!
-//! A reader registers and unregisters under the lock of its thread's lane (see `lanes.rs`). Publishing a state locks
-//! all lanes. So a reader either opens first and is counted, or opens later and sees the new state. Hence *a snapshot
-//! is registered before any version that it needs can be dropped*. Registering the checkpointer and expiring readers
-//! also lock all lanes.
+//! A reader registers and unregisters under the lock of its thread's lane (see `lanes.rs`).
+//! Publishing a state locks all lanes. So a reader either opens first and is counted, or opens
+//! later and sees the new state. Hence *a snapshot is registered before any version that it needs
+//! can be dropped*. Registering the checkpointer and expiring readers also lock all lanes.
 //!
-//! The first reader in a lane after a publication allocates that lane's own `Arc` of the state, so lanes share no
-//! reference count. Apart from that, opening a reader allocates only when the lane needs another slot.
+//! The first reader in a lane after a publication allocates that lane's own `Arc` of the state, so
+//! lanes share no reference count. Apart from that, opening a reader allocates only when the lane
+//! needs another slot.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -95,7 +96,8 @@ impl Hasher for PageHasher {
     }
 }
 
-/// Most pages have one version, and a second while it is replaced. These are inline, which saves a cache miss.
+/// Most pages have one version, and a second while it is replaced. These are inline, which saves a
+/// cache miss.
 type Shard = HashMap<PageNumber, SmallVec<[Version; 2]>, BuildHasherDefault<PageHasher>>;
 
 /// Versions by page, ascending by txn id.
@@ -142,7 +144,8 @@ impl VersionTable {
             .map(|version| version.image.clone())
     }
 
-    /// Starts to load the newest version into the CPU cache. A lookup would wait for its reference count.
+    /// Starts to load the newest version into the CPU cache. A lookup would wait for its reference
+    /// count.
     pub(crate) fn prefetch(&self, number: PageNumber) {
         let shard = self.shard(number).read();
         if let Some(
@@ -216,7 +219,8 @@ impl VersionTable {
         self.drop_if(number, |version, _| version <= txn_id);
     }
 
-    /// Drops the versions that none of `snapshots` (ascending) sees and that are not the newest applied.
+    /// Drops the versions that none of `snapshots` (ascending) sees and that are not the newest
+    /// applied.
     pub fn prune(&self, number: PageNumber, applied: TxnId, snapshots: &[TxnId]) {
         self.drop_if(number, |version, next| match next {
             Some(next) if next <= applied => {
@@ -284,7 +288,8 @@ pub struct Readers<S> {
 /// A state that was published.
 struct Publication<S> {
     txn_id: TxnId,
-    /// Orders publications. Txn ids cannot, because a frame that changes nothing republishes the same id.
+    /// Orders publications. Txn ids cannot, because a frame that changes nothing republishes the
+    /// same id.
     publication: u64,
     state: Arc<S>,
 }
@@ -351,7 +356,8 @@ impl<S> Registration<S> {
 }
 
 impl<S> Clone for Registration<S> {
-    /// Registers another reader of the same snapshot. It inherits expiry, which the lane's lock keeps stable.
+    /// Registers another reader of the same snapshot. It inherits expiry, which the lane's lock
+    /// keeps stable.
     #[track_caller]
     fn clone(&self) -> Self {
         let mut local = self.lane.lock();
@@ -535,10 +541,11 @@ impl<S> Readers<S> {
         live.then(|| oldest.reader.published.clone())
     }
 
-    /// Registers the checkpointer at the oldest reader's snapshot, or at the newest state if no reader is open.
+    /// Registers the checkpointer at the oldest reader's snapshot, or at the newest state if no
+    /// reader is open.
     ///
-    /// Returns `None` while the oldest reader is expired but not dropped. Its mapped pages must not be overwritten, and
-    /// its own snapshot is incomplete because some of its versions are gone.
+    /// Returns `None` while the oldest reader is expired but not dropped. Its mapped pages must not
+    /// be overwritten, and its own snapshot is incomplete because some of its versions are gone.
     #[track_caller]
     pub fn open_for_checkpoint(&self) -> Option<Registration<S>> {
         let mut lanes = self.lanes.lock_all();
@@ -567,8 +574,8 @@ impl<S> Readers<S> {
         blockers
     }
 
-    /// A reader that blocks checkpoints: its snapshot is at or below `checkpointed`, and older than the newest state.
-    /// Prefers an unexpired reader.
+    /// A reader that blocks checkpoints: its snapshot is at or below `checkpointed`, and older than
+    /// the newest state. Prefers an unexpired reader.
     pub fn in_the_way(&self, checkpointed: TxnId) -> Option<ReaderInfo> {
         let lanes = self.lanes.lock_all();
         let blockers = self.blockers(&lanes, checkpointed);

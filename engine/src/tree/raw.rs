@@ -8,24 +8,27 @@ use calamus_disk::ids::PageNumber;
 
 use super::page::{PAGE_BYTES, Page};
 
-/// A page of the mapped data file. The file must be long enough: reading past its end raises SIGBUS.
+/// A page of the mapped data file. The file must be long enough: reading past its end raises
+/// SIGBUS.
 ///
 /// # Panics
 /// If the page lies outside the map.
 pub(crate) fn mapped_page(map: &FileMap, number: PageNumber) -> &Page {
-    // SAFETY: the store that owns the map holds the directory's lock, and the checkpointer never writes a page that a
-    // live reader may have borrowed.
+    // SAFETY: the store that owns the map holds the directory's lock, and the checkpointer never
+    // writes a page that a live reader may have borrowed.
     view(unsafe { map.page(number) })
 }
 
 /// Views bytes as a page.
 #[must_use]
 pub fn view(bytes: &[u8; PAGE_BYTES]) -> &Page {
-    // SAFETY: `Page` is `repr(transparent)` over exactly this array type, so layout and validity are the same.
+    // SAFETY: `Page` is `repr(transparent)` over exactly this array type, so layout and validity
+    // are the same.
     unsafe { &*std::ptr::from_ref(bytes).cast::<Page>() }
 }
 
-/// Copies a page straight into a new `Arc`. `Arc::new(page.clone())` copies it twice, by way of the stack.
+/// Copies a page straight into a new `Arc`. `Arc::new(page.clone())` copies it twice, by way of the
+/// stack.
 pub(crate) fn shared_copy(page: &Page) -> Arc<Page> {
     let bytes = Arc::<[u8]>::from(page.bytes().as_slice());
     // SAFETY: the slice has the size and the alignment of a `Page`, and any bytes are a valid one.
@@ -50,8 +53,8 @@ pub(crate) fn prefetch_line(page: &Page, line: usize) {
     std::hint::black_box(byte);
 }
 
-/// Prefetches a line in each memory page that a page overlaps. Their addresses are then translated in parallel, which
-/// in a virtual machine takes longer than the load itself.
+/// Prefetches a line in each memory page that a page overlaps. Their addresses are then translated
+/// in parallel, which in a virtual machine takes longer than the load itself.
 #[inline]
 pub(crate) fn prefetch_addresses(page: &Page) {
     [0, PAGE_BYTES / 2, PAGE_BYTES - 1]
@@ -59,7 +62,8 @@ pub(crate) fn prefetch_addresses(page: &Page) {
         .for_each(|byte| prefetch_line(page, byte / CACHE_LINE_BYTES));
 }
 
-/// The XXH3-64 of bytes 8.. of `page`, by the fastest code that the processor runs. Prefetches `next`.
+/// The XXH3-64 of bytes 8.. of `page`, by the fastest code that the processor runs. Prefetches
+/// `next`.
 pub(super) fn hash_page(page: &Page, seed: u64, next: &Page) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {

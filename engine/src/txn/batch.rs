@@ -2,13 +2,13 @@
 //!
 //! # Rollback
 //!
-//! The start of a transaction and each savepoint are a [`BatchMark`]: positions in the undo logs of the pages and of the
-//! open trees. A page is logged at most once between two marks, by cloning its `Arc`; the next write then copies it. A
-//! put that keeps the size of its cell logs only that cell. Logged pages and cells count towards the batch's memory
-//! until the transaction ends.
+//! The start of a transaction and each savepoint are a [`BatchMark`]: positions in the undo logs of
+//! the pages and of the open trees. A page is logged at most once between two marks, by cloning its
+//! `Arc`; the next write then copies it. A put that keeps the size of its cell logs only that cell.
+//! Logged pages and cells count towards the batch's memory until the transaction ends.
 //!
-//! A rollback leaves no trace: the record is byte for byte the same as if the undone operations had never run. Only the
-//! mutation counter is not restored, because it counts executed work.
+//! A rollback leaves no trace: the record is byte for byte the same as if the undone operations had
+//! never run. Only the mutation counter is not restored, because it counts executed work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,13 +28,16 @@ use crate::tree::btree::{PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;
 use crate::tree::page::superblock::Superblock;
 
-/// How many times larger than the record limit the changed pages of a batch may be in memory. The diff of a small
-/// change is a hundredth of its page, so the record limit alone does not bound memory.
+/// How many times larger than the record limit the changed pages of a batch may be in memory. The
+/// diff of a small change is a hundredth of its page, so the record limit alone does not bound
+/// memory.
 pub const PAGES_PER_RECORD: usize = 4;
 
-/// An open batch of transactions. Only one batch is open at a time, and dropping it discards its changes.
+/// An open batch of transactions. Only one batch is open at a time, and dropping it discards its
+/// changes.
 ///
-/// Each transaction runs between [`Self::begin_txn`] and [`Self::commit_txn`] or [`Self::rollback_txn`].
+/// Each transaction runs between [`Self::begin_txn`] and [`Self::commit_txn`] or
+/// [`Self::rollback_txn`].
 pub struct Batch {
     pub(super) store: Arc<Store>,
     pub(super) pages: BatchPages,
@@ -46,7 +49,8 @@ pub struct Batch {
     pub(super) operations: Vec<Pending>,
     pub(super) names: TreeNames,
     pub(super) puts: PutIndex,
-    /// The operations whose values the open transaction copied out of the tree, oldest first. Needed for rollback.
+    /// The operations whose values the open transaction copied out of the tree, oldest first.
+    /// Needed for rollback.
     pub(super) kept: Vec<usize>,
     pub(super) operation_bytes: usize,
     pub(super) record_limit: usize,
@@ -90,8 +94,8 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Starts a new timeline with this record. Any other node with the same base state treats the record as void, so
-    /// only the directory that creates it may apply it.
+    /// Starts a new timeline with this record. Any other node with the same base state treats the
+    /// record as void, so only the directory that creates it may apply it.
     pub(crate) fn begin_timeline(&mut self, timeline: Timeline) {
         self.superblock.timeline = timeline;
     }
@@ -105,11 +109,11 @@ impl Batch {
         self.last_txn = self.last_txn.max(last);
     }
 
-    /// Limits the size of the record; [`Self::seal`] enforces the limit. It is capped at 16 MiB and at the capacity of
-    /// a journal segment.
+    /// Limits the size of the record; [`Self::seal`] enforces the limit. It is capped at 16 MiB and
+    /// at the capacity of a journal segment.
     ///
-    /// Changed pages may use [`PAGES_PER_RECORD`] times as much memory. An operation that needs more fails with
-    /// [`BatchError::TooManyPages`].
+    /// Changed pages may use [`PAGES_PER_RECORD`] times as much memory. An operation that needs
+    /// more fails with [`BatchError::TooManyPages`].
     pub fn limit_record(&mut self, bytes: usize) {
         let bytes = bytes.min(MAX_PAYLOAD_BYTES);
         self.record_limit = bytes.min(self.store.journal.max_payload_bytes());
@@ -168,14 +172,15 @@ impl Batch {
         self.pages.memory_bytes()
     }
 
-    /// The number of pages freed so far. Sealing takes about a millisecond per few thousand freed pages.
+    /// The number of pages freed so far. Sealing takes about a millisecond per few thousand freed
+    /// pages.
     #[must_use]
     pub fn pages_freed(&self) -> u64 {
         self.pages.copies.freed.pages()
     }
 
-    /// An upper bound of the record's size, in bytes. It counts each changed page in full, so the record of many small
-    /// changes is far smaller.
+    /// An upper bound of the record's size, in bytes. It counts each changed page in full, so the
+    /// record of many small changes is far smaller.
     #[must_use]
     pub fn record_bytes_bound(&self) -> usize {
         // Sealing changes the superblock and the branches of the tree of trees.
@@ -189,8 +194,8 @@ impl Batch {
             + AT_THE_END
     }
 
-    /// Call before handing the batch to user code. Methods that begin or end a transaction then do nothing, and
-    /// [`Self::take_back`] reports the attempt.
+    /// Call before handing the batch to user code. Methods that begin or end a transaction then do
+    /// nothing, and [`Self::take_back`] reports the attempt.
     pub(crate) fn lend(&mut self) {
         (self.lent, self.misused) = (true, None);
     }
@@ -234,7 +239,8 @@ impl Batch {
         self.last_txn.next()
     }
 
-    /// Ends the transaction and keeps its changes in the batch. Returns its id if it changed something.
+    /// Ends the transaction and keeps its changes in the batch. Returns its id if it changed
+    /// something.
     ///
     /// # Panics
     /// If no transaction is open.
@@ -285,7 +291,8 @@ impl Batch {
         self.kept.clear();
     }
 
-    /// Creates a savepoint for [`Self::rollback_to`]. Savepoints nest, and end with their transaction.
+    /// Creates a savepoint for [`Self::rollback_to`]. Savepoints nest, and end with their
+    /// transaction.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -322,10 +329,12 @@ impl Batch {
         savepoint
     }
 
-    /// Undoes the changes since `savepoint`. The savepoint stays valid, and later savepoints are discarded.
+    /// Undoes the changes since `savepoint`. The savepoint stays valid, and later savepoints are
+    /// discarded.
     ///
     /// # Errors
-    /// [`BatchError::NoSuchSavepoint`] if it was discarded or belongs to another transaction. Nothing changes then.
+    /// [`BatchError::NoSuchSavepoint`] if it was discarded or belongs to another transaction.
+    /// Nothing changes then.
     ///
     /// # Panics
     /// If no transaction is open.

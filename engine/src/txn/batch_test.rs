@@ -70,7 +70,8 @@ fn tree_names_are_limited_per_batch() {
     );
 }
 
-/// An engine with a staged tree of `count` [`small_key`]s, about one per leaf. Long values fill the rest of each leaf.
+/// An engine with a staged tree of `count` [`small_key`]s, about one per leaf. Long values fill the
+/// rest of each leaf.
 fn engine_with_leaves(count: usize) -> Engine {
     let engine = engine();
     for first in (0..count).step_by(250) {
@@ -163,7 +164,8 @@ fn the_undo_log_counts_towards_memory() {
     );
 }
 
-/// Runs `test` in the second transaction of a batch. The first has set key `k` of tree `t` to 100 ones.
+/// Runs `test` in the second transaction of a batch. The first has set key `k` of tree `t` to 100
+/// ones.
 fn with_a_changed_leaf(test: impl FnOnce(&mut Batch)) {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let engine = create(&disk, Path::new("/node"), 1);
@@ -261,7 +263,8 @@ fn a_freed_run_counts_once() {
     );
 }
 
-/// 60,000 pairs of a put and a range deletion. A linear search of the batch's operations would take minutes.
+/// 60,000 pairs of a put and a range deletion. A linear search of the batch's operations would take
+/// minutes.
 #[test]
 fn range_cost_does_not_grow_with_the_batch() {
     let engine = engine();

@@ -36,8 +36,8 @@ impl Lines {
     }
 }
 
-/// Appends the ascending, disjoint ranges that cover all differences between `old` and `new` in the `written` lines.
-/// Each range of `must` lies within one of them.
+/// Appends the ascending, disjoint ranges that cover all differences between `old` and `new` in the
+/// `written` lines. Each range of `must` lies within one of them.
 pub(super) fn append_ranges(
     ranges: &mut Vec<Range<usize>>,
     old: &Page,
@@ -81,7 +81,8 @@ fn changed_bits(old: &Page, new: &Page, start: usize) -> [u64; CACHE_LINE_BYTES 
     std::array::from_fn(|word| u64::from_le_bytes(old[word]) ^ u64::from_le_bytes(new[word]))
 }
 
-/// Extends the last range over `next`, which starts no earlier, if they are close. Returns whether it did.
+/// Extends the last range over `next`, which starts no earlier, if they are close. Returns whether
+/// it did.
 #[inline]
 fn join_last(ranges: &mut [Range<usize>], next: &Range<usize>) -> bool {
     let Some(last) = ranges

@@ -6,7 +6,8 @@ use super::trees::{MAX_NAME_BYTES, MAX_NAMES};
 use crate::space::DiskFull;
 use crate::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind};
 
-/// Why an operation in a transaction failed. A failed write may be half done, so the caller must roll back.
+/// Why an operation in a transaction failed. A failed write may be half done, so the caller must
+/// roll back.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum BatchError {
@@ -27,13 +28,14 @@ pub enum BatchError {
     ValueLength(usize),
     /// A value of a multi-value tree is empty or too long.
     #[error(
-        "a value of {0} bytes: values in a multi-value tree are sorted like keys, and have 1 to {MAX_KEY_BYTES} bytes; \
-         store longer data in a plain tree, and its key here"
+        "a value of {0} bytes: values in a multi-value tree are sorted like keys, and have 1 to \
+         {MAX_KEY_BYTES} bytes; store longer data in a plain tree, and its key here"
     )]
     SortedValueLength(usize),
     /// The operation is for trees with one value under each key.
     #[error(
-        "the tree {0:?} has many values under a key; use `add`, `remove_value` and `delete`, or a tree from `create_tree`"
+        "the tree {0:?} has many values under a key; use `add`, `remove_value` and `delete`, or a \
+         tree from `create_tree`"
     )]
     ManyValues(String),
     /// The operation is for trees with many values under a key.
@@ -46,7 +48,8 @@ pub enum BatchError {
     NameLength(usize),
     /// The record would not fit a frame.
     #[error(
-        "the changes take {bytes} bytes in the journal and at most {limit} fit one frame; split the transaction"
+        "the changes take {bytes} bytes in the journal and at most {limit} fit one frame; split \
+         the transaction"
     )]
     TooLarge {
         /// The size of the record.
@@ -64,14 +67,16 @@ pub enum BatchError {
     TooManyTrees,
     /// The savepoint is no longer valid.
     #[error(
-        "there is no such savepoint: it belongs to another transaction, or an earlier savepoint was restored"
+        "there is no such savepoint: it belongs to another transaction, or an earlier savepoint \
+         was restored"
     )]
     NoSuchSavepoint,
-    /// A transaction of a [`Database`](crate::Database) called a method that begins or ends transactions.
+    /// A transaction of a [`Database`](crate::Database) called a method that begins or ends
+    /// transactions.
     #[error(
-        "`{0}` was called in a transaction that the database manages, so the transaction was rolled back. Return `Ok` from \
-         the closure, or call `WriteTxn::commit`, to commit; return an error to roll back; `savepoint` and `rollback_to` \
-         undo a part"
+        "`{0}` was called in a transaction that the database manages, so the transaction was \
+         rolled back. Return `Ok` from the closure, or call `WriteTxn::commit`, to commit; return \
+         an error to roll back; `savepoint` and `rollback_to` undo a part"
     )]
     EndedWithin(&'static str),
     /// The disk is short of space.
@@ -79,7 +84,8 @@ pub enum BatchError {
     DiskFull(#[from] DiskFull),
     /// Memory for page versions ran out, and checkpoints did not free it in time.
     #[error(
-        "no memory for further writes: page versions take {bytes} bytes and the disk does not keep up; try again"
+        "no memory for further writes: page versions take {bytes} bytes and the disk does not \
+         keep up; try again"
     )]
     NoMemory {
         /// The memory that page versions use.
@@ -87,8 +93,8 @@ pub enum BatchError {
     },
     /// Memory for page versions ran out because a reader was never dropped.
     #[error(
-        "no memory for further writes: a read transaction opened at {place} {age_seconds} seconds ago is still held; \
-         drop it"
+        "no memory for further writes: a read transaction opened at {place} {age_seconds} seconds \
+         ago is still held; drop it"
     )]
     ForgottenReader {
         /// Where it was opened.

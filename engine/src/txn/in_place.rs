@@ -1,4 +1,5 @@
-//! Handles that write in place: a cursor that changes its tree, and a value that is filled in its pages.
+//! Handles that write in place: a cursor that changes its tree, and a value that is filled in its
+//! pages.
 
 use std::io;
 
@@ -13,9 +14,9 @@ use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 
 /// A cursor that can change its tree. See [`Batch::cursor_mut`].
 ///
-/// Its position is a copied key, and every move searches the current tree, so writes never invalidate it. After a
-/// deletion it lies between the neighbours of the deleted entry. A scan that deletes entries therefore visits each
-/// entry once, in either direction.
+/// Its position is a copied key, and every move searches the current tree, so writes never
+/// invalidate it. After a deletion it lies between the neighbours of the deleted entry. A scan that
+/// deletes entries therefore visits each entry once, in either direction.
 ///
 /// In a multi-value tree it moves from key to key, and deletes a key with all its values.
 pub struct WriteCursor<'b> {
@@ -121,7 +122,8 @@ impl<'b> WriteCursor<'b> {
         }
     }
 
-    /// Writes a value under the current key. Returns the replaced version, or `None` if the entry was deleted.
+    /// Writes a value under the current key. Returns the replaced version, or `None` if the entry
+    /// was deleted.
     ///
     /// # Panics
     /// If the cursor is not at a key.
@@ -139,10 +141,11 @@ impl<'b> WriteCursor<'b> {
     }
 }
 
-/// A value that the caller writes directly into its pages, from start to end. Unwritten bytes stay zero.
+/// A value that the caller writes directly into its pages, from start to end. Unwritten bytes stay
+/// zero.
 ///
-/// Use it as an [`io::Write`], which stops at the reserved length. To avoid even that copy, fill [`Self::chunk`] and
-/// call [`Self::advance`].
+/// Use it as an [`io::Write`], which stops at the reserved length. To avoid even that copy, fill
+/// [`Self::chunk`] and call [`Self::advance`].
 pub struct Reserved<'b> {
     pub(super) pages: &'b mut BatchPages,
     pub(super) place: ValueLocation,

@@ -1,4 +1,5 @@
-//! Transactions: a [`Batch`] writes, a [`ReadTxn`] reads a snapshot, and a [`Tree`] is one tree of either.
+//! Transactions: a [`Batch`] writes, a [`ReadTxn`] reads a snapshot, and a [`Tree`] is one tree of
+//! either.
 //!
 //! | file | role |
 //! | --- | --- |

@@ -1,13 +1,14 @@
 //! The operations that a batch lists in its record.
 //!
-//! A put does not copy its value: the record refers to the bytes in the changed page. If the same batch changes the key
-//! again, the earlier put must save its value first. [`PutIndex`] finds that put.
+//! A put does not copy its value: the record refers to the bytes in the changed page. If the same
+//! batch changes the key again, the earlier put must save its value first. [`PutIndex`] finds that
+//! put.
 //!
-//! The index hashes tree and key, without copying the key. The first range deletion adds an ordered index, so that the
-//! cost of a range does not grow with the batch.
+//! The index hashes tree and key, without copying the key. The first range deletion adds an ordered
+//! index, so that the cost of a range does not grow with the batch.
 //!
-//! Indexing is lazy, so a batch of ordered appends never pays for it. Unindexed puts have distinct keys, because any
-//! put that may replace a key does a lookup first.
+//! Indexing is lazy, so a batch of ordered appends never pays for it. Unindexed puts have distinct
+//! keys, because any put that may replace a key does a lookup first.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +20,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::store::record::OperationKind;
 use crate::tree::btree::{Step, is_empty_range};
 
-/// An operation of the batch. The position of its value in the record is determined when the batch is sealed.
+/// An operation of the batch. The position of its value in the record is determined when the batch
+/// is sealed.
 pub(super) struct Pending {
     pub(super) txn: u32,
     pub(super) kind: OperationKind,
@@ -36,8 +38,8 @@ pub(super) enum PendingValue {
     InTree(Option<Step>),
 }
 
-/// Maps tree and key to the put whose value is in the tree. It stores only positions, so each method takes the list of
-/// operations, which holds the keys.
+/// Maps tree and key to the put whose value is in the tree. It stores only positions, so each
+/// method takes the list of operations, which holds the keys.
 #[derive(Default)]
 pub(super) struct PutIndex {
     /// The number of leading operations that are indexed.

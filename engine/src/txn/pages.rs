@@ -1,12 +1,15 @@
-//! The pages of an open batch: private copies of the changed pages, on top of the newest staged state.
+//! The pages of an open batch: private copies of the changed pages, on top of the newest staged
+//! state.
 //!
-//! A transaction of small operations may touch any number of pages, and each is copied in full. The memory limit is
-//! therefore checked before every copy, even in the middle of an operation. The caller rolls back a transaction that
-//! exceeds it. Freed pages are not copied, but each becomes a page version on every node, so they have their own limit.
+//! A transaction of small operations may touch any number of pages, and each is copied in full. The
+//! memory limit is therefore checked before every copy, even in the middle of an operation. The
+//! caller rolls back a transaction that exceeds it. Freed pages are not copied, but each becomes a
+//! page version on every node, so they have their own limit.
 //!
-//! A put that keeps the size of its cell borrows only that part of the leaf. The undo log then saves only those bytes,
-//! and sealing compares only their lines. This misses no change, because the caller gets no access to the rest of the
-//! page, and every other write marks all lines. A rollback undoes parts and whole pages in reverse order.
+//! A put that keeps the size of its cell borrows only that part of the leaf. The undo log then
+//! saves only those bytes, and sealing compares only their lines. This misses no change, because
+//! the caller gets no access to the rest of the page, and every other write marks all lines. A
+//! rollback undoes parts and whole pages in reverse order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
@@ -23,7 +26,8 @@ use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy}
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 use crate::tree::raw;
 
-/// The maximum number of pages that a batch may free: 32 GiB, whose versions take a few hundred megabytes on each node.
+/// The maximum number of pages that a batch may free: 32 GiB, whose versions take a few hundred
+/// megabytes on each node.
 pub const MAX_FREED_PAGES: u64 = 4 << 20;
 
 /// A page that the batch changed.
@@ -77,8 +81,8 @@ pub(super) struct Copies {
     saved_parts: Vec<u8>,
     /// The length of `undo` at the last mark. Earlier entries must not change.
     marked: usize,
-    /// Advances with each mark and each rollback; a page is saved once per epoch. `None` without a mark, when nothing
-    /// is saved.
+    /// Advances with each mark and each rollback; a page is saved once per epoch. `None` without a
+    /// mark, when nothing is saved.
     undo_epoch: Option<u64>,
     last_epoch: u64,
 }
@@ -124,8 +128,9 @@ impl Copies {
         }
     }
 
-    /// Stores the checksum in a dirty page, and returns the one that it replaces. Prefetches the dirty page `next` and
-    /// its original: by the time a batch is sealed, they have left the CPU cache.
+    /// Stores the checksum in a dirty page, and returns the one that it replaces. Prefetches the
+    /// dirty page `next` and its original: by the time a batch is sealed, they have left the CPU
+    /// cache.
     pub(super) fn seal(&mut self, number: PageNumber, next: Option<PageNumber>) -> u64 {
         let next = next.map(|number| (number, &self.dirty[&number]));
         if let Some((number, dirty)) = next
@@ -228,7 +233,8 @@ impl Copies {
         );
     }
 
-    /// Replaces a page with zeros. The old checksum stays, because sealing needs it to update the digest.
+    /// Replaces a page with zeros. The old checksum stays, because sealing needs it to update the
+    /// digest.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.save(number);
         let (checksum, fresh, reallocated, base) = match self.dirty.get(&number) {
@@ -504,7 +510,8 @@ impl PageStore for BatchPages {
         if self.copies.needs_copy(number) {
             self.check_memory(1)?;
             self.prepare_write(number)?;
-            // A part is saved at every write, a page only once. This bounds the log when the same cells keep changing.
+            // A part is saved at every write, a page only once. This bounds the log when the same
+            // cells keep changing.
             if self.copies.saved_parts.len() > self.copies.dirty.len() * PAGE_BYTES / 4 {
                 self.copies.save(number);
             }
@@ -557,7 +564,8 @@ impl PageStore for BatchPages {
     }
 }
 
-/// The pages that a batch freed, as maximal runs. A record lists runs, and even a large tree has few of them.
+/// The pages that a batch freed, as maximal runs. A record lists runs, and even a large tree has
+/// few of them.
 #[derive(Default)]
 pub(super) struct FreedPages {
     /// Maps the first page of a run to its exclusive end.

@@ -44,7 +44,8 @@ impl<'a, S: PageSource> Tree<'a, S> {
 
     /// Iterates over a key range of a plain tree. The range is empty if its bounds are reversed.
     ///
-    /// Bounds are strings, slices or owned bytes: `"a".."n"`, `&key[..]..`, `..=7_u64.to_be_bytes()`.
+    /// Bounds are strings, slices or owned bytes: `"a".."n"`, `&key[..]..`,
+    /// `..=7_u64.to_be_bytes()`.
     pub fn range<K: AsRef<[u8]>>(
         &self,
         range: impl RangeBounds<K>,
@@ -163,8 +164,8 @@ impl Deref for Snapshot {
     }
 }
 
-/// A reader of the applied state. It never blocks a writer, and no writer blocks it. Threads may share it, and a
-/// clone reads the same snapshot.
+/// A reader of the applied state. It never blocks a writer, and no writer blocks it. Threads may
+/// share it, and a clone reads the same snapshot.
 ///
 /// When page versions exceed their memory limit, the oldest reader expires. Its reads then return
 /// [`ReadError::Expired`].
@@ -199,8 +200,8 @@ impl ReadTxn {
         self.registration.txn_id()
     }
 
-    /// Whether the reader has expired. The owner of an idle reader should check this periodically, and drop an expired
-    /// reader.
+    /// Whether the reader has expired. The owner of an idle reader should check this periodically,
+    /// and drop an expired reader.
     #[must_use]
     pub fn is_expired(&self) -> bool {
         self.registration.is_expired()
@@ -246,8 +247,9 @@ impl ReadTxn {
         trees::list(self, &self.view().superblock.trees)
     }
 
-    /// Warms the cache for a batch that will delete the first part of a range. Reads its leaves, and with `values` also
-    /// the checksums of its overflow pages. Returns the page count of the part, and the start of the next part.
+    /// Warms the cache for a batch that will delete the first part of a range. Reads its leaves,
+    /// and with `values` also the checksums of its overflow pages. Returns the page count of the
+    /// part, and the start of the next part.
     #[doc(hidden)]
     pub fn read_part_ahead(
         &self,
@@ -271,7 +273,8 @@ impl ReadTxn {
         Ok((part.pages, part.next))
     }
 
-    /// Counts the entries between two bounds, without reading them all. Returns `None` if the tree does not exist.
+    /// Counts the entries between two bounds, without reading them all. Returns `None` if the tree
+    /// does not exist.
     pub fn count_range(
         &self,
         tree: &str,
@@ -288,8 +291,8 @@ impl PageSource for ReadTxn {
     #[inline]
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         let page = self.store.page_at(number, self.txn_id());
-        // Check after the lookup. A reader is marked as expired before its versions are evicted, so a lookup that
-        // missed an evicted version sees the mark.
+        // Check after the lookup. A reader is marked as expired before its versions are evicted, so
+        // a lookup that missed an evicted version sees the mark.
         if self.registration.is_expired() {
             return Err(ReadError::Expired);
         }
@@ -349,7 +352,8 @@ impl Batch {
     }
 }
 
-/// Defines the reads that take a tree's name. This is a macro and not a trait, so that callers need no import.
+/// Defines the reads that take a tree's name. This is a macro and not a trait, so that callers need
+/// no import.
 macro_rules! reads_by_name {
     ($reader:ty, $source:ty, $error:ty) => {
         #[allow(
@@ -388,7 +392,8 @@ macro_rules! reads_by_name {
                     .map(|tree| Range::new(tree.source, tree.state, start, end)))
             }
 
-            /// A cursor over the keys that start with `prefix`, or `None` if the tree does not exist.
+            /// A cursor over the keys that start with `prefix`, or `None` if the tree does not
+            /// exist.
             pub fn prefix(
                 &self,
                 tree: &str,
@@ -435,7 +440,8 @@ macro_rules! reads_by_name {
 reads_by_name!(ReadTxn, ReadTxn, ReadError);
 reads_by_name!(Batch, BatchPages, BatchError);
 
-/// The result of [`ReadTxn::open_tree`]: a [`Tree`] that takes slices, and returns cursors instead of iterators.
+/// The result of [`ReadTxn::open_tree`]: a [`Tree`] that takes slices, and returns cursors instead
+/// of iterators.
 #[derive(Clone, Copy)]
 pub struct TreeView<'a>(Tree<'a>);
 

@@ -1,4 +1,5 @@
-//! A rollback leaves no trace: the batch seals to the same bytes as one that never ran the undone operations.
+//! A rollback leaves no trace: the batch seals to the same bytes as one that never ran the undone
+//! operations.
 
 use std::io::Write;
 use std::ops::Bound;

@@ -2,25 +2,32 @@
 //!
 //! [`Batch::seal`] takes these steps:
 //! 1. Compact a little, then update the tree of trees and the superblock.
-//! 2. Locate the value of each put. The record refers to these bytes instead of storing the value twice.
+//! 2. Locate the value of each put. The record refers to these bytes instead of storing the value
+//!    twice.
 //! 3. Checksum each changed page, update the digest, and choose between a diff and a full image.
 //! 4. Encode the record (`store/record.rs`).
-//! 5. Stage the page versions. The next batch sees them at once; readers see them when the record is applied.
+//! 5. Stage the page versions. The next batch sees them at once; readers see them when the record
+//!    is applied.
 //!
 //! # Compaction
 //!
-//! A single used page at the end of the file prevents truncating the free pages before it. So while the free pages
-//! exceed 1/32 of the used pages plus [`FREE_PAGES`], each batch visits a few leaves and moves their pages down.
+//! A single used page at the end of the file prevents truncating the free pages before it. So while
+//! the free pages exceed 1/32 of the used pages plus [`FREE_PAGES`], each batch visits a few leaves
+//! and moves their pages down.
 //!
-//! - Moves are ordinary page changes in the batch's record, so followers, readers, recovery and backups need no special
-//!   case. The position is kept only in the leader's memory, and resets after a restart or a failover.
-//! - A batch that changed n pages visits n + [`LEAVES`] leaves, and earns credit to move n/4 + 1 pages. Credit
-//!   accumulates up to [`MAX_CREDIT`] for long runs. Moves use only the space that is left in the record.
-//! - Compaction terminates. The allocator picks the lowest free page, so one pass over all trees moves everything.
-//! - If compaction reads a damaged page, it is rolled back and disabled until the database is reopened. The batch is
-//!   still sealed.
+//! - Moves are ordinary page changes in the batch's record, so followers, readers, recovery and
+//!   backups need no special case. The position is kept only in the leader's memory, and resets
+//!   after a restart or a failover.
+//! - A batch that changed n pages visits n + [`LEAVES`] leaves, and earns credit to move n/4 + 1
+//!   pages. Credit accumulates up to [`MAX_CREDIT`] for long runs. Moves use only the space that is
+//!   left in the record.
+//! - Compaction terminates. The allocator picks the lowest free page, so one pass over all trees
+//!   moves everything.
+//! - If compaction reads a damaged page, it is rolled back and disabled until the database is
+//!   reopened. The batch is still sealed.
 //!
-//! A long run stays in place if only small holes are free, and a database without writes does not shrink.
+//! A long run stays in place if only small holes are free, and a database without writes does not
+//! shrink.
 
 use std::ops::Range;
 
@@ -98,7 +105,8 @@ impl RecordOffsets<'_> {
         Some(self.first_image + self.plan.full.binary_search(&page).ok()? * PAGE_BYTES)
     }
 
-    /// The record offset of `length` bytes at `offset` of a page, if the record holds them contiguously.
+    /// The record offset of `length` bytes at `offset` of a page, if the record holds them
+    /// contiguously.
     fn span(&self, page: PageNumber, offset: usize, length: usize) -> Option<usize> {
         if let Some(start) = self.image(page) {
             return Some(start + offset);
@@ -114,7 +122,8 @@ impl RecordOffsets<'_> {
     }
 }
 
-/// Bytes of a page that the record must contain even if they did not change, because they hold the value of a put.
+/// Bytes of a page that the record must contain even if they did not change, because they hold the
+/// value of a put.
 struct ValuePart {
     page: PageNumber,
     bytes: Range<usize>,
@@ -132,14 +141,17 @@ const FREE_PAGES: u32 = 4;
 const LEAVES: usize = 4;
 /// The maximum number of pages that one batch moves.
 const MAX_CREDIT: u32 = 1200;
-/// The record bytes that one move may need: the new page, and diffs of its parent and of two bitmaps.
+/// The record bytes that one move may need: the new page, and diffs of its parent and of two
+/// bitmaps.
 const RECORD_BYTES_PER_MOVE: usize = 4 * (PAGE_BYTES + 512);
 
 impl Batch {
-    /// Ends the batch and stages its page versions for the next batch. Returns `None` if it changed nothing.
+    /// Ends the batch and stages its page versions for the next batch. Returns `None` if it changed
+    /// nothing.
     ///
-    /// `wall_time_micros` counts from 1970. If it is up to two seconds before the time of the previous record, the
-    /// record keeps the previous time. A larger step back means that the clock was set, and is accepted.
+    /// `wall_time_micros` counts from 1970. If it is up to two seconds before the time of the
+    /// previous record, the record keeps the previous time. A larger step back means that the clock
+    /// was set, and is accepted.
     ///
     /// # Panics
     /// If a transaction is open.
@@ -147,7 +159,8 @@ impl Batch {
         if self.is_empty() {
             return Ok(None);
         }
-        // Sealing must not hit the memory limit. Its own changes are bounded by the number of trees in a batch.
+        // Sealing must not hit the memory limit. Its own changes are bounded by the number of trees
+        // in a batch.
         self.pages.limit_memory(usize::MAX);
         self.compact();
         self.trees.store(&mut self.pages, self.last_txn)?;
@@ -444,8 +457,9 @@ impl Batch {
         }
     }
 
-    /// Stages the page versions. There may be millions, so they are inserted before `head` is locked, which consensus
-    /// tasks also need. They are invisible until then: they are newer than every snapshot, and the batch lock is held.
+    /// Stages the page versions. There may be millions, so they are inserted before `head` is
+    /// locked, which consensus tasks also need. They are invisible until then: they are newer than
+    /// every snapshot, and the batch lock is held.
     fn stage(self, plan: RecordPlan, payload: Payload) -> Staged {
         let Self {
             store,
@@ -525,7 +539,8 @@ impl Batch {
         self.pages.forget_marks();
     }
 
-    /// Visits up to `leaves` leaves and moves up to `budget` pages. Stops at the end of the last tree.
+    /// Visits up to `leaves` leaves and moves up to `budget` pages. Stops at the end of the last
+    /// tree.
     fn move_pages(
         &mut self,
         walk: &mut Compaction,

@@ -1,4 +1,5 @@
-//! The tree of trees, which maps names to tree states, and a batch's view of it. System trees start with `$`.
+//! The tree of trees, which maps names to tree states, and a batch's view of it. System trees start
+//! with `$`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -89,7 +90,8 @@ impl TreeInfo {
     }
 }
 
-/// The current states of the trees that a batch has opened. Sealing writes them to the tree of trees.
+/// The current states of the trees that a batch has opened. Sealing writes them to the tree of
+/// trees.
 pub(super) struct OpenTrees {
     pub(super) root: TreeState,
     /// In the order of opening.
@@ -142,7 +144,8 @@ impl OpenTrees {
         }
     }
 
-    /// Undoes the changes since the mark. The mark stays valid, because each tree gets its earlier epoch back.
+    /// Undoes the changes since the mark. The mark stays valid, because each tree gets its earlier
+    /// epoch back.
     pub(super) fn roll_back_to(&mut self, mark: &TreesMark) {
         self.root = mark.root;
         for (place, saved) in self.undo.drain(mark.undo..).rev() {
@@ -298,8 +301,8 @@ fn require<'a>(
     }
 }
 
-/// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index, and the highest
-/// index means no tree.
+/// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index,
+/// and the highest index means no tree.
 pub const MAX_NAMES: usize = u16::MAX as usize;
 
 /// The name table of a record, in order of first use.

@@ -1,7 +1,8 @@
 //! The operations that change trees.
 //!
-//! Each operation validates its arguments, changes the B+tree, and logs itself for the record. Before an operation
-//! replaces or deletes a value that this batch wrote, it saves that value: see `operations.rs`.
+//! Each operation validates its arguments, changes the B+tree, and logs itself for the record.
+//! Before an operation replaces or deletes a value that this batch wrote, it saves that value: see
+//! `operations.rs`.
 
 use std::ops::Bound;
 
@@ -29,7 +30,8 @@ impl Batch {
     }
 
     fn create(&mut self, tree: &str, kind: TreeKind) -> Result<bool, BatchError> {
-        // A server calls this before every put, so the cached last leaf must survive. A missing tree has none.
+        // A server calls this before every put, so the cached last leaf must survive. A missing
+        // tree has none.
         let (state, _) = self.trees.open_at_edge(&self.pages, tree)?;
         if let Some(state) = state {
             return if state.kind == kind {
@@ -113,8 +115,8 @@ impl Batch {
         Ok(previous)
     }
 
-    /// Puts a value of `length` zero bytes and returns a writer for it, so that a serialiser can write directly into
-    /// the pages. The put takes effect whether or not the value is filled.
+    /// Puts a value of `length` zero bytes and returns a writer for it, so that a serialiser can
+    /// write directly into the pages. The put takes effect whether or not the value is filled.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -152,7 +154,8 @@ impl Batch {
         let previous = btree::reserve(&mut self.pages, state, key, length, version)?;
         let (_, place) = btree::locate(&self.pages, state, key)?.expect("just inserted");
         if let ValueLocation::Inline { page, .. } = place {
-            // The undo log may hold only the cell. Save the leaf now, so that filling cannot reach the memory limit.
+            // The undo log may hold only the cell. Save the leaf now, so that filling cannot reach
+            // the memory limit.
             self.pages.page_mut(page)?;
         }
         self.log(OperationKind::Put, tree, key, PendingValue::InTree(None))?;
@@ -174,8 +177,8 @@ impl Batch {
         Ok(WriteCursor::new(self, tree))
     }
 
-    /// Deletes a key with all its values. Returns the version of the deleted entry, or `None` if the key does not
-    /// exist.
+    /// Deletes a key with all its values. Returns the version of the deleted entry, or `None` if
+    /// the key does not exist.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<Option<TxnId>, BatchError> {
         check_key(key)?;
         self.keep_value(tree, key)?;
@@ -187,7 +190,8 @@ impl Batch {
         Ok(previous)
     }
 
-    /// Deletes the keys in a range and returns their number. A bound may be empty, but not longer than a key.
+    /// Deletes the keys in a range and returns their number. A bound may be empty, but not longer
+    /// than a key.
     pub fn delete_range(
         &mut self,
         tree: &str,
@@ -204,10 +208,12 @@ impl Batch {
         Ok(deleted)
     }
 
-    /// Deletes the first part of a range: at least one key, at most `keys` keys, and about `pages` pages of 8 KiB.
-    /// Returns the number of deleted keys, and the first remaining key of the range, if any.
+    /// Deletes the first part of a range: at least one key, at most `keys` keys, and about `pages`
+    /// pages of 8 KiB. Returns the number of deleted keys, and the first remaining key of the
+    /// range, if any.
     ///
-    /// Use one transaction per part to delete a range of any size without blocking other writers for long:
+    /// Use one transaction per part to delete a range of any size without blocking other writers
+    /// for long:
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -272,8 +278,8 @@ impl Batch {
     /// Adds a value to a key. Returns `false` if the key already has this value.
     ///
     /// # Errors
-    /// [`BatchError::OneValue`] if the tree is plain. [`BatchError::SortedValueLength`] if the value is empty or longer
-    /// than a key may be.
+    /// [`BatchError::OneValue`] if the tree is plain. [`BatchError::SortedValueLength`] if the
+    /// value is empty or longer than a key may be.
     pub fn add(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
         check_key(key)?;
         check_value(value)?;
@@ -293,8 +299,8 @@ impl Batch {
         Ok(added)
     }
 
-    /// Removes a value, and the key with its last value. Returns `false` if the value does not exist. [`Self::delete`]
-    /// removes all values of a key.
+    /// Removes a value, and the key with its last value. Returns `false` if the value does not
+    /// exist. [`Self::delete`] removes all values of a key.
     ///
     /// # Errors
     /// As [`Self::add`].
@@ -322,8 +328,8 @@ impl Batch {
         Ok(removed)
     }
 
-    /// Removes the values of a key between two bounds and returns their number. Use it to empty a very large key in
-    /// several transactions. A bound may be empty, but not longer than a value.
+    /// Removes the values of a key between two bounds and returns their number. Use it to empty a
+    /// very large key in several transactions. A bound may be empty, but not longer than a value.
     ///
     /// # Errors
     /// [`BatchError::OneValue`] if the tree is plain.
@@ -385,11 +391,12 @@ impl Batch {
         )
     }
 
-    /// Deletes entries from the front of a tree until at least `pages` pages are free, and drops the tree once it is
-    /// empty. A call exceeds `pages` by at most the pages that the entries of one leaf own.
+    /// Deletes entries from the front of a tree until at least `pages` pages are free, and drops
+    /// the tree once it is empty. A call exceeds `pages` by at most the pages that the entries of
+    /// one leaf own.
     ///
-    /// Use it for large trees. A batch frees at most 32 GiB, and [`Self::drop_tree`] traverses the whole tree while
-    /// other writers wait. Between the calls, readers see a shorter tree.
+    /// Use it for large trees. A batch frees at most 32 GiB, and [`Self::drop_tree`] traverses the
+    /// whole tree while other writers wait. Between the calls, readers see a shorter tree.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -425,7 +432,8 @@ impl Batch {
         Ok(DropProgress::Dropped)
     }
 
-    /// Removes leading leaves until at most `goal` pages or one leaf remain. Returns the remaining page count.
+    /// Removes leading leaves until at most `goal` pages or one leaf remain. Returns the remaining
+    /// page count.
     fn shorten(&mut self, tree: &str, state: &TreeState, goal: u64) -> Result<u64, BatchError> {
         let mut left = state.pages;
         let mut gone = None;
@@ -451,8 +459,8 @@ impl Batch {
         Ok(left)
     }
 
-    /// Like [`Self::shorten`], but key by key, because one key may own any number of pages. A tree of values that
-    /// exceeds the budget loses only its leading leaves.
+    /// Like [`Self::shorten`], but key by key, because one key may own any number of pages. A tree
+    /// of values that exceeds the budget loses only its leading leaves.
     fn shorten_multi(
         &mut self,
         tree: &str,
@@ -536,7 +544,8 @@ impl Batch {
         )
     }
 
-    /// Call before changing a key. If this batch wrote its current value, copies the value into that operation.
+    /// Call before changing a key. If this batch wrote its current value, copies the value into
+    /// that operation.
     fn keep_value(&mut self, tree: &str, key: &[u8]) -> Result<(), BatchError> {
         let Some(tree) = self.names.find(tree) else {
             return Ok(());
@@ -602,8 +611,8 @@ fn check_key(key: &[u8]) -> Result<(), BatchError> {
     Ok(())
 }
 
-/// The record bytes that an operation may add through the tree of trees. Adding or removing a name changes one leaf and
-/// at most one sibling.
+/// The record bytes that an operation may add through the tree of trees. Adding or removing a name
+/// changes one leaf and at most one sibling.
 fn in_tree_of_trees(kind: OperationKind) -> usize {
     match kind {
         OperationKind::Put
@@ -619,8 +628,9 @@ fn in_tree_of_trees(kind: OperationKind) -> usize {
     }
 }
 
-/// Encodes a range as the key and the value of an operation. The key is the start. The value is a flag byte followed by
-/// the end. Flags: 1 = start excluded, 2 = end excluded, 4 = end included; without 2 and 4 the end is unbounded.
+/// Encodes a range as the key and the value of an operation. The key is the start. The value is a
+/// flag byte followed by the end. Flags: 1 = start excluded, 2 = end excluded, 4 = end included;
+/// without 2 and 4 the end is unbounded.
 fn encode_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let (start, start_bits) = match start {
         Bound::Included(key) => (key, 0),
@@ -641,7 +651,8 @@ fn check_value(value: &[u8]) -> Result<(), BatchError> {
     multi::check_value(value).map_err(|_| BatchError::SortedValueLength(value.len()))
 }
 
-/// The result of [`Batch::drop_tree_part`]. The enum is exhaustive, because no other outcome is possible.
+/// The result of [`Batch::drop_tree_part`]. The enum is exhaustive, because no other outcome is
+/// possible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DropProgress {
     /// There is no such tree.

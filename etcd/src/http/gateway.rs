@@ -129,7 +129,8 @@ impl Http {
             Ok(responses) => responses.into_inner().boxed(),
             Err(status) => futures::stream::iter([Err(status)]).boxed(),
         };
-        // As in etcd, an error before the first message also sets the HTTP status. A watch may stay silent, though.
+        // As in etcd, an error before the first message also sets the HTTP status. A watch may stay
+        // silent, though.
         let first = if method.name() == "Observe" || method.name() == "Watch" {
             None
         } else {

@@ -1,10 +1,11 @@
 //! etcd over HTTP/1.1: the JSON gateway, the v2 keys API, and the pages for probes.
 //!
-//! Both APIs are clients of the gRPC services, inside the process. So their calls pass the host's admission like any
-//! other, with the same rights, limits, metrics and audit log.
+//! Both APIs are clients of the gRPC services, inside the process. So their calls pass the host's
+//! admission like any other, with the same rights, limits, metrics and audit log.
 //!
-//! A page of another site could send these requests from a visitor's browser, because they need no special content type.
-//! Browsers name the site in `Origin` or `Sec-Fetch-Site`, and such requests are refused.
+//! A page of another site could send these requests from a visitor's browser, because they need no
+//! special content type. Browsers name the site in `Origin` or `Sec-Fetch-Site`, and such requests
+//! are refused.
 
 mod gateway;
 mod probes;
@@ -43,7 +44,8 @@ impl Http {
         Http { etcd, grpc, has_v2 }
     }
 
-    /// Whether a path is one of etcd's. That leaves out `/livez` and `/readyz`, which the host shares: see [`Probe`].
+    /// Whether a path is one of etcd's. That leaves out `/livez` and `/readyz`, which the host
+    /// shares: see [`Probe`].
     #[must_use]
     pub fn serves(path: &str) -> bool {
         matches!(path, "/version" | "/health")

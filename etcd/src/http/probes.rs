@@ -8,8 +8,8 @@
 //! | `/livez/CHECK`, `/readyz/CHECK` | that one | `verbose` |
 //! | `/version` | none | |
 //!
-//! A supervisor kills a node whose serializable read fails. So that check needs no quorum, and passes during an import,
-//! under an alarm, and while the node catches up.
+//! A supervisor kills a node whose serializable read fails. So that check needs no quorum, and
+//! passes during an import, under an alarm, and while the node catches up.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::VERSION;
 use crate::error::{Refusal, status_of};
 use crate::front::Etcd;
 
-/// How long a check waits for a quorum. A page needs at most two such waits, and a probe should have its answer within
-/// five seconds.
+/// How long a check waits for a quorum. A page needs at most two such waits, and a probe should
+/// have its answer within five seconds.
 const QUORUM_LIMIT: Duration = Duration::from_secs(2);
 
 const JSON: &str = "application/json";
@@ -98,15 +98,16 @@ impl Probe {
         Some(Probe { page, parameters })
     }
 
-    /// Whether it is `/livez` or `/readyz` without a parameter of etcd's. The host may have these two pages itself.
+    /// Whether it is `/livez` or `/readyz` without a parameter of etcd's. The host may have these
+    /// two pages itself.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         let has_parameter = self.first("verbose").is_some() || self.first("exclude").is_some();
         matches!(self.page, Page::All(_)) && !has_parameter
     }
 
-    /// Runs the checks, and returns the page. If the host gives a reason why it is `not_ready`, the check
-    /// `linearizable_read` fails with that reason.
+    /// Runs the checks, and returns the page. If the host gives a reason why it is `not_ready`, the
+    /// check `linearizable_read` fails with that reason.
     pub async fn answer(
         &self,
         etcd: &Etcd,

@@ -8,7 +8,8 @@
 //! | `prevExist`, `prevValue`, `prevIndex` | compares |
 //! | `wait` | a watch that ends with its first event |
 //!
-//! `dir`, `refresh` and POST are refused. A recursive listing is flat, and every read is linearizable.
+//! `dir`, `refresh` and POST are refused. A recursive listing is flat, and every read is
+//! linearizable.
 
 use std::collections::HashMap;
 
@@ -255,7 +256,8 @@ impl Call {
         })
     }
 
-    /// Returns whether the compares held, and the pairs that the operations read or replaced. If they fail, the key is read.
+    /// Returns whether the compares held, and the pairs that the operations read or replaced. If
+    /// they fail, the key is read.
     async fn txn(
         &mut self,
         compare: Vec<Compare>,
@@ -392,8 +394,8 @@ impl Call {
         Ok([exists, value, index].into_iter().flatten().collect())
     }
 
-    /// Runs operations under the request's conditions. Returns the pairs that they replaced, and whether a value or an
-    /// index was compared.
+    /// Runs operations under the request's conditions. Returns the pairs that they replaced, and
+    /// whether a value or an index was compared.
     async fn write(
         &mut self,
         operations: Vec<Operation>,

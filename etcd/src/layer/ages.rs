@@ -1,8 +1,9 @@
 //! How old the revisions are, for a retention by age.
 //!
-//! The leader stores *samples*: a revision, and the [led time](LedTime) at which it was the newest. It stores the led time
-//! with them, so that the next leader continues to count. No wall time is used, so a wrong clock compacts nothing early. A
-//! leader of an older version stores neither, and its time is not counted.
+//! The leader stores *samples*: a revision, and the [led time](LedTime) at which it was the newest.
+//! It stores the led time with them, so that the next leader continues to count. No wall time is
+//! used, so a wrong clock compacts nothing early. A leader of an older version stores neither, and
+//! its time is not counted.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! When history is given up, and its removal.
 //!
-//! A compaction only stores its revision, and reads below that are refused from then on. The leader then *sweeps* the
-//! log, a part at a time. It needs to remember nothing, because the rest is at the beginning of the log.
+//! A compaction only stores its revision, and reads below that are refused from then on. The leader
+//! then *sweeps* the log, a part at a time. It needs to remember nothing, because the rest is at
+//! the beginning of the log.
 
 use std::ops::{Bound, ControlFlow};
 use std::str::FromStr;
@@ -34,7 +35,8 @@ pub enum Retention {
 impl FromStr for Retention {
     type Err = String;
 
-    /// Reads `30m` or `10000 revisions`. A bare number is refused, because etcd takes it for hours or for revisions.
+    /// Reads `30m` or `10000 revisions`. A bare number is refused, because etcd takes it for hours
+    /// or for revisions.
     fn from_str(text: &str) -> Result<Retention, String> {
         let revisions = text
             .trim()
@@ -43,10 +45,11 @@ impl FromStr for Retention {
         match (revisions, humantime::parse_duration(text)) {
             (Some(Ok(count @ 1..)), _) => Ok(Retention::Revisions(count)),
             (None, Ok(age)) if age >= PAUSE => Ok(Retention::Age(age)),
-            _ => {
-                Err("give a time of at least 1s, such as 1h, or a number of revisions, such as 10000revisions"
-                    .to_owned())
-            }
+            _ => Err(
+                "give a time of at least 1s, such as 1h, or a number of revisions, such as \
+                     10000revisions"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -150,7 +153,8 @@ pub(super) fn compact(writer: &mut Writer<'_, '_>, revision: i64) -> Result<(), 
     writer.state.store(writer.txn)
 }
 
-/// Removes the oldest changes below the compacted revision. Those *at* it stay, because a watch may start there.
+/// Removes the oldest changes below the compacted revision. Those *at* it stay, because a watch may
+/// start there.
 pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     writer.txn.frees_space();

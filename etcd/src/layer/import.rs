@@ -1,7 +1,7 @@
 //! The steps of an import.
 //!
-//! The cluster must have no keys and no leases, but it may have had some. Their history is dropped, and the import ends
-//! above their revisions.
+//! The cluster must have no keys and no leases, but it may have had some. Their history is dropped,
+//! and the import ends above their revisions.
 
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Finish, ImportStep, Version};
@@ -103,8 +103,8 @@ fn replay(
         let bytes = pair.key.len();
         let revision = at.revision;
         return Err(LayerError::refused(format!(
-            "a key of {bytes} bytes at revision {revision} cannot be imported: a key has 1 to 2,032 bytes; delete it in \
-             etcd, compact, and take a new snapshot"
+            "a key of {bytes} bytes at revision {revision} cannot be imported: a key has 1 to \
+             2,032 bytes; delete it in etcd, compact, and take a new snapshot"
         )));
     }
     if let Some(mut log) = Trees::cursor(&**writer.txn, LOG)?

@@ -1,20 +1,22 @@
 //! Where the revision continues after a restore or an import.
 //!
-//! Clients may have seen later revisions than a snapshot or a backup holds. They would wait for revisions that never
-//! come, or take new changes for old ones. So the revision jumps far ahead, and all before counts as compacted. Every
-//! watcher then learns that it must read again.
+//! Clients may have seen later revisions than a snapshot or a backup holds. They would wait for
+//! revisions that never come, or take new changes for old ones. So the revision jumps far ahead,
+//! and all before counts as compacted. Every watcher then learns that it must read again.
 //!
 //! # Why no revision comes again
 //!
-//! A backup knows nothing of what happened after it, not even of other restores. Only the wall clock orders them. So the
-//! clock is read as a revision, which grows by 100,000 a second, and a jump lands exactly on it. Writes are slower than
-//! that, so the cluster's revision stays below the clock's, and any later jump passes it, from whichever backup. A jump
-//! that added a margin would land ahead of the clock, and the next one would not pass it.
+//! A backup knows nothing of what happened after it, not even of other restores. Only the wall
+//! clock orders them. So the clock is read as a revision, which grows by 100,000 a second, and a
+//! jump lands exactly on it. Writes are slower than that, so the cluster's revision stays below the
+//! clock's, and any later jump passes it, from whichever backup. A jump that added a margin would
+//! land ahead of the clock, and the next one would not pass it.
 //!
-//! An import may bring a revision that is ahead of the clock. The state then stores by how much. Backups inherit that
-//! distance, and jumps add it.
+//! An import may bring a revision that is ahead of the clock. The state then stores by how much.
+//! Backups inherit that distance, and jumps add it.
 //!
-//! If a jump finds the clock behind the stored revision, the clock is wrong or was wrong. It then adds a margin instead.
+//! If a jump finds the clock behind the stored revision, the clock is wrong or was wrong. It then
+//! adds a margin instead.
 
 use calamus_replication::layer::LayerError;
 
@@ -24,9 +26,11 @@ use crate::store::State;
 /// The least jump if the clock is of no use, as etcd recommends it for its own restores.
 const MARGIN: i64 = 1_000_000_000;
 const MICROS_PER_REVISION: u64 = 10;
-/// The beginning of 2026. Counting from there keeps revisions at 14 digits until 2052, the most that Lua prints exactly.
+/// The beginning of 2026. Counting from there keeps revisions at 14 digits until 2052, the most
+/// that Lua prints exactly.
 const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
-/// Before the epoch the clock counts more slowly. It never falls below the jumps of versions that always did.
+/// Before the epoch the clock counts more slowly. It never falls below the jumps of versions that
+/// always did.
 const MICROS_PER_EARLY_REVISION: u64 = 100;
 
 /// The wall clock as a revision.
@@ -36,7 +40,8 @@ fn clock_revision(wall_micros: u64) -> i64 {
     (early + since_epoch).cast_signed()
 }
 
-/// Moves the revision ahead, and compacts all before it. Returns whether the clock was ahead of the old revision.
+/// Moves the revision ahead, and compacts all before it. Returns whether the clock was ahead of the
+/// old revision.
 pub(super) fn jump(state: &mut State, wall_micros: u64) -> bool {
     let by_clock = clock_revision(wall_micros) + state.ahead_of_clock;
     let follows_clock = by_clock > state.revision;
@@ -50,7 +55,8 @@ pub(super) fn jump(state: &mut State, wall_micros: u64) -> bool {
     follows_clock
 }
 
-/// After an import: notes how far the revision is ahead of the clock, so that restores land beyond it.
+/// After an import: notes how far the revision is ahead of the clock, so that restores land beyond
+/// it.
 pub(super) fn measure_distance(state: &mut State, wall_micros: u64) {
     let distance = state.revision - clock_revision(wall_micros);
     state.ahead_of_clock = state.ahead_of_clock.max(distance);
@@ -65,8 +71,8 @@ pub(super) fn after_restore(writer: &mut Writer<'_, '_>) -> Result<(), LayerErro
     if !jump(writer.state, writer.txn.wall_micros()) {
         tracing::warn!(
             revision = writer.state.revision,
-            "the clock is behind the restored revision of etcd, so the new one may not be above those of other restores; \
-             correct the clock, and restart etcd's clients"
+            "the clock is behind the restored revision of etcd, so the new one may not be above \
+             those of other restores; correct the clock, and restart etcd's clients"
         );
     }
     writer.state.timeline = writer.txn.timeline().0;

@@ -2,15 +2,17 @@
 //!
 //! # One revision, one transaction
 //!
-//! A request is one transaction of Calamus, so its changes, its entries in the log and its leases commit together or not
-//! at all. The revision is the last one in the log, so no crash and no failover can repeat or skip one.
+//! A request is one transaction of Calamus, so its changes, its entries in the log and its leases
+//! commit together or not at all. The revision is the last one in the log, so no crash and no
+//! failover can repeat or skip one.
 //!
 //! # Large deletes
 //!
-//! A delete writes a change for each key, and may exceed a transaction. Its request then commits only a *deferred*
-//! delete: the range, and the positions reserved for it. From then on the revision is decided. Further transactions carry
-//! it out, by whichever node leads, and other writes of etcd's keys wait. Readers see the revision before, as a read in
-//! the past, until the last part makes the new one visible. Only then does the client get its answer.
+//! A delete writes a change for each key, and may exceed a transaction. Its request then commits
+//! only a *deferred* delete: the range, and the positions reserved for it. From then on the
+//! revision is decided. Further transactions carry it out, by whichever node leads, and other
+//! writes of etcd's keys wait. Readers see the revision before, as a read in the past, until the
+//! last part makes the new one visible. Only then does the client get its answer.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -52,7 +54,8 @@ use self::writer::Writer;
 use crate::error::Refusal;
 use crate::store::{Budget, State, View};
 
-/// What a client's write may read, while all other writes wait. That takes about a tenth of a second.
+/// What a client's write may read, while all other writes wait. That takes about a tenth of a
+/// second.
 const READ_BYTES: usize = 256 << 20;
 /// The most alarms that operators may raise.
 const MAX_ALARMS: usize = 64;
@@ -76,7 +79,8 @@ struct Upkeep {
 }
 
 impl EtcdLayer {
-    /// `policy` is the tree and key under which the host stores its users; see [`Visitor::check`](crate::Visitor::check).
+    /// `policy` is the tree and key under which the host stores its users; see
+    /// [`Visitor::check`](crate::Visitor::check).
     #[must_use]
     pub fn new(retention: Option<Retention>, policy: (&'static str, &'static [u8])) -> Self {
         Self {

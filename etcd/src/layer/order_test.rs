@@ -1,4 +1,5 @@
-//! Requests that arrive between the steps of another. No client can time them, so these tests call the layer.
+//! Requests that arrive between the steps of another. No client can time them, so these tests call
+//! the layer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The messages between a node and the leader. Nodes of different versions exchange them, so their numbers are fixed.
+//! The messages between a node and the leader. Nodes of different versions exchange them, so their
+//! numbers are fixed.
 
 use bytes::Bytes;
 use calamus_proto::etcd::etcdserverpb::{
@@ -39,7 +40,8 @@ pub(crate) enum Command {
     /// The next part of a deferred delete, or the jump after a restore.
     #[prost(message, tag = "9")]
     Continue(()),
-    /// The leader's own upkeep: it stores the times that it has counted, and removes compacted history.
+    /// The leader's own upkeep: it stores the times that it has counted, and removes compacted
+    /// history.
     #[prost(message, tag = "10")]
     Sweep(()),
     #[prost(message, tag = "11")]
@@ -55,7 +57,8 @@ pub(crate) enum Command {
 pub(crate) struct Revoke {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// For a user with limited rights: the [hash](Self::hash) of the keys that were checked. It must still have those.
+    /// For a user with limited rights: the [hash](Self::hash) of the keys that were checked. It
+    /// must still have those.
     #[prost(fixed64, optional, tag = "2")]
     pub keys: Option<u64>,
 }

@@ -1,7 +1,8 @@
 //! `Txn`, and the single operations.
 //!
-//! All compares, also the nested ones, see the state before the transaction. So the branches are chosen and checked
-//! first, and only then does anything run. A `Range` sees the earlier writes of its transaction.
+//! All compares, also the nested ones, see the state before the transaction. So the branches are
+//! chosen and checked first, and only then does anything run. A `Range` sees the earlier writes of
+//! its transaction.
 
 use calamus_proto::etcd::etcdserverpb::request_op::Request;
 use calamus_proto::etcd::etcdserverpb::response_op::Response;

@@ -14,8 +14,8 @@ use crate::store::{
     Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View,
 };
 
-/// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a key may change three
-/// pages of its own.
+/// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a
+/// key may change three pages of its own.
 const PART_KEYS: usize = 500;
 const PART_BYTES: usize = 2 << 20;
 /// A transaction with more changes moves to a thread of its own.
@@ -150,7 +150,8 @@ impl<'a, 'b> Writer<'a, 'b> {
         })
     }
 
-    /// Deletes the keys of a span, now or later. Returns their number, and their pairs if `wants_pairs`.
+    /// Deletes the keys of a span, now or later. Returns their number, and their pairs if
+    /// `wants_pairs`.
     pub fn delete(
         &mut self,
         span: Span,
@@ -243,7 +244,8 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(())
     }
 
-    /// Carries out the next part of the deferred deletes. The last part makes their revision visible.
+    /// Carries out the next part of the deferred deletes. The last part makes their revision
+    /// visible.
     pub fn continue_deletes(&mut self) -> Result<(), LayerError> {
         let Some(delete) = self.state.deferred.first().cloned() else {
             return Ok(());

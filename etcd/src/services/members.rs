@@ -1,10 +1,12 @@
 //! `Cluster`: the list of members, and its changes.
 //!
-//! A member's id is its raft id. `MemberAdd` lists an [unstarted member](calamus_replication::cluster::membership), which
-//! the new node claims, so the id stays the same. An unstarted voter is promoted once its node has caught up. Until then
-//! it does not count for the quorum, so no addition can take the quorum.
+//! A member's id is its raft id. `MemberAdd` lists an [unstarted
+//! member](calamus_replication::cluster::membership), which the new node claims, so the id stays
+//! the same. An unstarted voter is promoted once its node has caught up. Until then it does not
+//! count for the quorum, so no addition can take the quorum.
 //!
-//! The checks here choose etcd's error. The leader makes those that safety needs again, under its lock.
+//! The checks here choose etcd's error. The leader makes those that safety needs again, under its
+//! lock.
 
 use std::time::Duration;
 
@@ -58,7 +60,8 @@ impl Cluster for Etcd {
         self.apply_members(|members| members.iter().any(|member| member.raft_id == raft_id))
             .await;
 
-        // Tools build the new member's --initial-cluster from this list, so it must be there even if this node lags.
+        // Tools build the new member's --initial-cluster from this list, so it must be there even
+        // if this node lags.
         let member = self.describe(new, None);
         let mut members = self.members()?;
         if let Err(place) = members.binary_search_by_key(&raft_id, |member| member.id) {
@@ -184,7 +187,8 @@ impl Etcd {
             .find(|member| member.raft_id == id)
     }
 
-    /// Waits a moment until this node has learnt of a committed change, as etcd's members do before they answer.
+    /// Waits a moment until this node has learnt of a committed change, as etcd's members do before
+    /// they answer.
     async fn apply_members(&self, has_changed: impl Fn(&[v1::Member]) -> bool) {
         let applied = async {
             while !has_changed(&self.node().members()) {
@@ -194,7 +198,8 @@ impl Etcd {
         let _ = tokio::time::timeout(self.options().election_timeout, applied).await;
     }
 
-    /// Gives the leader's refusal etcd's words, if a concurrent change has taken the address of `member`.
+    /// Gives the leader's refusal etcd's words, if a concurrent change has taken the address of
+    /// `member`.
     async fn explain_address(&self, status: Status, member: &v1::Member) -> Status {
         if status.code() != Code::FailedPrecondition {
             return status;
@@ -240,7 +245,8 @@ impl Etcd {
     }
 }
 
-/// A node has one address. Of several URLs, it is the first in alphabetical order, as in `calamus etcd serve`.
+/// A node has one address. Of several URLs, it is the first in alphabetical order, as in
+/// `calamus etcd serve`.
 fn peer_address(urls: &[String]) -> Result<String, Refusal> {
     let mut addresses = Vec::new();
     for url in urls {
@@ -290,7 +296,8 @@ fn check_new_learner(members: &[v1::Member], most: usize) -> Result<(), Refusal>
     }
 }
 
-/// The started voters must be a majority of those that are meant to vote. A single member may always get a second.
+/// The started voters must be a majority of those that are meant to vote. A single member may
+/// always get a second.
 fn check_new_voter(members: &[v1::Member]) -> Result<(), Refusal> {
     let voters = members.iter().filter(|member| member.aim() == Aim::Voter);
     let started = voters

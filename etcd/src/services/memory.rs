@@ -1,7 +1,8 @@
 //! Reserves the memory of responses before they are built.
 //!
-//! A read runs on this node, so its reservation grows with it. A write runs on the leader, and its response must not be
-//! lost. So the node estimates that response from its own copy of the keys, before it sends the write.
+//! A read runs on this node, so its reservation grows with it. A write runs on the leader, and its
+//! response must not be lost. So the node estimates that response from its own copy of the keys,
+//! before it sends the write.
 
 use std::ops::ControlFlow;
 
@@ -18,7 +19,8 @@ use crate::front::{Etcd, Snapshot};
 use crate::span::Span;
 use crate::store::{Budget, State, Tally, View, memory_of};
 
-/// The memory of the largest response that passes through the leader: as it is built, forwarded, and encoded again.
+/// The memory of the largest response that passes through the leader: as it is built, forwarded,
+/// and encoded again.
 const LARGEST_WRITE_BYTES: usize = 48 << 20;
 /// A lease with more keys counts as one with the largest response.
 const MEASURED_LEASE_KEYS: usize = 256;
@@ -29,8 +31,8 @@ const SNAPSHOT_BYTES: usize = 8 << 20;
 
 /// The error for a call that gets no memory.
 ///
-/// etcd's client sends a read again after UNAVAILABLE. It never sends a write again, so a write gets the error with which
-/// etcd sheds load. No later attempt helps a call that is too large.
+/// etcd's client sends a read again after UNAVAILABLE. It never sends a write again, so a write
+/// gets the error with which etcd sheds load. No later attempt helps a call that is too large.
 #[must_use]
 pub fn status_of_shortage(shortage: Shortage, is_read: bool) -> Status {
     match shortage {
@@ -45,8 +47,9 @@ pub fn status_of_shortage(shortage: Shortage, is_read: bool) -> Status {
 }
 
 impl Etcd {
-    /// Builds a response within the memory of `account`, and returns it with the revision of its snapshot. `check` runs
-    /// after each snapshot is opened. No snapshot is held while the call waits for memory.
+    /// Builds a response within the memory of `account`, and returns it with the revision of its
+    /// snapshot. `check` runs after each snapshot is opened. No snapshot is held while the call
+    /// waits for memory.
     pub(super) async fn read_within<T, R>(
         &self,
         account: &Account,

@@ -34,7 +34,8 @@ const HASH_BYTES: u64 = 32;
 
 #[tonic::async_trait]
 impl Import for Etcd {
-    /// Only the first step needs a right. The others need the import's random id, because the users change in between.
+    /// Only the first step needs a right. The others need the import's random id, because the users
+    /// change in between.
     async fn step(&self, request: Request<ImportStep>) -> Answer<ImportStepResponse> {
         let (permit, mut step) = self.open(request).await?;
         if let Some(Step::Begin(begin)) = &mut step.step
@@ -129,8 +130,8 @@ pub(super) async fn snapshot(
     Ok(blobs.boxed())
 }
 
-/// etcd's file is ordered by revision, and the tree by key. So the versions go to a scratch file, and only their places
-/// are sorted in memory: 32 bytes a key.
+/// etcd's file is ordered by revision, and the tree by key. So the versions go to a scratch file,
+/// and only their places are sorted in memory: 32 bytes a key.
 fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, Status> {
     let scratch = || tempfile::tempfile_in(&etcd.options().scratch).map_err(scratch_failed);
     let revision = snapshot.state.revision;
@@ -138,7 +139,8 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
         .view(&Budget::unlimited())
         .leases()
         .map_err(status_of)?;
-    // A lease whose keys are being deleted still holds them at this revision. It expires after the restore.
+    // A lease whose keys are being deleted still holds them at this revision. It expires after the
+    // restore.
     leases.extend(
         snapshot
             .state
@@ -192,6 +194,7 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
 
 fn scratch_failed(error: std::io::Error) -> Status {
     Status::internal(format!(
-        "the snapshot cannot be built in the node's directory: {error}; free space there, or ask another node"
+        "the snapshot cannot be built in the node's directory: {error}; free space there, or ask \
+         another node"
     ))
 }

@@ -15,7 +15,8 @@ use crate::store::{Budget, Record, memory_of};
 /// A page ends once it takes this much memory, together with its encoded copy.
 pub(super) const PAGE_BYTES: usize = 2 << 20;
 
-/// A read that holds no snapshot between its pages, and so fails if its revision is compacted meanwhile.
+/// A read that holds no snapshot between its pages, and so fails if its revision is compacted
+/// meanwhile.
 pub(super) struct Pages {
     /// `None` after the last page.
     rest: Option<Span>,

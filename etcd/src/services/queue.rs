@@ -1,4 +1,5 @@
-//! `Lock` and `Election`: a queue of ordinary keys, `NAME/LEASE`, in the order of their creation. The first one owns.
+//! `Lock` and `Election`: a queue of ordinary keys, `NAME/LEASE`, in the order of their creation.
+//! The first one owns.
 //!
 //! Clients that build the same queue from `KV` and `Watch` take part in it.
 
@@ -303,8 +304,9 @@ enum Turn {
     LookAgain,
 }
 
-/// Takes a contender out of the queue if its call fails, or if its client leaves. It holds the key, and the revision that
-/// wrote it. A later call with the same lease writes the key again, so that it never loses the lock to this delete.
+/// Takes a contender out of the queue if its call fails, or if its client leaves. It holds the key,
+/// and the revision that wrote it. A later call with the same lease writes the key again, so that
+/// it never loses the lock to this delete.
 struct Leave(Option<(Etcd, Permit, Bytes, i64)>);
 
 impl Drop for Leave {

@@ -1,8 +1,9 @@
 //! Reads the buckets of a bbolt file that may be damaged.
 //!
-//! Only the meta pages have checksums, so nothing else is trusted. A walk ends: it may read no more pages than the file
-//! has. It holds one leaf and the child numbers of at most [`MAX_DEPTH`] branches. A leaf is read only as far as its
-//! elements reach, and they must neither overlap nor leave its pages.
+//! Only the meta pages have checksums, so nothing else is trusted. A walk ends: it may read no more
+//! pages than the file has. It holds one leaf and the child numbers of at most [`MAX_DEPTH`]
+//! branches. A leaf is read only as far as its elements reach, and they must neither overlap nor
+//! leave its pages.
 
 use std::fs::File;
 use std::ops::Range;
@@ -264,7 +265,8 @@ struct Place {
     is_bucket: bool,
 }
 
-/// `None` unless the entries follow the table and each other without gaps, as bbolt writes them, within `room` bytes.
+/// `None` unless the entries follow the table and each other without gaps, as bbolt writes them,
+/// within `room` bytes.
 fn places(leaf: &[u8], count: u16, room: u64) -> Option<Vec<Place>> {
     let mut end = HEADER + usize::from(count) * ELEMENT;
     let table = leaf.get(HEADER..end)?;

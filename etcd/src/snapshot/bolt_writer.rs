@@ -1,7 +1,8 @@
 //! Writes a bbolt file from sorted entries, one bucket after the other.
 //!
-//! bbolt's own check and its later writes rely on three things: every page belongs to a tree or to the list of free
-//! pages, a branch has at least two children, and a branch's key is the first key of its child.
+//! bbolt's own check and its later writes rely on three things: every page belongs to a tree or to
+//! the list of free pages, a branch has at least two children, and a branch's key is the first key
+//! of its child.
 
 use std::fs::File;
 use std::io;

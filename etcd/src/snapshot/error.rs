@@ -10,7 +10,8 @@ pub enum SnapshotError {
     Io(#[from] io::Error),
     /// It is a folder, a pipe or a device.
     #[error(
-        "it is not a regular file; name a saved snapshot, or `member/snap/db` in the folder of a stopped member"
+        "it is not a regular file; name a saved snapshot, or `member/snap/db` in the folder of a \
+         stopped member"
     )]
     NotAFile,
     /// It has no bytes.
@@ -36,7 +37,8 @@ pub enum SnapshotError {
     },
     /// Its end is missing.
     #[error(
-        "the file is cut off: it has {length} bytes and needs {needed}; copy it again, or take a new snapshot"
+        "the file is cut off: it has {length} bytes and needs {needed}; copy it again, or take a \
+         new snapshot"
     )]
     Truncated {
         /// In bytes.
@@ -49,7 +51,8 @@ pub enum SnapshotError {
     Checksum,
     /// Its pages or records make no sense.
     #[error(
-        "the file is damaged: {0}; take a new snapshot, or stop the member before you copy its `db` file"
+        "the file is damaged: {0}; take a new snapshot, or stop the member before you copy its \
+         `db` file"
     )]
     Damaged(String),
 }

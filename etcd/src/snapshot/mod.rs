@@ -1,7 +1,7 @@
 //! Reads and writes etcd's snapshot files.
 //!
-//! A snapshot is a bbolt database followed by its SHA-256. A member's `member/snap/db` is the same database without the
-//! hash. bbolt keeps named B+trees, its buckets, in pages of one size.
+//! A snapshot is a bbolt database followed by its SHA-256. A member's `member/snap/db` is the same
+//! database without the hash. bbolt keeps named B+trees, its buckets, in pages of one size.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -32,9 +32,11 @@ pub use self::writer::SnapshotWriter;
 /// Everything in a snapshot but the versions of its keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Contents {
-    /// The current revision. It is 1 in a store that was never written, and may be above that of the newest version.
+    /// The current revision. It is 1 in a store that was never written, and may be above that of
+    /// the newest version.
     pub revision: i64,
-    /// The revision of the last compaction, or 0. If etcd had not finished it, some older versions are still there.
+    /// The revision of the last compaction, or 0. If etcd had not finished it, some older versions
+    /// are still there.
     pub compacted: i64,
     /// Each lease with the time that it was granted.
     pub leases: Vec<importpb::Lease>,

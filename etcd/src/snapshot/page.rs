@@ -1,7 +1,7 @@
 //! The layout of bbolt's pages. Numbers are little-endian.
 //!
-//! Pages 0 and 1 each hold a [`Meta`]. A node of a tree is a [`Header`], a table of elements, and their keys and values.
-//! It continues over the following pages if it needs to.
+//! Pages 0 and 1 each hold a [`Meta`]. A node of a tree is a [`Header`], a table of elements, and
+//! their keys and values. It continues over the following pages if it needs to.
 //!
 //! | element of a | 4 bytes | 4 bytes | 4 bytes | 4 bytes |
 //! | --- | --- | --- | --- | --- |

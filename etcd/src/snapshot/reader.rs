@@ -11,8 +11,8 @@ use super::error::{SnapshotError, damaged};
 use super::schema::{self, Position};
 use super::{Contents, checksum};
 
-/// A snapshot of etcd 3.4 to 3.6, or the `db` file of a stopped member. It is read piece by piece, so it must not change
-/// while it is open.
+/// A snapshot of etcd 3.4 to 3.6, or the `db` file of a stopped member. It is read piece by piece,
+/// so it must not change while it is open.
 #[derive(Debug)]
 pub struct SnapshotFile {
     bolt: BoltReader,
@@ -20,10 +20,12 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens `file`, whatever its position. If it ends with a SHA-256, all of it is read to verify that.
+    /// Opens `file`, whatever its position. If it ends with a SHA-256, all of it is read to verify
+    /// that.
     ///
-    /// Fails if the file cannot be read, is not a database of etcd, is cut off, or does not match its hash. In a file
-    /// without a hash, other damage shows only when that part is read, and changed bytes within a value never do.
+    /// Fails if the file cannot be read, is not a database of etcd, is cut off, or does not match
+    /// its hash. In a file without a hash, other damage shows only when that part is read, and
+    /// changed bytes within a value never do.
     pub fn open(file: File) -> Result<Self, SnapshotError> {
         let metadata = file.metadata()?;
         if !metadata.is_file() {

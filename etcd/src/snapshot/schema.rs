@@ -1,15 +1,17 @@
-//! What etcd keeps in which bucket. It is the same from 3.4 to 3.6, but for entries that are not needed here.
+//! What etcd keeps in which bucket. It is the same from 3.4 to 3.6, but for entries that are not
+//! needed here.
 
 use bytes::{Buf, BufMut};
 
 /// From [`Position`] to `mvccpb::KeyValue`.
 ///
-/// etcd stores no current revision: it takes that of the last entry, or of the last compaction. To raise it, `etcdutl
-/// snapshot restore --bump-revision` adds an entry with an empty value. That decodes to the empty key, which no request
-/// can name.
+/// etcd stores no current revision: it takes that of the last entry, or of the last compaction. To
+/// raise it, `etcdutl snapshot restore --bump-revision` adds an entry with an empty value. That
+/// decodes to the empty key, which no request can name.
 pub(super) const VERSIONS: &str = "key";
 pub(super) const META: &str = "meta";
-/// From the id, big-endian, to `importpb::Lease`. A third field, the time left at a checkpoint, is ignored.
+/// From the id, big-endian, to `importpb::Lease`. A third field, the time left at a checkpoint, is
+/// ignored.
 pub(super) const LEASES: &str = "lease";
 pub(super) const AUTH: &str = "auth";
 /// From the name to `authpb::User`.
@@ -23,7 +25,8 @@ pub(super) const CLUSTER_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "m
 pub(super) const COMPACTION_FINISHED: &[u8] = b"finishedCompactRev";
 /// In [`META`]: a [`Position`].
 pub(super) const COMPACTION_SCHEDULED: &[u8] = b"scheduledCompactRev";
-/// In [`META`], since 3.6: such as `3.6.0`. Written files leave it out, so that older versions accept them.
+/// In [`META`], since 3.6: such as `3.6.0`. Written files leave it out, so that older versions
+/// accept them.
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// In [`AUTH`]: one byte, 1 or 0.
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";

@@ -1,7 +1,7 @@
 //! Tells whether the `db` file of a stopped member has all writes of its write-ahead log.
 //!
-//! etcd acknowledges a write once it is in the log, and saves `db` later. `db` stores the index of the last entry that it
-//! holds. The log is a series of files whose names sort in their order:
+//! etcd acknowledges a write once it is in the log, and saves `db` later. `db` stores the index of
+//! the last entry that it holds. The log is a series of files whose names sort in their order:
 //!
 //! ```text
 //! file     frame, frame, ..., then zeros
@@ -12,8 +12,8 @@
 //! request  protobuf: the number of its field tells the operation
 //! ```
 //!
-//! The count errs only upwards: it includes entries that were never committed, and requests that changed nothing.
-//! Checksums are not verified, because no content is taken from the log.
+//! The count errs only upwards: it includes entries that were never committed, and requests that
+//! changed nothing. Checksums are not verified, because no content is taken from the log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -67,13 +67,14 @@ pub struct Backlog {
     pub saved_index: u64,
     /// The number of writes in the log after that entry. etcd may have acknowledged them.
     pub writes: u64,
-    /// `db` may hold these writes after all. etcd 3.4 does not move the index for some of them, such as a new lease or a
-    /// delete of nothing, so this happens after a clean stop too.
+    /// `db` may hold these writes after all. etcd 3.4 does not move the index for some of them,
+    /// such as a new lease or a delete of nothing, so this happens after a clean stop too.
     pub is_doubtful: bool,
 }
 
 impl Backlog {
-    /// Compares the file `db` with the log in the folder `wal`. It reads the whole log, and changes nothing.
+    /// Compares the file `db` with the log in the folder `wal`. It reads the whole log, and changes
+    /// nothing.
     ///
     /// # Errors
     /// Fails if either cannot be read or is damaged, and if the folder has no log.
@@ -96,7 +97,8 @@ impl Backlog {
                 return Err(damaged(format!("{} is malformed", path.display())));
             }
             if !is_whole {
-                // A crash tears the last write, but damage looks the same, and may hide any number of them.
+                // A crash tears the last write, but damage looks the same, and may hide any number
+                // of them.
                 unsaved.insert(u64::MAX, PUT_REQUEST);
             }
         }
@@ -192,7 +194,8 @@ fn write_in(entry: &Entry) -> Option<u32> {
         let Ok((number, wire_type)) = decode_key(&mut rest) else {
             return Some(PUT_REQUEST);
         };
-        // A request of the v2 API, with which a member publishes its URLs, has a method's name in field 2.
+        // A request of the v2 API, with which a member publishes its URLs, has a method's name in
+        // field 2.
         if number == 2 {
             return None;
         }

@@ -15,8 +15,8 @@ use super::{Contents, checksum};
 /// bbolt reads it from the file, so it suits every machine.
 const PAGE_SIZE: usize = 4096;
 
-/// Writes a snapshot that etcd 3.4 to 3.6 can restore. It holds one page's first key in memory for each page written.
-/// After an error, the file is of no use.
+/// Writes a snapshot that etcd 3.4 to 3.6 can restore. It holds one page's first key in memory for
+/// each page written. After an error, the file is of no use.
 pub struct SnapshotWriter {
     bolt: BoltWriter,
     /// Revision and `sub` of the last version.
@@ -38,8 +38,8 @@ impl SnapshotWriter {
 
     /// Adds a put or a delete.
     ///
-    /// Fails if the file cannot be written, or with [`io::ErrorKind::InvalidInput`] if `version` has no key or does not
-    /// follow the one before it in revision and `sub`.
+    /// Fails if the file cannot be written, or with [`io::ErrorKind::InvalidInput`] if `version`
+    /// has no key or does not follow the one before it in revision and `sub`.
     pub fn push(&mut self, version: &importpb::Version) -> io::Result<()> {
         let Some(kv) = version.kv.as_ref().filter(|kv| !kv.key.is_empty()) else {
             return Err(invalid("a version without a key".into()));
@@ -73,10 +73,12 @@ impl SnapshotWriter {
         )
     }
 
-    /// Completes the database and appends its SHA-256. Returns the file, positioned at its start and not synced.
+    /// Completes the database and appends its SHA-256. Returns the file, positioned at its start
+    /// and not synced.
     ///
-    /// Fails if the file cannot be written or read, or with [`io::ErrorKind::InvalidInput`] if a version or the
-    /// compaction is above `contents.revision`, or the name of a user or role is empty or longer than 32 KiB.
+    /// Fails if the file cannot be written or read, or with [`io::ErrorKind::InvalidInput`] if a
+    /// version or the compaction is above `contents.revision`, or the name of a user or role is
+    /// empty or longer than 32 KiB.
     pub fn finish(mut self, contents: &Contents) -> io::Result<File> {
         let Contents {
             revision,
@@ -90,7 +92,8 @@ impl SnapshotWriter {
                 "revision {highest} when the current one is {revision}"
             )));
         }
-        // Also if the compaction would imply the revision: `snapshot status` and `--bump-revision` look only here.
+        // Also if the compaction would imply the revision: `snapshot status` and `--bump-revision`
+        // look only here.
         if *revision > self.last.0.max(1) {
             self.bolt
                 .push(&Position::start_of(*revision).encode(), &[])?;

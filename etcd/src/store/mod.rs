@@ -13,8 +13,9 @@
 //!
 //! - **A put** changes one entry of `$etcd` and appends to the log.
 //! - **A watch** reads the log. Each change holds all that an event needs.
-//! - **A read in the past** starts at the key's first mark after that revision, or else at its newest record, and follows
-//!   the previous records. That takes at most 32 steps, and needs only changes *after* that revision.
+//! - **A read in the past** starts at the key's first mark after that revision, or else at its
+//!   newest record, and follows the previous records. That takes at most 32 steps, and needs only
+//!   changes *after* that revision.
 //! - **Compaction** therefore only cuts off the beginning of the log, with its marks.
 //!
 //! | file | role |
@@ -34,7 +35,8 @@ pub(crate) use range::{Tally, has_filter, memory_of};
 pub(crate) use state::{Deferred, State};
 pub(crate) use view::{Budget, Trees, View};
 
-/// The tree with the newest value of each key. Clients of Calamus' own API may read it; see [`value_of`](crate::value_of).
+/// The tree with the newest value of each key. Clients of Calamus' own API may read it; see
+/// [`value_of`](crate::value_of).
 pub const KEYS: &str = "$etcd";
 pub(crate) const LOG: &str = "$etcd.log";
 pub(crate) const MARKS: &str = "$etcd.marks";

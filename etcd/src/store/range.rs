@@ -82,7 +82,8 @@ impl Dropped {
 }
 
 impl<T: Trees> View<'_, T> {
-    /// Answers a request whose revision is checked, without a header. `room` is what is left of the response, in bytes.
+    /// Answers a request whose revision is checked, without a header. `room` is what is left of the
+    /// response, in bytes.
     pub fn range(
         &self,
         request: &RangeRequest,
@@ -92,7 +93,8 @@ impl<T: Trees> View<'_, T> {
         self.metered_range(request, current, room, &mut Tally::default())
     }
 
-    /// Like [`Self::range`], and counts the memory. Once the tally's meter is short, the response is of no use.
+    /// Like [`Self::range`], and counts the memory. Once the tally's meter is short, the response
+    /// is of no use.
     pub fn metered_range(
         &self,
         request: &RangeRequest,
@@ -119,7 +121,8 @@ impl<T: Trees> View<'_, T> {
         let target = request.sort_target();
         let order = request.sort_order();
         let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
-        // Without an order and a filter, etcd sorts only the keys that the limit has let through, and one more.
+        // Without an order and a filter, etcd sorts only the keys that the limit has let through,
+        // and one more.
         let reads_all = is_sorted && (order != SortOrder::None || has_filter(request));
         let sort = |pairs: &mut Vec<KeyValue>| {
             pairs.sort_by(|a, b| {

@@ -16,7 +16,8 @@ const FORMAT: u32 = 1;
 /// The timeline of a database that was never restored.
 const FIRST_TIMELINE: u64 = 1;
 
-/// What is true of the whole store. An ordinary write does not store it, because the log has the revision.
+/// What is true of the whole store. An ordinary write does not store it, because the log has the
+/// revision.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct State {
     /// 0 until the state is first stored.
@@ -34,7 +35,8 @@ pub(crate) struct State {
     /// The id of an unfinished import.
     #[prost(fixed64, optional, tag = "5")]
     pub importing: Option<u64>,
-    /// The deletes that the next revision still lacks. That revision is decided, and nothing else is written before it.
+    /// The deletes that the next revision still lacks. That revision is decided, and nothing else
+    /// is written before it.
     #[prost(message, repeated, tag = "6")]
     pub deferred: Vec<Deferred>,
     /// The alarms that an operator has raised.
@@ -124,7 +126,8 @@ impl State {
 
     /// Whether the database was restored from a backup, and the revision has not jumped yet.
     pub fn must_jump(&self, timeline: u64) -> bool {
-        // A backup from before the first write has no state, but clients may have seen revisions after it.
+        // A backup from before the first write has no state, but clients may have seen revisions
+        // after it.
         let stored_on = if self.format == 0 {
             FIRST_TIMELINE
         } else {
@@ -147,7 +150,8 @@ impl State {
         }
     }
 
-    /// The same within a transaction, where etcd also compares a negative revision with the compacted one.
+    /// The same within a transaction, where etcd also compares a negative revision with the
+    /// compacted one.
     pub fn check_txn_revision(&self, revision: i64) -> Result<(), Refusal> {
         if revision != 0 && revision < self.oldest() {
             Err(Refusal::COMPACTED)

@@ -14,7 +14,8 @@ use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record
 use crate::error::Refusal;
 use crate::span::{Span, after};
 
-/// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or its size.
+/// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or
+/// its size.
 const SHORT_BYTES: usize = 512 << 10;
 
 /// What a request may still read, in all of its views.
@@ -102,7 +103,8 @@ pub(crate) struct View<'a, T> {
     trees: &'a T,
     /// The revision of the newest change in the trees. It may be incomplete.
     newest: i64,
-    /// The deletes that the open transaction has deferred. Its later operations must not see their keys.
+    /// The deletes that the open transaction has deferred. Its later operations must not see their
+    /// keys.
     deferred: &'a [Deferred],
     budget: &'a Budget,
 }
@@ -207,7 +209,8 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(())
     }
 
-    /// Merges the keys that exist now with those that have a mark after `revision`. Any other key did not exist then.
+    /// Merges the keys that exist now with those that have a mark after `revision`. Any other key
+    /// did not exist then.
     fn scan_past(
         &self,
         span: &Span,
@@ -254,7 +257,8 @@ impl<'a, T: Trees> View<'a, T> {
         }
     }
 
-    /// The first key of `span`, from `key` on, that has a mark after `revision`, and the first such mark.
+    /// The first key of `span`, from `key` on, that has a mark after `revision`, and the first such
+    /// mark.
     fn next_marked(
         &self,
         span: &Span,
@@ -305,13 +309,15 @@ impl<'a, T: Trees> View<'a, T> {
             self.may_take_long()?;
             self.spend(0)?;
             let mut count = self.trees.count(KEYS, span.bounds())? as i64;
-            // It has visited each leaf. One count of any size is allowed, and half of the budget stays for the rest.
+            // It has visited each leaf. One count of any size is allowed, and half of the budget
+            // stays for the rest.
             self.spend(
                 (count as usize)
                     .saturating_mul(16)
                     .min(self.budget.left.get() / 2),
             )?;
-            // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats reading every key.
+            // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats
+            // reading every key.
             if self.newest - revision <= count {
                 self.changes(Position::start_of(revision + 1), |change| {
                     if span.contains(&change.key) {

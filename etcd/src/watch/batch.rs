@@ -1,7 +1,8 @@
 //! The events of one watcher in some whole revisions.
 //!
-//! A batch knows the encoded size of its events, and where they are in the log. It keeps only the first few in a cache,
-//! and may drop even those. So a response of any size can be sent piece by piece.
+//! A batch knows the encoded size of its events, and where they are in the log. It keeps only the
+//! first few in a cache, and may drop even those. So a response of any size can be sent piece by
+//! piece.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -22,7 +23,8 @@ const CHANGE_BYTES: usize = 256;
 /// What an event counts towards a fragment beyond its bytes.
 const FRAGMENT_MARGIN_BYTES: usize = 64;
 
-/// The keys of the length-delimited fields `WatchResponse.events`, `Event.kv`, `Event.prev_kv` and `KeyValue.value`.
+/// The keys of the length-delimited fields `WatchResponse.events`, `Event.kv`, `Event.prev_kv` and
+/// `KeyValue.value`.
 const EVENTS_KEY: u8 = 11 << 3 | 2;
 const PAIR_KEY: u8 = 2 << 3 | 2;
 const PREVIOUS_KEY: u8 = 3 << 3 | 2;
@@ -126,7 +128,8 @@ impl Batch {
         self.last.events == 0
     }
 
-    /// Adds the next change of the log, and returns whether the watcher wants it. The cache grows up to `cache_bytes`.
+    /// Adds the next change of the log, and returns whether the watcher wants it. The cache grows
+    /// up to `cache_bytes`.
     pub fn add<C>(&mut self, change: C, cache_bytes: usize) -> bool
     where
         C: std::borrow::Borrow<Change> + Into<Arc<Change>>,
@@ -166,7 +169,8 @@ impl Batch {
         self.keep(memory);
     }
 
-    /// Returns a function that reads the next changes again, up to `limit_bytes`. That gives `None` if they are compacted.
+    /// Returns a function that reads the next changes again, up to `limit_bytes`. That gives `None`
+    /// if they are compacted.
     pub fn reader(
         &self,
         limit_bytes: usize,
@@ -249,7 +253,8 @@ fn field_bytes(event: &Event) -> usize {
     1 + prost::length_delimiter_len(length) + length
 }
 
-/// An event as a field of its response, without a copy of its values. Protobuf allows each value to come last in its pair.
+/// An event as a field of its response, without a copy of its values. Protobuf allows each value to
+/// come last in its pair.
 fn segments(mut event: Event) -> Vec<Bytes> {
     let begin_field = |head: &mut Vec<u8>, key: u8, length: usize| {
         head.push(key);

@@ -18,11 +18,13 @@ use crate::front::Etcd;
 use crate::span::Span;
 use crate::store::{Change, Position, State, View};
 
-/// What the hub reads at once. A revision of four times that is not held in memory: its watchers read it themselves.
+/// What the hub reads at once. A revision of four times that is not held in memory: its watchers
+/// read it themselves.
 const READ_BYTES: usize = 1 << 20;
 /// A stream whose mailbox holds this much gets no more.
 const MAILBOX_BYTES: usize = 4 << 20;
-/// A mailbox with older mail gives up its changes. So all mailboxes together share only the newest changes.
+/// A mailbox with older mail gives up its changes. So all mailboxes together share only the newest
+/// changes.
 pub(super) const MAIL_LIFE: Duration = Duration::from_secs(1);
 /// An empty mailbox keeps room for so many letters.
 const KEPT_LETTERS: usize = 16;
@@ -141,8 +143,8 @@ impl Hub {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Takes over a watcher that needs the revision `from` next, unless the hub has begun that. `seen` is the revision of
-    /// a snapshot, and is below `from`.
+    /// Takes over a watcher that needs the revision `from` next, unless the hub has begun that.
+    /// `seen` is the revision of a snapshot, and is below `from`.
     pub(super) fn join(
         &self,
         token: Token,
@@ -178,7 +180,8 @@ impl Hub {
         true
     }
 
-    /// Counts the mail of a mailbox. With that mail, its joined watchers have all changes up to the returned revision.
+    /// Counts the mail of a mailbox. With that mail, its joined watchers have all changes up to the
+    /// returned revision.
     pub(super) fn settle(&self, mailbox: &Mailbox) -> (usize, i64) {
         let watchers = self.watchers.lock();
         (mailbox.count(), watchers.next.revision - 1)
@@ -316,7 +319,8 @@ impl Watchers {
         }
     }
 
-    /// Sets each watcher behind that has mail. Its first letter then says where it continues, and the others are dropped.
+    /// Sets each watcher behind that has mail. Its first letter then says where it continues, and
+    /// the others are dropped.
     fn set_aside(&mut self, mailbox: &Mailbox) {
         let (letters, held) = &mut *mailbox.letters.lock();
         let mut behind = HashSet::new();

@@ -59,7 +59,8 @@ impl Way {
         }
     }
 
-    /// Ends the stream. If a response is incomplete, the client drops it, and resumes after the one before.
+    /// Ends the stream. If a response is incomplete, the client drops it, and resumes after the one
+    /// before.
     pub async fn fail(&self, status: Status) {
         match self {
             Way::Whole(responses) => drop(responses.send(Err(status)).await),
@@ -96,7 +97,8 @@ impl Outlet {
     /// The memory for a cache that is available at once, and its size in bytes.
     pub fn cache_memory(&self) -> (Reservation, usize) {
         let mut memory = Reservation::default();
-        // A translated response gets one reservation for all, and must hold no other while it waits for that.
+        // A translated response gets one reservation for all, and must hold no other while it waits
+        // for that.
         let is_granted =
             !self.account.is_translated() && self.account.try_cover(&mut memory, CACHE_BYTES);
         (memory, if is_granted { CACHE_BYTES } else { FREE_BYTES })

@@ -27,9 +27,11 @@ use crate::host::Permit;
 use crate::span::Span;
 use crate::store::Position;
 
-/// A watcher that is behind gets about this much in one response, and reads at most sixteen times as much for it.
+/// A watcher that is behind gets about this much in one response, and reads at most sixteen times
+/// as much for it.
 const RESPONSE_BYTES: usize = 1 << 20;
-/// Up to so many new changes go out as one response for each revision, as etcd sends them. More share one.
+/// Up to so many new changes go out as one response for each revision, as etcd sends them. More
+/// share one.
 const SEPARATE_CHANGES: usize = 8;
 /// Larger changes share a response too.
 const SEPARATE_BYTES: usize = 128 << 10;
@@ -40,14 +42,15 @@ const WATCHER_BYTES: usize = 768;
 const MAX_SPAN_BYTES: usize = 4 << 10;
 /// The `watch_id` of a response that concerns no watcher, or all of them.
 const NO_ID: i64 = -1;
-const NO_MEMORY: &str = "this node has no memory for another watcher of this client; watch ranges instead of single keys, \
-                         or raise --memory-mib";
+const NO_MEMORY: &str = "this node has no memory for another watcher of this client; watch ranges \
+                         instead of single keys, or raise --memory-mib";
 
 pub(crate) type Responses = ReceiverStream<Result<WatchResponse, Status>>;
 
 type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
 
-/// Serves a stream of whole responses until they are dropped. The end of `requests` ends no watcher.
+/// Serves a stream of whole responses until they are dropped. The end of `requests` ends no
+/// watcher.
 pub(crate) fn start(
     etcd: &Etcd,
     permit: Permit,
@@ -109,7 +112,8 @@ fn spawn(out: Outlet, permit: Permit, requires_leader: bool, requests: Requests)
     });
 }
 
-/// The events of `span` from a revision on, for this crate's own use. It ends if that revision is compacted.
+/// The events of `span` from a revision on, for this crate's own use. It ends if that revision is
+/// compacted.
 pub(crate) fn changes_of(
     etcd: &Etcd,
     span: &Span,
@@ -153,7 +157,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// An empty batch for this watcher. Only events after the revision `oldest` have their previous values.
+    /// An empty batch for this watcher. Only events after the revision `oldest` have their previous
+    /// values.
     fn batch(&self, etcd: &Etcd, oldest: i64) -> Batch {
         let selection = Selection {
             span: self.span.clone(),
@@ -375,7 +380,8 @@ impl WatchStream {
                     continue;
                 }
             };
-            // Batches can give their changes up, so only a small mail is split: its later parts wait here.
+            // Batches can give their changes up, so only a small mail is split: its later parts
+            // wait here.
             let is_split = changes.len() <= SEPARATE_CHANGES
                 && changes.iter().map(|change| change.bytes()).sum::<usize>() <= SEPARATE_BYTES;
             let mut changes = changes.into_iter().peekable();
@@ -454,7 +460,8 @@ impl WatchStream {
         self.send_events(token, batch, current).await
     }
 
-    /// Sends a batch with `revision` in its header, unless the watcher's user has lost the right to it.
+    /// Sends a batch with `revision` in its header, unless the watcher's user has lost the right to
+    /// it.
     async fn send_events(
         &mut self,
         token: Token,

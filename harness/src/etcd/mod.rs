@@ -1,6 +1,7 @@
 //! An etcd cluster on loopback, for comparisons.
 //!
-//! The members run with etcd's defaults (heartbeats every 100 ms, elections after 1 to 2 s) and log only errors.
+//! The members run with etcd's defaults (heartbeats every 100 ms, elections after 1 to 2 s) and log
+//! only errors.
 
 pub mod wire;
 
@@ -21,7 +22,8 @@ const PEER_RELEASE: &str = "3.6";
 /// A running cluster. Dropping it kills the members and removes their files.
 ///
 /// # Errors
-/// The methods fail if etcd cannot be started, if a member exits by itself, or after waiting for [`crate::LIMIT`].
+/// The methods fail if etcd cannot be started, if a member exits by itself, or after waiting for
+/// [`crate::LIMIT`].
 pub struct Etcd {
     /// The initial members. Their address is the one for clients.
     pub members: Vec<Node>,

@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 use super::AtomicCounters;
 use super::direction::{Direction, queue, read_all, write_all};
 
-/// A socket that sends a reset when dropped, unless it is `finished`. A peer therefore never mistakes an aborted relay for
-/// a normal end of stream.
+/// A socket that sends a reset when dropped, unless it is `finished`. A peer therefore never
+/// mistakes an aborted relay for a normal end of stream.
 pub(super) struct Socket {
     stream: TcpStream,
     finished: bool,

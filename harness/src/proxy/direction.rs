@@ -1,7 +1,8 @@
 //! Applies the fault to one direction of a connection.
 //!
-//! A reader moves pieces from one socket into a bounded queue. A writer sends each piece to the other socket when the
-//! fault allows it. The end of the stream and errors are queued too, so they neither overtake bytes nor bypass a hold.
+//! A reader moves pieces from one socket into a bounded queue. A writer sends each piece to the
+//! other socket when the fault allows it. The end of the stream and errors are queued too, so they
+//! neither overtake bytes nor bypass a hold.
 
 use std::io;
 use std::sync::Arc;
@@ -64,7 +65,8 @@ impl Direction {
         (self.select)(&self.fault.borrow_and_update())
     }
 
-    /// Waits for the next fault. If the proxy is gone, this task is about to be aborted and must not continue.
+    /// Waits for the next fault. If the proxy is gone, this task is about to be aborted and must
+    /// not continue.
     async fn changed(&mut self) {
         if self.fault.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -101,7 +103,8 @@ impl Direction {
         }
     }
 
-    /// Reserves bandwidth for one step, and for at least one byte. Returns the due time and the number of bytes.
+    /// Reserves bandwidth for one step, and for at least one byte. Returns the due time and the
+    /// number of bytes.
     fn reserve_bandwidth(&self, bytes: usize, bytes_per_second: u64) -> (Instant, usize) {
         let step = (THROTTLE_STEP.as_secs_f64() * bytes_per_second as f64) as usize;
         let bytes = bytes.min(step.max(1));
@@ -122,7 +125,8 @@ fn delayed(delay: Duration, jitter: Duration, part: f64) -> Duration {
     }
 }
 
-/// Reads a socket into the queue until the stream ends. `number` seeds the jitter, which makes it repeatable.
+/// Reads a socket into the queue until the stream ends. `number` seeds the jitter, which makes it
+/// repeatable.
 pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>, number: u64) {
     let mut random = StdRng::seed_from_u64(number);
     let mut buffer = vec![0; PIECE_BYTES];
@@ -148,7 +152,8 @@ pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>,
 /// Writes the queued pieces to a socket until the stream ends.
 ///
 /// # Errors
-/// If either socket fails. The error is delayed while the direction that would carry the reset is held.
+/// If either socket fails. The error is delayed while the direction that would carry the reset is
+/// held.
 pub(super) async fn write_all(
     mut queue: mpsc::Receiver<Piece>,
     mut to: WriteHalf<'_>,

@@ -1,8 +1,8 @@
 //! A proxy for each ordered pair of nodes.
 //!
-//! Requests from node A to node B, and their responses, pass through the proxy (A, B). Packets from A to B therefore
-//! use two proxies: (A, B) on connections that A opened, and (B, A) on those that B opened. A one-way cut holds the
-//! matching direction of both.
+//! Requests from node A to node B, and their responses, pass through the proxy (A, B). Packets from
+//! A to B therefore use two proxies: (A, B) on connections that A opened, and (B, A) on those that
+//! B opened. A one-way cut holds the matching direction of both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 use super::FaultProxy;
 use super::fault::{AtHeal, Fault, Flow};
 
-/// Proxies between named nodes. Cuts accumulate until they are healed. A cut replaces any fault set directly on the
-/// affected proxies.
+/// Proxies between named nodes. Cuts accumulate until they are healed. A cut replaces any fault set
+/// directly on the affected proxies.
 ///
 /// # Errors
 /// The methods that cut or heal fail as [`FaultProxy::set`] does.
@@ -31,8 +31,8 @@ pub struct ProxyMesh {
 }
 
 impl ProxyMesh {
-    /// Starts proxies between nodes, given by name and `HOST:PORT`. `at_heal` decides what happens to connections when
-    /// a cut heals.
+    /// Starts proxies between nodes, given by name and `HOST:PORT`. `at_heal` decides what happens
+    /// to connections when a cut heals.
     ///
     /// # Errors
     /// If there is no free port.

@@ -52,8 +52,8 @@ impl Nodes {
         }
     }
 
-    /// Asserts that exactly these (sender, receiver) pairs are blocked on all connections, and that the held bytes
-    /// arrive after healing.
+    /// Asserts that exactly these (sender, receiver) pairs are blocked on all connections, and that
+    /// the held bytes arrive after healing.
     async fn assert_cut(&mut self, cut: &[(usize, usize)]) {
         let cut: BTreeSet<_> = cut.iter().copied().collect();
         for (opener, other, client, server) in &mut self.connections {

@@ -1,15 +1,18 @@
 //! TCP proxies that cut, stall, slow down and reset the connections between nodes.
 //!
-//! A [`FaultProxy`] listens on its own port and relays to a target. A [`ProxyMesh`] has one for each ordered pair of
-//! nodes. A proxy guarantees:
+//! A [`FaultProxy`] listens on its own port and relays to a target. A [`ProxyMesh`] has one for
+//! each ordered pair of nodes. A proxy guarantees:
 //!
-//! 1. **A connection remains a TCP stream.** Bytes arrive in order and without gaps, or the connection is reset. When a
-//!    hold ends, the held bytes are delivered ([`AtHeal::Deliver`]) or their connections are reset ([`AtHeal::Reset`]).
-//! 2. **A fault is in effect when [`FaultProxy::set`] returns.** It applies to all later writes. Bytes that the proxy
-//!    has already forwarded still arrive.
-//! 3. **A held direction carries nothing**: no bytes, no end of stream, no reset and no new connection. The proxy
-//!    accepts a new connection, but connects to the target only after the hold.
-//! 4. **Memory is bounded.** Each direction of a connection buffers at most 2 MiB. Then the sender blocks.
+//! 1. **A connection remains a TCP stream.** Bytes arrive in order and without gaps, or the
+//!    connection is reset. When a hold ends, the held bytes are delivered ([`AtHeal::Deliver`]) or
+//!    their connections are reset ([`AtHeal::Reset`]).
+//! 2. **A fault is in effect when [`FaultProxy::set`] returns.** It applies to all later writes.
+//!    Bytes that the proxy has already forwarded still arrive.
+//! 3. **A held direction carries nothing**: no bytes, no end of stream, no reset and no new
+//!    connection. The proxy accepts a new connection, but connects to the target only after the
+//!    hold.
+//! 4. **Memory is bounded.** Each direction of a connection buffers at most 2 MiB. Then the sender
+//!    blocks.
 //! 5. **Resets propagate** from either side to the other.
 //! 6. **Dropping a proxy** ends its tasks and resets its connections.
 //!
@@ -78,7 +81,8 @@ pub struct FaultProxy {
 }
 
 impl FaultProxy {
-    /// Starts a proxy to `target` (`HOST:PORT`), without a fault. The target does not need to listen yet.
+    /// Starts a proxy to `target` (`HOST:PORT`), without a fault. The target does not need to
+    /// listen yet.
     ///
     /// # Errors
     /// If there is no free port.
@@ -122,7 +126,8 @@ impl FaultProxy {
         self.ask(|done| Command::Set(fault, done)).await
     }
 
-    /// Resets all current connections and waits until they are closed. New connections are not affected.
+    /// Resets all current connections and waits until they are closed. New connections are not
+    /// affected.
     pub async fn reset(&self) {
         self.ask(Command::Reset).await;
     }

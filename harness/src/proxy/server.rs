@@ -1,5 +1,5 @@
-//! The task that listens, owns the connections and switches faults. One task does all three, so a new fault applies to
-//! all connections at once.
+//! The task that listens, owns the connections and switches faults. One task does all three, so a
+//! new fault applies to all connections at once.
 
 use std::collections::VecDeque;
 use std::io;

@@ -12,7 +12,8 @@ use super::FaultProxy;
 
 /// The timeout for an expected event.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to watch for an event that must not happen. A short time can miss a bug, but cannot fail a correct proxy.
+/// How long to watch for an event that must not happen. A short time can miss a bug, but cannot
+/// fail a correct proxy.
 const SILENCE: Duration = Duration::from_millis(50);
 
 /// The server that a proxy relays to.

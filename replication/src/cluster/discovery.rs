@@ -1,21 +1,25 @@
 //! Finds members whose addresses in the membership are out of date.
 //!
-//! Normally the leader records a node's new address. If all nodes move at once, there is no quorum and so no leader to
-//! do that. A node without a leader therefore probes every address that it knows:
-//! - the addresses in the membership, including its own old one, because two nodes may have swapped;
+//! Normally the leader records a node's new address. If all nodes move at once, there is no quorum
+//! and so no leader to do that. A node without a leader therefore probes every address that it
+//! knows:
+//! - the addresses in the membership, including its own old one, because two nodes may have
+//!   swapped;
 //! - the addresses from `calamus serve --join`;
 //! - the addresses that other nodes mention in their probes and responses.
 //!
-//! A discovered address overrides the membership until that member's entry changes. Once a leader is elected, each node
-//! reports its new address in the usual way.
+//! A discovered address overrides the membership until that member's entry changes. Once a leader
+//! is elected, each node reports its new address in the usual way.
 //!
 //! # Safety
 //!
-//! - Every message names its cluster and recipient, and any other node rejects it (`check_envelope`). A wrong address
-//!   costs a retry, but never a vote or an entry.
-//! - An address is adopted only if the member both advertises it and responds there. Addresses from other nodes are
-//!   only hints, so their age and order do not matter. A name that resolves to several nodes is probed but not adopted.
-//! - A member that responds at its listed address keeps it. A copy of its directory elsewhere receives nothing.
+//! - Every message names its cluster and recipient, and any other node rejects it
+//!   (`check_envelope`). A wrong address costs a retry, but never a vote or an entry.
+//! - An address is adopted only if the member both advertises it and responds there. Addresses from
+//!   other nodes are only hints, so their age and order do not matter. A name that resolves to
+//!   several nodes is probed but not adopted.
+//! - A member that responds at its listed address keeps it. A copy of its directory elsewhere
+//!   receives nothing.
 //! - A discovered member is probed until the membership is updated, because it may move again.
 //!
 //! Nodes of another cluster or an older version reject the probe, which has no further effect.
@@ -58,7 +62,8 @@ struct Met {
     own: String,
 }
 
-/// Chooses the address that overrides a member's listed one, if any. `known` is the previous choice.
+/// Chooses the address that overrides a member's listed one, if any. `known` is the previous
+/// choice.
 fn place(sought: &Sought, known: Option<&String>, met: &[Met]) -> Option<String> {
     let answers_at = |address: &String| {
         met.iter()
@@ -213,7 +218,8 @@ pub(crate) async fn run(core: Core) {
         if core.leads_a_quorum() || core.leader_contact.silent_for() < timeout {
             core.peers.address_book.settled();
             if expects_more || core.peers.address_book.has_found() {
-                // Keep probing: a member that returns to its listed address causes no membership change.
+                // Keep probing: a member that returns to its listed address causes no membership
+                // change.
                 let (reached, others) = discover(&core.peers, &core.own_address).await;
                 expects_more &= reached < others;
                 pause = PAUSE_MOST;
@@ -223,15 +229,17 @@ pub(crate) async fn run(core: Core) {
             rounds = 0;
             continue;
         }
-        // A joining node learns the addresses from the leader, and a removed node does not need them.
+        // A joining node learns the addresses from the leader, and a removed node does not need
+        // them.
         if core.is_committed_member() && !core.was_removed() {
             let (reached, others) = discover(&core.peers, &core.own_address).await;
             rounds += 1;
             // Warn if the reachable members, including this node, are not a majority.
             if rounds % COMPLAIN_EVERY == COMPLAIN_FIRST && (reached + 1) * 2 <= others + 1 {
                 tracing::warn!(
-                    "there is no leader, and {reached} of the {others} other members answer; start those that do not run; if they \
-                     have new addresses, start this node with --join HOST:PORT, the address of another one"
+                    "there is no leader, and {reached} of the {others} other members answer; \
+                     start those that do not run; if they have new addresses, start this node \
+                     with --join HOST:PORT, the address of another one"
                 );
             }
         }

@@ -1,12 +1,13 @@
 //! Notices elections that keep failing, and says why in the log and in the node's status.
 //!
-//! A term *fails* if it ends before this node has applied an entry of it. One or two failed terms are normal. After
-//! [`FAILED_TERMS`] in close succession, the cluster is in a loop: it has a quorum, or no pre-vote would pass, but no
-//! leader lasts until its first commit.
+//! A term *fails* if it ends before this node has applied an entry of it. One or two failed terms
+//! are normal. After [`FAILED_TERMS`] in close succession, the cluster is in a loop: it has a
+//! quorum, or no pre-vote would pass, but no leader lasts until its first commit.
 //!
-//! The usual cause is a disk whose syncs take a large part of the election timeout. A candidate waits for a vote for
-//! three quarters of the minimum timeout, and each voter must sync that vote first. This node knows only its own disk, so
-//! it either names that disk or points to the other nodes.
+//! The usual cause is a disk whose syncs take a large part of the election timeout. A candidate
+//! waits for a vote for three quarters of the minimum timeout, and each voter must sync that vote
+//! first. This node knows only its own disk, so it either names that disk or points to the other
+//! nodes.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ const FAILED_TERMS: u32 = 5;
 const QUIET_TIMEOUTS: u32 = 10;
 /// How often the log repeats the explanation.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// An election takes this many vote saves in sequence: the candidate and the voters save its candidacy, and then its
-/// leadership.
+/// An election takes this many vote saves in sequence: the candidate and the voters save its
+/// candidacy, and then its leadership.
 pub(crate) const SAVES_PER_ELECTION: u32 = 4;
 
 /// The terms that have failed in a row.
@@ -45,12 +46,14 @@ impl FailedTerms {
         self.0.lock().failed
     }
 
-    /// Records this node's term, and the term of its last applied entry. A term that lasts for `quiet` ends the streak.
+    /// Records this node's term, and the term of its last applied entry. A term that lasts for
+    /// `quiet` ends the streak.
     fn observe(&self, term: Term, applied: Option<Term>, now: Instant, quiet: Duration) {
         let mut streak = self.0.lock();
         let (known, since) = *streak.newest.get_or_insert((term, now));
         if term != known {
-            // A jump counts once: a node that returns after a long time has seen none of the terms between.
+            // A jump counts once: a node that returns after a long time has seen none of the terms
+            // between.
             streak.failed += u32::from(!streak.has_committed);
             streak.newest = Some((term, now));
         } else if now - since >= quiet {
@@ -84,14 +87,15 @@ fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
     if needed > timeout {
         let needed_ms = needed.as_millis().next_multiple_of(100);
         return format!(
-            "{what}, because this node's disk takes {save_ms} ms to sync a vote, and the election timeout is {timeout_ms} \
-             ms; use a faster disk, or restart all nodes with --election-timeout-ms {needed_ms} or more"
+            "{what}, because this node's disk takes {save_ms} ms to sync a vote, and the election \
+             timeout is {timeout_ms} ms; use a faster disk, or restart all nodes with \
+             --election-timeout-ms {needed_ms} or more"
         );
     }
     format!(
-        "{what}. This node syncs a vote in {save_ms} ms, so another node's disk or processor, or the network, is too slow \
-         for the election timeout of {timeout_ms} ms; read the other nodes' status, or restart all nodes with a higher \
-         --election-timeout-ms"
+        "{what}. This node syncs a vote in {save_ms} ms, so another node's disk or processor, or \
+         the network, is too slow for the election timeout of {timeout_ms} ms; read the other \
+         nodes' status, or restart all nodes with a higher --election-timeout-ms"
     )
 }
 

@@ -1,35 +1,39 @@
-//! Fast failover: starts an election as soon as the leader's process is gone, without waiting for its lease.
+//! Fast failover: starts an election as soon as the leader's process is gone, without waiting for
+//! its lease.
 //!
-//! When a leader is killed, its append stream breaks and new connections are refused. A voter that observes both asks
-//! the other voters whether they have lost the leader too. If a quorum has, each voter drops its lease and campaigns
-//! with a pre-vote, staggered by rank. A leader that refuses connections but keeps sending is not lost.
+//! When a leader is killed, its append stream breaks and new connections are refused. A voter that
+//! observes both asks the other voters whether they have lost the leader too. If a quorum has, each
+//! voter drops its lease and campaigns with a pre-vote, staggered by rank. A leader that refuses
+//! connections but keeps sending is not lost.
 //!
-//! A leader that lives but was deposed also falls silent. Its followers' leases would block the next election, so a
-//! follower asks a silent leader whether it has moved to a later term, and drops its lease if so.
+//! A leader that lives but was deposed also falls silent. Its followers' leases would block the
+//! next election, so a follower asks a silent leader whether it has moved to a later term, and
+//! drops its lease if so.
 //!
 //! # Slow disks
 //!
-//! An election takes two syncs in sequence: the candidate saves its vote, then the voters save theirs. With a fixed
-//! timeout, nodes with slow disks would keep aborting each other's attempts. The timeout is therefore four times the
-//! longest recent vote save, which allows for a peer's disk that is twice as slow. It is capped at the maximum election
-//! timeout, when openraft starts a new attempt anyway. Syncs that take more than half of that need longer election
-//! timeouts.
+//! An election takes two syncs in sequence: the candidate saves its vote, then the voters save
+//! theirs. With a fixed timeout, nodes with slow disks would keep aborting each other's attempts.
+//! The timeout is therefore four times the longest recent vote save, which allows for a peer's disk
+//! that is twice as slow. It is capped at the maximum election timeout, when openraft starts a new
+//! attempt anyway. Syncs that take more than half of that need longer election timeouts.
 //!
-//! A node that has voted for another candidate, or has learned of one, waits for that attempt in the same way. The
-//! candidate needs another sync before it can tell the voters that it leads. A voter that campaigned in that gap would
-//! depose it before its first entry spreads, and two nodes can do that to each other for ever, if a third with a shorter
-//! log grants their pre-votes. This wait has no minimum, so that fast disks keep their fast failover. It doubles with each
-//! term that fails, because the candidate's disk may be slower than this node's.
+//! A node that has voted for another candidate, or has learned of one, waits for that attempt in
+//! the same way. The candidate needs another sync before it can tell the voters that it leads. A
+//! voter that campaigned in that gap would depose it before its first entry spreads, and two nodes
+//! can do that to each other for ever, if a third with a shorter log grants their pre-votes. This
+//! wait has no minimum, so that fast disks keep their fast failover. It doubles with each term that
+//! fails, because the candidate's disk may be slower than this node's.
 //!
-//! No attempt starts while this node saves a vote. The core is blocked then, so the new attempt would wait in its queue
-//! and abort the current one right after the save. With three nodes and 350 ms syncs, failover takes 1.8 s, against 2.5
-//! s with a fixed 500 ms per attempt.
+//! No attempt starts while this node saves a vote. The core is blocked then, so the new attempt
+//! would wait in its queue and abort the current one right after the save. With three nodes and
+//! 350 ms syncs, failover takes 1.8 s, against 2.5 s with a fixed 500 ms per attempt.
 //!
 //! # Safety
 //!
-//! A lease only stops voters from deposing a live leader. No read relies on it, and Raft's voting rules are unchanged.
-//! An unnecessary election therefore costs only a leader change. In a partition, connections time out instead of being
-//! refused, and the normal election timers apply.
+//! A lease only stops voters from deposing a live leader. No read relies on it, and Raft's voting
+//! rules are unchanged. An unnecessary election therefore costs only a leader change. In a
+//! partition, connections time out instead of being refused, and the normal election timers apply.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -67,8 +71,8 @@ const ELECTION_PAUSE: Duration = Duration::from_millis(40);
 /// A transfer target that matches no node, because raft ids are never 0.
 const NO_NODE: u64 = 0;
 
-/// Whether this node follows the leader of `vote`, cannot connect to it, and receives nothing from it while trying.
-/// The leader of `vote` itself says whether it was deposed.
+/// Whether this node follows the leader of `vote`, cannot connect to it, and receives nothing from
+/// it while trying. The leader of `vote` itself says whether it was deposed.
 pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
     let metrics = core.metrics();
     if vote.leader_id.voted_for == metrics.id {
@@ -105,8 +109,8 @@ async fn refused(address: &str) -> bool {
     true
 }
 
-/// Runs until the core stops. Silence also triggers a check, because the stream may have broken before the leader died,
-/// or the first candidate may have lost.
+/// Runs until the core stops. Silence also triggers a check, because the stream may have broken
+/// before the leader died, or the first candidate may have lost.
 pub(crate) async fn run(core: Core) {
     let silence = core.config.heartbeat_interval * 3;
     loop {
@@ -158,8 +162,8 @@ async fn replace_leader(core: &Core) {
             return;
         }
     } else {
-        // Another node is campaigning, but loses if its log is shorter than this node's. Give it time, then campaign
-        // too.
+        // Another node is campaigning, but loses if its log is shorter than this node's. Give it
+        // time, then campaign too.
         tokio::time::sleep(ELECTION_PAUSE).await;
     }
     let mut ranks: Vec<u64> = voters.into_iter().filter(|id| *id != leader).collect();
@@ -171,8 +175,8 @@ async fn replace_leader(core: &Core) {
 
 /// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
 async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
-    // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but such a vote carries
-    // no lease.
+    // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but
+    // such a vote carries no lease.
     core.raft
         .handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None))
         .await
@@ -187,7 +191,8 @@ async fn campaign(core: &Core, vote: &RaftVote) {
         if matches!(now(core, vote), VoteState::Led) {
             return;
         }
-        // Read the limit before the vote. If a save finishes in between, the metrics already show its vote.
+        // Read the limit before the vote. If a save finishes in between, the metrics already show
+        // its vote.
         let limits = Limits::new(
             &core.config.election_timeout,
             &core.vote_saves,
@@ -236,8 +241,8 @@ impl Limits {
 struct Candidacy(Option<(RaftVote, Instant)>);
 
 impl Candidacy {
-    /// Whether node `id` may start a new attempt. It may not without `limits`, or while the current attempt is younger
-    /// than its limit.
+    /// Whether node `id` may start a new attempt. It may not without `limits`, or while the current
+    /// attempt is younger than its limit.
     fn may_campaign(
         &mut self,
         vote: &RaftVote,
@@ -267,7 +272,8 @@ impl Candidacy {
 /// How the current vote compares with the vote for the suspected leader.
 enum VoteState {
     Same,
-    /// Another node is campaigning, so the nodes that granted its pre-vote have lost the leader too.
+    /// Another node is campaigning, so the nodes that granted its pre-vote have lost the leader
+    /// too.
     Electing,
     /// There is a leader.
     Led,
@@ -281,8 +287,8 @@ fn now(core: &Core, vote: &RaftVote) -> VoteState {
     }
 }
 
-/// Whether the leader of `vote` is gone. A live leader may also close a stream, and a dying process may close its
-/// connections before its listener.
+/// Whether the leader of `vote` is gone. A live leader may also close a stream, and a dying process
+/// may close its connections before its listener.
 async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
     for _ in 0..GONE_ROUNDS {
         match now(core, vote) {
@@ -307,7 +313,8 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
         .filter(|other| *other != id && *other != vote.leader_id.voted_for)
         .collect();
     for _ in 0..ASK_ROUNDS {
-        // Do not give up during another node's campaign: if its log is shorter, no leader would be elected.
+        // Do not give up during another node's campaign: if its log is shorter, no leader would be
+        // elected.
         match now(core, vote) {
             VoteState::Same => {}
             VoteState::Electing => return true,
@@ -408,7 +415,8 @@ mod tests {
         assert_eq!(limit(100..200, 20), millis(100));
     }
 
-    /// With syncs of 150 ms, the winner tells its voters 150 ms after their vote, and they need as long to save that.
+    /// With syncs of 150 ms, the winner tells its voters 150 ms after their vote, and they need as
+    /// long to save that.
     #[test]
     fn a_voter_lets_its_candidate_finish() {
         let millis = Duration::from_millis;

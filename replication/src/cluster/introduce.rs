@@ -1,7 +1,8 @@
 //! The startup check for a rolled-back directory; see [`crate::raft::promises`].
 //!
-//! The node reports its vote and log end to all members concurrently. Its own service is not running yet, so no new
-//! promise can race with the check. The timeout is short, because no member responds when the whole cluster restarts.
+//! The node reports its vote and log end to all members concurrently. Its own service is not
+//! running yet, so no new promise can race with the check. The timeout is short, because no member
+//! responds when the whole cluster restarts.
 
 use std::time::Duration;
 

@@ -1,14 +1,15 @@
 //! Confirms, publishes and transfers this node's leadership.
 //!
-//! openraft reports a node as leader as soon as it is elected, and even after it has lost its quorum. The merger cannot
-//! rely on that: it would stage on a state that lacks earlier commits, or keep staging while nothing commits.
+//! openraft reports a node as leader as soon as it is elected, and even after it has lost its
+//! quorum. The merger cannot rely on that: it would stage on a state that lacks earlier commits, or
+//! keep staging while nothing commits.
 //!
-//! [`run`] publishes *leading* only after a quorum round in the current term, once the round's read index is applied.
-//! That includes the leader's first entry. After a role change, a refused or lost proposal, a hung disk or a transfer,
-//! it publishes *following* first and then confirms again.
+//! [`run`] publishes *leading* only after a quorum round in the current term, once the round's read
+//! index is applied. That includes the leader's first entry. After a role change, a refused or lost
+//! proposal, a hung disk or a transfer, it publishes *following* first and then confirms again.
 //!
-//! A leader accepts no transactions during a transfer. It therefore transfers only to a voter that has just responded
-//! and lacks few entries, which the voter receives before it campaigns.
+//! A leader accepts no transactions during a transfer. It therefore transfers only to a voter that
+//! has just responded and lacks few entries, which the voter receives before it campaigns.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::error::NodeError;
 use crate::openraft_gaps::silence::QuorumLoss;
 use crate::raft::core::{Core, PeerProgress, RaftRole};
 
-/// The first retry delay. It is short because the first attempt often comes before the core is ready, and all
-/// transactions wait for the second.
+/// The first retry delay. It is short because the first attempt often comes before the core is
+/// ready, and all transactions wait for the second.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 /// The retry delay doubles up to this limit.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
@@ -80,8 +81,8 @@ pub(crate) async fn run(core: Core, leadership: watch::Sender<Leadership>) {
     }
 }
 
-/// Returns the result of a confirmation, after `pause` if it failed. Returns `false` at once if leadership is lost,
-/// because transactions wait for the new leader to be published.
+/// Returns the result of a confirmation, after `pause` if it failed. Returns `false` at once if
+/// leadership is lost, because transactions wait for the new leader to be published.
 async fn decided(
     confirmed: impl Future<Output = bool>,
     pause: Duration,
@@ -158,7 +159,8 @@ async fn lost(core: &Core, term: Term) {
 /// A member is unresponsive after this many heartbeat intervals without a response.
 const FRESH_HEARTBEATS: u32 = 3;
 
-/// Checks that a voter can take over at once. The error continues a sentence that begins with the voter's name.
+/// Checks that a voter can take over at once. The error continues a sentence that begins with the
+/// voter's name.
 fn check_progress(
     progress: PeerProgress,
     last: Option<LogIndex>,
@@ -178,7 +180,8 @@ fn check_progress(
     Ok(())
 }
 
-/// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns the voter's name.
+/// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns
+/// the voter's name.
 pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError> {
     if !core.is_elected() {
         return Err(NodeError::NotLeader {
@@ -219,7 +222,8 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
     Ok(name)
 }
 
-/// Silences this node while it leads without a quorum; see `openraft_gaps::silence`. Runs until the core stops.
+/// Silences this node while it leads without a quorum; see `openraft_gaps::silence`. Runs until the
+/// core stops.
 pub(crate) async fn silence_without_quorum(core: Core) {
     let longest = core.config.election_timeout.end;
     let mut loss = QuorumLoss::default();

@@ -1,15 +1,17 @@
 //! Repairs damaged pages and frames with copies from peers.
 //!
-//! The engine tracks the damage and verifies every copy by its checksum, so a peer need not be trusted or be at the
-//! same entry. This task asks each member in turn for the frame, or for all versions of the page in its memory and data
-//! file. A member that is ahead may no longer have the required version. The task retries later, because this node
-//! advances too.
+//! The engine tracks the damage and verifies every copy by its checksum, so a peer need not be
+//! trusted or be at the same entry. This task asks each member in turn for the frame, or for all
+//! versions of the page in its memory and data file. A member that is ahead may no longer have the
+//! required version. The task retries later, because this node advances too.
 //!
-//! Until the repair, reads of a damaged page fail. Applying an entry that changes the page, or sending a damaged frame,
-//! waits up to `REPAIR_TIMEOUT`. Then the consensus stops, and the server reseeds the node. It stops earlier, after
-//! [`STALLED`], if apply is blocked and no other member has the page, because the others only move further ahead.
+//! Until the repair, reads of a damaged page fail. Applying an entry that changes the page, or
+//! sending a damaged frame, waits up to `REPAIR_TIMEOUT`. Then the consensus stops, and the server
+//! reseeds the node. It stops earlier, after [`STALLED`], if apply is blocked and no other member
+//! has the page, because the others only move further ahead.
 //!
-//! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains what to do.
+//! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains
+//! what to do.
 
 use std::time::Duration;
 
@@ -66,14 +68,16 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             repaired |= match damage.part {
                 DamagedPart::Page(number) => {
                     let fetched = donors.page(number).await;
-                    // Pages with unknown checksums can only be verified together, so another page may be the wrong one.
+                    // Pages with unknown checksums can only be verified together, so another page
+                    // may be the wrong one.
                     undecided |= fetched == Fetched::NotYet;
                     // Reseeding this node requires a quorum of at least two other members.
                     if fetched == Fetched::Gone && donors.members.len() >= 2 {
                         gone = Some(number);
                     }
                     if fetched == Fetched::Repaired && damage.found_by == FoundBy::Read {
-                        // Damage rarely affects just one page, and peers keep the required versions only briefly.
+                        // Damage rarely affects just one page, and peers keep the required versions
+                        // only briefly.
                         engine.hurry_scrub();
                     }
                     fetched == Fetched::Repaired
@@ -95,7 +99,8 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             (Some(number), Some((at, since))) if at == applied => {
                 if since.elapsed() >= STALLED {
                     let why = format!(
-                        "page {number} is damaged, and no other node has that version of it any more"
+                        "page {number} is damaged, and no other node has that version of it any \
+                         more"
                     );
                     return core.shutdown(&why).await;
                 }
@@ -135,8 +140,9 @@ impl Donors<'_> {
                     continue;
                 }
             };
-            // Vary the order, so that pages that are verified together are tried in different combinations. Every other
-            // round starts with the oldest copy, from the peer's data file, which a lagging node needs.
+            // Vary the order, so that pages that are verified together are tried in different
+            // combinations. Every other round starts with the oldest copy, from the peer's data
+            // file, which a lagging node needs.
             let count = copies.len().max(1);
             let first = if self.round % 2 == 1 {
                 count - 1
@@ -170,7 +176,8 @@ impl Donors<'_> {
         otherwise
     }
 
-    /// Scrubs all pages at full speed, even if the background scrub is off. The digest then identifies the right copy.
+    /// Scrubs all pages at full speed, even if the background scrub is off. The digest then
+    /// identifies the right copy.
     async fn scrub(&self) {
         if self.engine.scrub_status().expected_pass.is_some() {
             return self.engine.hurry_scrub();

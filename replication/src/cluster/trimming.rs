@@ -1,20 +1,24 @@
 //! Purges the log after checkpoints.
 //!
-//! After each checkpoint, this task first declares it to openraft as a snapshot. It then requests a purge as far as the
-//! checkpoint, the retention, the pins and running seedings allow. The order matters, because openraft silently ignores
-//! a purge beyond its newest snapshot.
+//! After each checkpoint, this task first declares it to openraft as a snapshot. It then requests a
+//! purge as far as the checkpoint, the retention, the pins and running seedings allow. The order
+//! matters, because openraft silently ignores a purge beyond its newest snapshot.
 //!
-//! The journal never purges on its own. It could remove entries that a replication stream is reading, which would stop
-//! the leader. openraft waits for its streams and then calls [`crate::raft::log_store`].
+//! The journal never purges on its own. It could remove entries that a replication stream is
+//! reading, which would stop the leader. openraft waits for its streams and then calls
+//! [`crate::raft::log_store`].
 //!
-//! A slow or dead follower retains no log; it is seeded when it returns. A running seeding retains up to
-//! [`NodeConfig::seed_hold_bytes`](crate::options::NodeConfig), independently of the retention:
-//! - The leader keeps the log after the declared snapshot, where replication resumes. If that exceeds the limit, it
-//!   still keeps the log after the end of the seeding.
-//! - The source keeps the log that it has yet to stream, and drops a receiver that lags by more than the limit.
+//! A slow or dead follower retains no log; it is seeded when it returns. A running seeding retains
+//! up to [`NodeConfig::seed_hold_bytes`](crate::options::NodeConfig), independently of the
+//! retention:
+//! - The leader keeps the log after the declared snapshot, where replication resumes. If that
+//!   exceeds the limit, it still keeps the log after the end of the seeding.
+//! - The source keeps the log that it has yet to stream, and drops a receiver that lags by more
+//!   than the limit.
 //!
-//! Exceeding the limit can restart the seeding, so the limit must cover the writes during one seeding. That is why the
-//! default is several gigabytes. Holds are ignored when the disk is short of space or crowded.
+//! Exceeding the limit can restart the seeding, so the limit must cover the writes during one
+//! seeding. That is why the default is several gigabytes. Holds are ignored when the disk is short
+//! of space or crowded.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! # A hung disk
 //!
-//! A leader with a hung disk must step aside. It can persist nothing, yet its heartbeats prevent an election. With E as
-//! the maximum election timeout:
+//! A leader with a hung disk must step aside. It can persist nothing, yet its heartbeats prevent an
+//! election. With E as the maximum election timeout:
 //!
 //! | the oldest pending sync | action |
 //! | --- | --- |
@@ -13,21 +13,24 @@
 //! | is older than 30 E, in any role | the same |
 //! | completes before that | proposals are accepted again |
 //!
-//! Shorter limits do harm. Slow or shared disks often take several hundred milliseconds per sync, and a quorum can
-//! commit without this disk. Reacting after E/2 moves leadership from one slow disk to the next, and stopping soon
-//! after takes down nodes that were slow for a second. See `docs/decisions/0007`.
+//! Shorter limits do harm. Slow or shared disks often take several hundred milliseconds per sync,
+//! and a quorum can commit without this disk. Reacting after E/2 moves leadership from one slow
+//! disk to the next, and stopping soon after takes down nodes that were slow for a second. See
+//! `docs/decisions/0007`.
 //!
-//! A node counts as leading only if a quorum has responded within E. A core that is blocked on saving a vote still
-//! reports itself as elected, but becomes a follower when the disk recovers. If the disk never recovers, linearizable
-//! reads would wait forever, hence the limit of 30 E.
+//! A node counts as leading only if a quorum has responded within E. A core that is blocked on
+//! saving a vote still reports itself as elected, but becomes a follower when the disk recovers. If
+//! the disk never recovers, linearizable reads would wait forever, hence the limit of 30 E.
 //!
 //! # A failed disk
 //!
-//! A failed journal sync poisons the journal and stops openraft. A failed checkpoint does not reach openraft, so the
-//! node would keep accumulating pages that it cannot write. This task therefore polls the engine. On a failure it
-//! refuses proposals, tries to transfer leadership and stops the consensus. Local reads continue.
+//! A failed journal sync poisons the journal and stops openraft. A failed checkpoint does not reach
+//! openraft, so the node would keep accumulating pages that it cannot write. This task therefore
+//! polls the engine. On a failure it refuses proposals, tries to transfer leadership and stops the
+//! consensus. Local reads continue.
 //!
-//! A full disk is not a failure. The engine retries, and the leader transfers leadership to a voter with space.
+//! A full disk is not a failure. The engine retries, and the leader transfers leadership to a voter
+//! with space.
 
 use std::time::Duration;
 
@@ -59,7 +62,8 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    /// The age of the oldest pending write, excluding time that the journal spent waiting for resources.
+    /// The age of the oldest pending write, excluding time that the journal spent waiting for
+    /// resources.
     fn sync_age(
         &mut self,
         now: Instant,
@@ -107,7 +111,8 @@ struct SpaceHandover {
 }
 
 impl SpaceHandover {
-    /// Transfers leadership to a voter with enough space, if there is one. Attempts are rate-limited.
+    /// Transfers leadership to a voter with enough space, if there is one. Attempts are
+    /// rate-limited.
     fn move_leadership(&mut self, core: &Core, election: Duration) {
         if self
             .tried
@@ -119,7 +124,8 @@ impl SpaceHandover {
             return;
         };
         tracing::warn!(
-            "this node is short of space, files or memory, and another voter is not: it hands leadership over"
+            "this node is short of space, files or memory, and another voter is not: it hands \
+             leadership over"
         );
         self.tried = Some(Instant::now());
         tokio::spawn(core.clone().try_transfer(to));

@@ -2,17 +2,19 @@
 //!
 //! # Why no living lease ends early
 //!
-//! A lease is *living* for its time to live, counted from the moment at which its client sent the last request that was
-//! granted or renewed.
+//! A lease is *living* for its time to live, counted from the moment at which its client sent the
+//! last request that was granted or renewed.
 //!
-//! - **Same leader.** It reads its clock after the request has arrived, and ends the lease only a time to live later. The
-//!   end is a transaction that checks this again, in the same order as the renewals.
-//! - **Later leader.** A renewal is answered only after a quorum has confirmed its leader, so any later leader starts
-//!   after it was sent. That leader gives every lease its full time again, less the time for which
-//!   [`IdleTimes`](super::IdleTimes) proves that it was not renewed.
+//! - **Same leader.** It reads its clock after the request has arrived, and ends the lease only a
+//!   time to live later. The end is a transaction that checks this again, in the same order as the
+//!   renewals.
+//! - **Later leader.** A renewal is answered only after a quorum has confirmed its leader, so any
+//!   later leader starts after it was sent. That leader gives every lease its full time again, less
+//!   the time for which [`IdleTimes`](super::IdleTimes) proves that it was not renewed.
 //! - **Earlier leader.** It may believe that a lease has ended, but it can commit nothing.
-//! - **Clocks.** No wall time is used, and no two nodes' readings are compared. A leap of the monotonic clock, or a pause of the
-//!   process, counts as at most half a second. Each lease gets a thousandth extra, twice what time daemons may slew.
+//! - **Clocks.** No wall time is used, and no two nodes' readings are compared. A leap of the
+//!   monotonic clock, or a pause of the process, counts as at most half a second. Each lease gets a
+//!   thousandth extra, twice what time daemons may slew.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -28,8 +30,9 @@ const RETURNED: usize = 256;
 
 /// The leader's memory of when each lease was last renewed.
 ///
-/// The layer's trees say which leases exist and how long they live. This may know more leases than they do, so it needs
-/// no repair when staged changes are lost. Each `reading` is the node's monotonic clock.
+/// The layer's trees say which leases exist and how long they live. This may know more leases than
+/// they do, so it needs no repair when staged changes are lost. Each `reading` is the node's
+/// monotonic clock.
 #[derive(Debug, Default)]
 pub struct LeaseClock {
     /// Time without leaps and pauses.
@@ -47,12 +50,14 @@ struct Times {
     inherited: Duration,
     /// It cannot have expired before this. A renewal leaves it alone, and so costs one lookup.
     check_at: Duration,
-    /// The staged transaction that granted or ended it. An earlier state does not tell whether it exists.
+    /// The staged transaction that granted or ended it. An earlier state does not tell whether it
+    /// exists.
     changed_by: TxnId,
 }
 
 impl LeaseClock {
-    /// For a node that begins to lead: gives these leases, and all that it knows, their full time again.
+    /// For a node that begins to lead: gives these leases, and all that it knows, their full time
+    /// again.
     pub fn restart(&mut self, reading: Duration, stored: impl IntoIterator<Item = u64>) {
         self.advance(reading);
         // Another leader may have granted an id again, with a shorter time.
@@ -63,7 +68,8 @@ impl LeaseClock {
         stored.into_iter().for_each(|id| self.renew(reading, id));
     }
 
-    /// Directly after [`Self::restart`]: shortens the time of leases that were idle under earlier leaders.
+    /// Directly after [`Self::restart`]: shortens the time of leases that were idle under earlier
+    /// leaders.
     pub fn inherit(&mut self, idle_times: impl IntoIterator<Item = (u64, Duration)>) {
         for (id, idle) in idle_times {
             if let Some(times) = self.leases.get_mut(&id) {
@@ -121,7 +127,8 @@ impl LeaseClock {
             .is_some_and(|times| times.deadline(ttl) <= self.now)
     }
 
-    /// Returns leases that have expired. `ttl_of` reads a lease in the state after the transaction `applied`.
+    /// Returns leases that have expired. `ttl_of` reads a lease in the state after the transaction
+    /// `applied`.
     ///
     /// # Errors
     /// Fails if `ttl_of` does.

@@ -125,7 +125,8 @@ impl<L: Erased + ?Sized> Slot<L> {
     ) -> Result<T, LayerError> {
         if self.must_lead.is_some() {
             let text = format!(
-                "the layer {} has not started on the leader, whose log says why; nothing was changed",
+                "the layer {} has not started on the leader, whose log says why; nothing was \
+                 changed",
                 self.name
             );
             return Err(TxnError::not_committed(reason::RECOVERING, text).into());

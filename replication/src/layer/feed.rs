@@ -14,11 +14,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Follows the committed changes of all trees, for example to keep an index in memory.
 pub trait FeedReader: Send + 'static {
-    /// Starts over from this state. Called first, and again whenever the feed has a gap: after seeding, after lagging
-    /// beyond the journal, or after a panic of the reader.
+    /// Starts over from this state. Called first, and again whenever the feed has a gap: after
+    /// seeding, after lagging beyond the journal, or after a panic of the reader.
     fn reset(&mut self, state: &ReadTxn);
 
-    /// The next changes, as whole transactions in commit order. [`Change::tree`] is an index into `trees`.
+    /// The next changes, as whole transactions in commit order. [`Change::tree`] is an index into
+    /// `trees`.
     fn changed(&mut self, trees: &[String], changes: &[Change]);
 }
 

@@ -1,11 +1,13 @@
 //! How long leases or sessions have been idle, across changes of leader.
 //!
-//! A leader keeps renewals in memory. If each new leader gave every lease its full time again, no lease would end while
-//! leaders change more often than that. So a new leader stores a *mark* for each lease that it inherits: the
-//! [led time](LedTime) since which the lease is idle. The next renewal deletes the mark. While marks remain, the leader
-//! stores the led time too. A later leader subtracts the two.
+//! A leader keeps renewals in memory. If each new leader gave every lease its full time again, no
+//! lease would end while leaders change more often than that. So a new leader stores a *mark* for
+//! each lease that it inherits: the [led time](LedTime) since which the lease is idle. The next
+//! renewal deletes the mark. While marks remain, the leader stores the led time too. A later leader
+//! subtracts the two.
 //!
-//! A lease that is renewed costs at most one mark and one delete for each change of leader, and nothing in between.
+//! A lease that is renewed costs at most one mark and one delete for each change of leader, and
+//! nothing in between.
 //!
 //! | key | value |
 //! | --- | --- |
@@ -16,15 +18,19 @@
 //!
 //! A mark claims that no renewal which was sent after its time has been acknowledged.
 //!
-//! - **Earlier leaders.** The mark has the time at which its writer began to lead. All that they have acknowledged was
-//!   sent before that.
-//! - **Its writer** marks no lease that was renewed since it began to lead. Marks and renewals run in one order.
-//! - **Any leader** deletes the mark before or with a renewal, if its staged state has one. The answer waits until that
-//!   state is committed. If the delete is lost, the renewal was not acknowledged.
-//! - **A leader of an older version** renews without deleting marks. It has committed an entry of its term before its
-//!   first answer, and it writes no note. So a leader trusts the marks only if the note is from the term that precedes its
-//!   own in the log. Otherwise it drops them all, in the transaction of its own first note. That only delays an end.
-//! - **A restore** loses the deletes after the backup. So marks of another timeline are not trusted either.
+//! - **Earlier leaders.** The mark has the time at which its writer began to lead. All that they
+//!   have acknowledged was sent before that.
+//! - **Its writer** marks no lease that was renewed since it began to lead. Marks and renewals run
+//!   in one order.
+//! - **Any leader** deletes the mark before or with a renewal, if its staged state has one. The
+//!   answer waits until that state is committed. If the delete is lost, the renewal was not
+//!   acknowledged.
+//! - **A leader of an older version** renews without deleting marks. It has committed an entry of
+//!   its term before its first answer, and it writes no note. So a leader trusts the marks only if
+//!   the note is from the term that precedes its own in the log. Otherwise it drops them all, in
+//!   the transaction of its own first note. That only delays an end.
+//! - **A restore** loses the deletes after the backup. So marks of another timeline are not trusted
+//!   either.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -45,7 +51,8 @@ const GRACE: Duration = Duration::from_secs(3);
 
 /// What a new leader leaves of `ttl` to a lease or session that has been idle for `idle`.
 ///
-/// The grace ends at twice the time to live. Otherwise leaders that change more often than that would never end it.
+/// The grace ends at twice the time to live. Otherwise leaders that change more often than that
+/// would never end it.
 pub(crate) fn time_left(ttl: Duration, idle: Duration) -> Duration {
     let until_twice = ttl.saturating_mul(2).saturating_sub(idle);
     let grace = GRACE.min(ttl).min(until_twice);
@@ -75,8 +82,8 @@ impl Note {
 
 /// The stored idle times of a layer's leases. Each `reading` is the node's monotonic clock.
 ///
-/// The layer calls [`Self::clear`] for each renewal and each end, and runs [`Self::store`] as a chore when
-/// [`Self::is_due`] says so.
+/// The layer calls [`Self::clear`] for each renewal and each end, and runs [`Self::store`] as a
+/// chore when [`Self::is_due`] says so.
 ///
 /// # Errors
 /// The methods fail if the tree cannot be read or written.
@@ -120,7 +127,8 @@ impl IdleTimes {
         self.previous_term = previous_term;
     }
 
-    /// For a node that begins to lead: returns how long each of these leases has been idle at least.
+    /// For a node that begins to lead: returns how long each of these leases has been idle at
+    /// least.
     pub fn lead(
         &mut self,
         term: Term,
@@ -128,7 +136,8 @@ impl IdleTimes {
         reading: Duration,
         ids: &[u64],
     ) -> Result<Vec<(u64, Duration)>, LayerError> {
-        // Within one term, memory is newer than the state: the delete of a mark may still be on its way.
+        // Within one term, memory is newer than the state: the delete of a mark may still be on its
+        // way.
         if !self.has_led(term) {
             self.load(state, reading, ids)?;
             self.term = Some(term);
@@ -181,7 +190,8 @@ impl IdleTimes {
         Ok(())
     }
 
-    /// Ends the idle time of a lease that `txn` renews or ends. This writes only if the lease has a mark.
+    /// Ends the idle time of a lease that `txn` renews or ends. This writes only if the lease has a
+    /// mark.
     pub fn clear(&mut self, txn: &mut LayerTxn<'_>, id: u64) -> Result<(), LayerError> {
         if self.wake(txn, id)? {
             txn.frees_space();
@@ -190,7 +200,8 @@ impl IdleTimes {
         Ok(())
     }
 
-    /// As [`Self::clear`], between two transactions of `batch`. The delete is a transaction of its own.
+    /// As [`Self::clear`], between two transactions of `batch`. The delete is a transaction of its
+    /// own.
     pub(crate) fn clear_between_txns(
         &mut self,
         batch: &mut Batch,
@@ -224,7 +235,8 @@ impl IdleTimes {
         Ok(batch.get(self.tree, &id.to_be_bytes())?.is_some())
     }
 
-    /// Whether [`Self::store`] should run. Call it with each call for chores, because it also advances the led time.
+    /// Whether [`Self::store`] should run. Call it with each call for chores, because it also
+    /// advances the led time.
     pub fn is_due(&mut self, applied: &ReadTxn, reading: Duration) -> Result<bool, LayerError> {
         self.led_time.now(reading);
         let Some(term) = self.term else {

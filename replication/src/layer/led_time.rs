@@ -24,9 +24,10 @@ impl SteadyClock {
 
 /// The *led time*: how long the cluster has had a leader, added up over all leaders.
 ///
-/// A layer stores it now and then, and the next leader resumes from the stored value. That value was read before the next
-/// leader began. So the difference of two values is never more than the real time between them, whatever the nodes' wall
-/// clocks say. Time without a leader is not counted. Each `reading` is the node's monotonic clock.
+/// A layer stores it now and then, and the next leader resumes from the stored value. That value
+/// was read before the next leader began. So the difference of two values is never more than the
+/// real time between them, whatever the nodes' wall clocks say. Time without a leader is not
+/// counted. Each `reading` is the node's monotonic clock.
 #[derive(Debug, Default)]
 pub struct LedTime {
     resumed_at: Duration,
@@ -55,8 +56,9 @@ impl LedTime {
 
     /// Whether the time should be stored again, at least `least_step` after `stored`.
     ///
-    /// The steps grow with the time for which this node has led. So a leader loses at most a fifth of its time, or
-    /// `least_step`, and writes about 40 times in its first hour and 15 times in the rest of its first day.
+    /// The steps grow with the time for which this node has led. So a leader loses at most a fifth
+    /// of its time, or `least_step`, and writes about 40 times in its first hour and 15 times in
+    /// the rest of its first day.
     pub fn is_worth_storing(
         &mut self,
         reading: Duration,

@@ -1,12 +1,14 @@
 //! Layers: features that are built on ordered transactions, and run inside the leader's batches.
 //!
-//! A [`Layer`] has a name, trees that only it writes, and requests of its own. [`Node::call`](crate::Node::call) takes a
-//! request on any node. The leader runs it as one transaction, on the newest staged state, with no other writer in
-//! between. Followers copy the changed pages and run nothing, so a layer may use clocks and random numbers. Sessions,
-//! leases and the etcd API are layers.
+//! A [`Layer`] has a name, trees that only it writes, and requests of its own.
+//! [`Node::call`](crate::Node::call) takes a request on any node. The leader runs it as one
+//! transaction, on the newest staged state, with no other writer in between. Followers copy the
+//! changed pages and run nothing, so a layer may use clocks and random numbers. Sessions, leases
+//! and the etcd API are layers.
 //!
-//! A request has the outcomes of any transaction. If it changes nothing, it costs no log entry, and a quorum confirms
-//! the leader before the answer is sent. If it fails or panics, only its own transaction is rolled back.
+//! A request has the outcomes of any transaction. If it changes nothing, it costs no log entry, and
+//! a quorum confirms the leader before the answer is sent. If it fails or panics, only its own
+//! transaction is rolled back.
 //!
 //! # A counter with a limit
 //!
@@ -50,11 +52,12 @@
 //!
 //! # Memory
 //!
-//! What a request writes is only *staged*, and may be lost. So the trees are the truth, and a layer's memory is either a
-//! cache that [`Layer::forget`] clears, or harmless if it is ahead of the trees, like a [`LeaseClock`].
+//! What a request writes is only *staged*, and may be lost. So the trees are the truth, and a
+//! layer's memory is either a cache that [`Layer::forget`] clears, or harmless if it is ahead of
+//! the trees, like a [`LeaseClock`].
 //!
-//! A timer in memory begins again with each leader, and never runs out if leaders change often enough. [`LedTime`] and
-//! [`IdleTimes`] count across leaders.
+//! A timer in memory begins again with each leader, and never runs out if leaders change often
+//! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
 
 mod clock;
 pub(crate) mod erased;
@@ -87,7 +90,8 @@ use crate::error::{TxnError, reason};
 
 /// A feature that runs inside the leader's batches; see the [module](self).
 ///
-/// The methods run on the task that stages all writes, so they must not wait. `now` is the node's monotonic clock.
+/// The methods run on the task that stages all writes, so they must not wait. `now` is the node's
+/// monotonic clock.
 pub trait Layer: Send + 'static {
     /// The layer owns the tree `$NAME`, and all trees that begin with `$NAME.`.
     const NAME: &str;
@@ -96,7 +100,8 @@ pub trait Layer: Send + 'static {
     /// What it gets.
     type Response: Message + Default;
 
-    /// Runs a request as one transaction. It may run again, if its first run was rolled back to fit another batch.
+    /// Runs a request as one transaction. It may run again, if its first run was rolled back to fit
+    /// another batch.
     ///
     /// # Errors
     /// An error rolls the transaction back, and reaches the caller.
@@ -114,12 +119,12 @@ pub trait Layer: Send + 'static {
         Ok(())
     }
 
-    /// Called before [`Layer::lead`], with the last earlier term that has an entry in the log, if this node still knows it.
-    /// No leader in between has answered a request.
+    /// Called before [`Layer::lead`], with the last earlier term that has an entry in the log, if
+    /// this node still knows it. No leader in between has answered a request.
     fn succeed(&mut self, _previous_term: Option<Term>) {}
 
-    /// Called when this node begins to lead, with a state that has all commits of earlier terms. After a lost quorum,
-    /// it may be called again for the same term.
+    /// Called when this node begins to lead, with a state that has all commits of earlier terms.
+    /// After a lost quorum, it may be called again for the same term.
     ///
     /// # Errors
     /// After an error, the layer's requests are refused until a later call succeeds.
@@ -130,11 +135,13 @@ pub trait Layer: Send + 'static {
     /// Called when this node stops leading.
     fn follow(&mut self) {}
 
-    /// Called when changes that the layer has staged may be lost, and after a panic. Clears every cache of the trees.
+    /// Called when changes that the layer has staged may be lost, and after a panic. Clears every
+    /// cache of the trees.
     fn forget(&mut self) {}
 
-    /// Returns requests that the leader should run on its own, given its applied state. Called ten times a second, and
-    /// as soon as the previous ones are done. They queue like any others, so each must check that it is still due.
+    /// Returns requests that the leader should run on its own, given its applied state. Called ten
+    /// times a second, and as soon as the previous ones are done. They queue like any others, so
+    /// each must check that it is still due.
     ///
     /// # Errors
     /// An error is logged, and the call is repeated later.

@@ -21,8 +21,8 @@ pub(crate) struct Setting {
     pub(crate) keepers: Keepers,
 }
 
-/// An open transaction. It reads every tree, as a [`Batch`]. It writes the layer's own trees and those of clients, but
-/// no other system tree.
+/// An open transaction. It reads every tree, as a [`Batch`]. It writes the layer's own trees and
+/// those of clients, but no other system tree.
 ///
 /// # Errors
 /// The writing methods fail if the tree is another's, or as those of [`Batch`] do.
@@ -66,10 +66,12 @@ impl<'a> LayerTxn<'a> {
         self.setting.wall_micros
     }
 
-    /// Call this before work on more than a few dozen keys, which would delay the node's heartbeats.
+    /// Call this before work on more than a few dozen keys, which would delay the node's
+    /// heartbeats.
     ///
     /// # Errors
-    /// Fails if the transaction has no thread of its own. Return the error, and the request runs again on one.
+    /// Fails if the transaction has no thread of its own. Return the error, and the request runs
+    /// again on one.
     pub fn may_take_long(&self) -> Result<(), LayerError> {
         if self.setting.is_short {
             Err(LayerError::TakesLong)
@@ -78,7 +80,8 @@ impl<'a> LayerTxn<'a> {
         }
     }
 
-    /// Declares that the request releases space, now or later. A disk that accepts only deletes then accepts it.
+    /// Declares that the request releases space, now or later. A disk that accepts only deletes
+    /// then accepts it.
     pub fn frees_space(&mut self) {
         self.setting.frees_space = true;
     }

@@ -90,11 +90,11 @@ impl Hosted {
         self.builds_on = None;
     }
 
-    /// Clears the caches unless `batch` builds on the previous batch. An entry with an unknown outcome may have been
-    /// applied in between.
+    /// Clears the caches unless `batch` builds on the previous batch. An entry with an unknown
+    /// outcome may have been applied in between.
     ///
-    /// Comparing txn ids is enough, because the merger begins no batch while another entry could still be applied
-    /// under the txn id of a batch in flight (rule 3 of the merger).
+    /// Comparing txn ids is enough, because the merger begins no batch while another entry could
+    /// still be applied under the txn id of a batch in flight (rule 3 of the merger).
     pub(crate) fn begin_batch(&mut self, batch: &Batch) {
         if self.builds_on != Some(batch.builds_on()) {
             self.forget();
@@ -139,7 +139,8 @@ impl Hosted {
         self.ran(result)
     }
 
-    /// Sessions are older than layers, and nodes still forward their requests in a form of their own.
+    /// Sessions are older than layers, and nodes still forward their requests in a form of their
+    /// own.
     pub(crate) fn run_session(
         &mut self,
         batch: &mut Batch,
@@ -190,7 +191,8 @@ impl Hosted {
         }
     }
 
-    /// Collects the answers to chores. Returns whether a layer has finished its own with a change, and may have more.
+    /// Collects the answers to chores. Returns whether a layer has finished its own with a change,
+    /// and may have more.
     pub(crate) fn poll_chores(&mut self, cx: &mut Context<'_>) -> bool {
         let mut finished = false;
         for slot in self.all() {

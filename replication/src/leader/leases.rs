@@ -1,4 +1,5 @@
-//! Leases: keys that last only while their client renews them. [`LeaseClock`] decides when one ends.
+//! Leases: keys that last only while their client renews them. [`LeaseClock`] decides when one
+//! ends.
 //!
 //! | tree | key | value |
 //! | --- | --- | --- |
@@ -6,11 +7,11 @@
 //! | `$leases.keys` | id, and 16 bytes of a hash of tree and key | [`Bound`] |
 //! | `$leases.idle` | see [`IdleTimes`] | |
 //!
-//! A binding names the version that it was made for. A later write changes the version, and so releases the key. That is
-//! why ordinary puts need not know about leases.
+//! A binding names the version that it was made for. A later write changes the version, and so
+//! releases the key. That is why ordinary puts need not know about leases.
 //!
-//! A lease ends in one transaction. Only if its deletes exceed the size of one does it end in several, and it accepts no
-//! renewal from the first of them on.
+//! A lease ends in one transaction. Only if its deletes exceed the size of one does it end in
+//! several, and it accepts no renewal from the first of them on.
 
 use std::ops::Bound::Included;
 use std::time::Duration;
@@ -34,7 +35,8 @@ const TTL_MILLIS: std::ops::RangeInclusive<u64> = 1_000..=30 * 86_400_000;
 const MAX_LEASES: u64 = 100_000;
 /// So many deletes fit one transaction, even if each changes a page of its own.
 const MAX_KEYS: u64 = 1_000;
-/// The end of a lease stops when it has added this much to its record, which leaves space for one more delete.
+/// The end of a lease stops when it has added this much to its record, which leaves space for one
+/// more delete.
 const END_BYTES: usize = 14 << 20;
 
 #[derive(Clone, Copy, Message)]
@@ -218,11 +220,13 @@ impl Leases {
             .is_some_and(|tree| tree.entries >= MAX_LEASES)
         {
             let text = format!(
-                "there are {MAX_LEASES} leases, which is the limit; revoke some, or share one among keys"
+                "there are {MAX_LEASES} leases, which is the limit; revoke some, or share one \
+                 among keys"
             );
             return Err(TxnError::invalid(reason::TOO_MANY_LEASES, text).into());
         }
-        // A counter would repeat its numbers after a restore, and a former holder would renew another's lease.
+        // A counter would repeat its numbers after a restore, and a former holder would renew
+        // another's lease.
         let id = loop {
             let id = rand::random_range(1..1_u64 << 63);
             if stored(txn, id)?.is_none() {
@@ -310,7 +314,8 @@ pub(crate) fn bind(
         }
         if count(txn, *id)? >= MAX_KEYS {
             let text = format!(
-                "the lease {id} holds {MAX_KEYS} keys, which is the limit; use another; nothing was changed"
+                "the lease {id} holds {MAX_KEYS} keys, which is the limit; use another; nothing \
+                 was changed"
             );
             return Err(TxnError::invalid(reason::LEASE_FULL, text).into());
         }

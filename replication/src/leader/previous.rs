@@ -1,13 +1,15 @@
-//! Previous values for watches. The journal lists only new values, so a tree that keeps the old ones has them written too.
+//! Previous values for watches. The journal lists only new values, so a tree that keeps the old
+//! ones has them written too.
 //!
 //! | key in `$previous` | value |
 //! | --- | --- |
 //! | `t` and the name of a tree that keeps them | empty |
 //! | `v` and the version of an old value, big endian; 0 for a missing key | that value |
 //!
-//! A `v` key is put and deleted again directly before the change that replaces its value. So the record carries it to
-//! every node, and no tree holds it afterwards. `Keepers` makes these three writes together, and an error in any of
-//! them fails the transaction. Watchers never get the changes of `$previous` itself.
+//! A `v` key is put and deleted again directly before the change that replaces its value. So the
+//! record carries it to every node, and no tree holds it afterwards. `Keepers` makes these three
+//! writes together, and an error in any of them fails the transaction. Watchers never get the
+//! changes of `$previous` itself.
 
 use std::collections::HashMap;
 
@@ -19,10 +21,11 @@ use calamus_engine::txn::{Batch, BatchError};
 /// The system tree that names the trees which keep previous values.
 pub const TREE: &str = "$previous";
 
-/// Puts and deletes in the trees of clients. It caches which trees keep previous values, for one batch.
+/// Puts and deletes in the trees of clients. It caches which trees keep previous values, for one
+/// batch.
 ///
-/// Only a batch's own transactions can change that set, or roll a change back. So the cache is off from the first such
-/// change to the end of the batch, and needs no other care.
+/// Only a batch's own transactions can change that set, or roll a change back. So the cache is off
+/// from the first such change to the end of the batch, and needs no other care.
 #[derive(Default)]
 pub(crate) enum Keepers {
     #[default]
@@ -140,7 +143,8 @@ fn note(batch: &mut Batch, (version, value): (u64, Vec<u8>)) -> Result<(), Batch
     batch.delete(TREE, &key).map(drop)
 }
 
-/// The version and value that `changes[at]` replaced, if its tree kept them. Version 0 stands for a missing key.
+/// The version and value that `changes[at]` replaced, if its tree kept them. Version 0 stands for a
+/// missing key.
 ///
 /// # Panics
 /// If `changes` are not from `frame`, or `at` exceeds their number.

@@ -2,11 +2,12 @@
 //!
 //! # Probes that skip the core
 //!
-//! A probe asks whether this node has granted a vote above the leader's. The engine has each vote before it is granted,
-//! and a candidate's own before that counts. So if the engine's vote is the leader's, the answer is no.
+//! A probe asks whether this node has granted a vote above the leader's. The engine has each vote
+//! before it is granted, and a candidate's own before that counts. So if the engine's vote is the
+//! leader's, the answer is no.
 //!
-//! One probe in each heartbeat interval still goes through the core, so that a node whose core hangs stops counting as a
-//! part of a quorum. No read's correctness depends on that clock.
+//! One probe in each heartbeat interval still goes through the core, so that a node whose core
+//! hangs stops counting as a part of a quorum. No read's correctness depends on that clock.
 
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::ask_request::Question;
@@ -81,7 +82,8 @@ impl Answering {
         if core_runs && service.engine.vote() == Some(types::to_vote(&leader)) {
             return Ok(service.stream_response(Ok(None)));
         }
-        // A heartbeat without log information compares only the vote. Boxed, so that every probe's future is not as large.
+        // A heartbeat without log information compares only the vote. Boxed, so that every probe's
+        // future is not as large.
         let heartbeat = wire::AppendRequest {
             envelope,
             vote,

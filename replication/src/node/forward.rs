@@ -1,7 +1,8 @@
 //! Forwards transactions from a follower to the leader.
 //!
-//! A forwarded transaction names the leader's term and runs only in that term, so later leaders reject a delayed copy.
-//! A node that stalls *before* forwarding names the term that it knows when it resumes; `sessions` covers that case.
+//! A forwarded transaction names the leader's term and runs only in that term, so later leaders
+//! reject a delayed copy. A node that stalls *before* forwarding names the term that it knows when
+//! it resumes; `sessions` covers that case.
 //!
 //! | error | outcome |
 //! | --- | --- |
@@ -9,9 +10,9 @@
 //! | connecting failed, so nothing was sent | not committed, retryable |
 //! | anything else: reset, timeout, unrecognised response | unknown |
 //!
-//! A stalled or partitioned leader would hold a forwarded transaction until its timeout. Once a later term has a
-//! leader, the old one can commit nothing more. The sender therefore reports *unknown* early, so that the client can
-//! turn to the new leader.
+//! A stalled or partitioned leader would hold a forwarded transaction until its timeout. Once a
+//! later term has a leader, the old one can commit nothing more. The sender therefore reports
+//! *unknown* early, so that the client can turn to the new leader.
 
 use std::error::Error;
 use std::time::Duration;
@@ -36,14 +37,18 @@ use crate::options::Reach;
 use crate::raft::peers;
 use crate::types;
 
-/// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window updates.
+/// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window
+/// updates.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// The maximum of HTTP/2. `h2` ends a connection after a number of answers to cancelled calls that grows with this.
+/// The maximum of HTTP/2. `h2` ends a connection after a number of answers to cancelled calls that
+/// grows with this.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The interval and timeout of pings. After a long partition, TCP would take as long again to resume a connection.
+/// The interval and timeout of pings. After a long partition, TCP would take as long again to
+/// resume a connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// Sends transactions to the leader over a dedicated connection, so that they do not queue after frames.
+/// Sends transactions to the leader over a dedicated connection, so that they do not queue after
+/// frames.
 pub struct Forwarding {
     cluster: ClusterId,
     this: RaftId,
@@ -113,8 +118,8 @@ impl Forwarding {
             let LeaderInfo { name, address, .. } = leader;
             let millis = wait.as_millis();
             let text = format!(
-                "the leader {name} at {address} has not answered within {millis} ms; the transaction may still be \
-                 committed: read to find out"
+                "the leader {name} at {address} has not answered within {millis} ms; the \
+                 transaction may still be committed: read to find out"
             );
             return Err(TxnError::unknown(reason::TIMEOUT, text).with_leader(Some(leader)));
         };
@@ -163,7 +168,8 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
         .map_err(|error| to_status(&error))
 }
 
-/// Encodes an error for the forwarding node, which reads only the detail. The status code is a debugging aid.
+/// Encodes an error for the forwarding node, which reads only the detail. The status code is a
+/// debugging aid.
 fn to_status(error: &TxnError) -> Status {
     let code = match error.outcome {
         Outcome::NotCommitted => Code::FailedPrecondition,
@@ -190,13 +196,14 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
     let why = status.message();
     if never_sent(status) {
         let text = format!(
-            "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, send the transaction again"
+            "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, \
+             send the transaction again"
         );
         return TxnError::not_committed(reason::UNREACHABLE, text).with_leader(Some(leader));
     }
     let text = format!(
-        "the leader {name} at {address} was lost before it answered ({code}: {why}); the transaction may be committed: \
-         read to find out"
+        "the leader {name} at {address} was lost before it answered ({code}: {why}); the \
+         transaction may be committed: read to find out"
     );
     TxnError::unknown(reason::LEADER_LOST, text).with_leader(Some(leader))
 }
@@ -207,8 +214,8 @@ fn never_sent(status: &Status) -> bool {
         .any(|error| error.is::<ConnectError>())
 }
 
-/// How long to keep waiting for the old leader, which has usually responded if it transferred leadership. This is
-/// several round trips in a data centre.
+/// How long to keep waiting for the old leader, which has usually responded if it transferred
+/// leadership. This is several round trips in a data centre.
 const GRACE: Duration = Duration::from_millis(20);
 
 /// The term of the known leader, which may be this node.
@@ -247,8 +254,8 @@ pub(crate) async fn unless_superseded<T>(
         () = superseded => Err(TxnError::unknown(
             reason::LEADER_LOST,
             format!(
-                "{} at {} was asked as the leader of term {}, has not answered, and another node leads now; the transaction may be \
-                 committed: read to find out",
+                "{} at {} was asked as the leader of term {}, has not answered, and another node \
+                 leads now; the transaction may be committed: read to find out",
                 leader.name, leader.address, leader.term
             ),
         )),

@@ -62,7 +62,8 @@ impl Node {
     /// Grants a lease, and records the id of its owner; 0 for none.
     ///
     /// # Errors
-    /// Fails as [`Self::txn`] does, or if the time to live or the number of leases exceeds its limit.
+    /// Fails as [`Self::txn`] does, or if the time to live or the number of leases exceeds its
+    /// limit.
     pub async fn grant_lease(
         &self,
         request: GrantLeaseRequest,
@@ -110,7 +111,8 @@ impl Node {
             .revoked)
     }
 
-    /// The owner that a lease was granted to; 0 for none. It never changes, so any copy of the lease will do.
+    /// The owner that a lease was granted to; 0 for none. It never changes, so any copy of the
+    /// lease will do.
     ///
     /// # Errors
     /// Fails if there is no such lease, or if the read fails.

@@ -39,7 +39,8 @@ pub struct PeerLag {
 pub struct PeerLink {
     /// The member's raft id.
     pub raft_id: u64,
-    /// The size of the frames, heartbeats, forwarded transactions, seedings and answers that this node has sent to it.
+    /// The size of the frames, heartbeats, forwarded transactions, seedings and answers that this
+    /// node has sent to it.
     pub sent_bytes: u64,
     /// The same for what this node has received from it.
     pub received_bytes: u64,
@@ -52,7 +53,8 @@ pub struct PeerLink {
 }
 
 impl Node {
-    /// Pings each other member about once a second, for [`Self::peer_links`]. It pauses while tracing is off.
+    /// Pings each other member about once a second, for [`Self::peer_links`]. It pauses while
+    /// tracing is off.
     pub async fn ping_members(&self) -> Infallible {
         links::ping_members(&self.core().peers).await
     }
@@ -78,8 +80,9 @@ impl Node {
         others.map(|member| link_to(member.raft_id)).collect()
     }
 
-    /// Whether this node has heard from its leader, or as leader from a quorum, within the longest election timeout.
-    /// The status still names a leader that was lost, until another one is elected.
+    /// Whether this node has heard from its leader, or as leader from a quorum, within the longest
+    /// election timeout. The status still names a leader that was lost, until another one is
+    /// elected.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
         let core = self.core();
@@ -92,7 +95,8 @@ impl Node {
         }
     }
 
-    /// How long frames took from their arrival in the journal's queue until they were durable here, in microseconds.
+    /// How long frames took from their arrival in the journal's queue until they were durable here,
+    /// in microseconds.
     #[must_use]
     pub fn durable_times(&self) -> Distribution {
         self.core().peers.timings.durable_times.read()
@@ -154,7 +158,8 @@ impl Node {
                 let held = log
                     .last_purged
                     .map_or(LogIndex(0), |purged| purged.index.next());
-                // Of a peer that has not answered this leader, only the lag since the election is known.
+                // Of a peer that has not answered this leader, only the lag since the election is
+                // known.
                 let next = progress
                     .matched
                     .map_or_else(|| self.first_of_term(held, last), LogIndex::next);

@@ -1,7 +1,7 @@
 //! [`Node`]: one handle for the consensus, its background tasks, the merger, reads and forwarding.
 //!
-//! The core starts first and reloads the vote, log and membership from the engine. The background tasks and the merger
-//! follow. Each background task ends when the core stops.
+//! The core starts first and reloads the vote, log and membership from the engine. The background
+//! tasks and the merger follow. Each background task ends when the core stops.
 //!
 //! Shutdown proceeds in this order:
 //! 1. Admission stops, and transactions in flight get a short time to finish.
@@ -87,8 +87,8 @@ impl Node {
     /// Starts a node on an open engine. The node participates as soon as its service is reachable.
     ///
     /// # Errors
-    /// If the options are inconsistent or the log cannot be read. [`NodeError::RolledBack`] if a peer knows that the
-    /// directory was rolled back.
+    /// If the options are inconsistent or the log cannot be read. [`NodeError::RolledBack`] if a
+    /// peer knows that the directory was rolled back.
     pub async fn start(engine: Engine, config: NodeConfig) -> Result<Self, NodeError> {
         Self::start_with_layers(engine, config, Layers::default()).await
     }
@@ -113,7 +113,8 @@ impl Node {
         let core = Core::start(&engine, config.clone(), leadership)
             .await
             .map_err(NodeError::Stopped)?;
-        // The service is not mounted and elections are off, so no vote or acknowledgement can race with this check.
+        // The service is not mounted and elections are off, so no vote or acknowledgement can race
+        // with this check.
         let members = core
             .effective_membership()
             .await
@@ -179,7 +180,8 @@ impl Node {
     /// The gRPC service for the other nodes. The server mounts it.
     #[must_use]
     pub fn raft_server(&self) -> RaftServer<RaftService> {
-        // Weak, so that a mounted service does not keep the merger running after the node is dropped.
+        // Weak, so that a mounted service does not keep the merger running after the node is
+        // dropped.
         let merger = Arc::downgrade(&self.inner.merger);
         self.raft_server_with(Arc::new(move |request| {
             serve_forwarded(merger.clone(), request).boxed()
@@ -202,7 +204,8 @@ impl Node {
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Makes this node the only voter of a new cluster. The call is idempotent, so it can be repeated after a crash.
+    /// Makes this node the only voter of a new cluster. The call is idempotent, so it can be
+    /// repeated after a crash.
     ///
     /// # Errors
     /// If the log is not empty and this node is not a voter in it.
@@ -234,7 +237,8 @@ impl Node {
         )))
     }
 
-    /// Begins a cluster in which all of `voters` vote, this node among them. Only one node may call it, once.
+    /// Begins a cluster in which all of `voters` vote, this node among them. Only one node may call
+    /// it, once.
     ///
     /// # Errors
     /// If this node has a log or a vote, is not among the voters, or a name or address is invalid.
@@ -261,7 +265,8 @@ impl Node {
         self.run_on_leader(request, true).await
     }
 
-    /// Submits a transaction to the local merger if this node leads, and forwards it to the leader otherwise.
+    /// Submits a transaction to the local merger if this node leads, and forwards it to the leader
+    /// otherwise.
     async fn run_on_leader(
         &self,
         request: TxnRequest,
@@ -270,7 +275,8 @@ impl Node {
         if self.inner.merger.leads() {
             return self.inner.merger.submit_as(request, None, system).await;
         }
-        // Boxed, so that the future of every transaction on the leader does not have the size of a gRPC call.
+        // Boxed, so that the future of every transaction on the leader does not have the size of a
+        // gRPC call.
         Box::pin(self.find_leader_and_run(request, system)).await
     }
 
@@ -294,7 +300,8 @@ impl Node {
             }
             Leadership::Following { leader: None, .. } => Err(TxnError::not_committed(
                 reason::NO_LEADER,
-                "no leader is known: perhaps a quorum of the nodes is missing; nothing was changed, send it again",
+                "no leader is known: perhaps a quorum of the nodes is missing; nothing was \
+                 changed, send it again",
             )),
             Leadership::Stopped { why } => Err(consensus_stopped(&why)),
         }
@@ -326,10 +333,12 @@ impl Node {
         self.read_at_least(consistency, SeenTxn::default()).await
     }
 
-    /// Opens a snapshot that includes the transaction `seen`; see [`reads`]. Drop it as soon as possible.
+    /// Opens a snapshot that includes the transaction `seen`; see [`reads`]. Drop it as soon as
+    /// possible.
     ///
     /// # Errors
-    /// As for [`Self::read`]. Also if `seen` is not applied in time or does not belong to this database.
+    /// As for [`Self::read`]. Also if `seen` is not applied in time or does not belong to this
+    /// database.
     pub async fn read_at_least(
         &self,
         consistency: Consistency,
@@ -423,8 +432,8 @@ impl Node {
         Ok(self.change_response(membership::promote(self.core(), &request).await?))
     }
 
-    /// Demotes a member to observer. If that member is this leader, it transfers leadership instead, and the caller
-    /// must repeat the request on the new leader.
+    /// Demotes a member to observer. If that member is this leader, it transfers leadership
+    /// instead, and the caller must repeat the request on the new leader.
     ///
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
@@ -496,8 +505,8 @@ impl Node {
         status::of(self)
     }
 
-    /// Sets the preferred source for the current or next seeding, and calls `on_seeded` once that seeding completes.
-    /// The sources that the leader names remain as fallbacks.
+    /// Sets the preferred source for the current or next seeding, and calls `on_seeded` once that
+    /// seeding completes. The sources that the leader names remain as fallbacks.
     pub fn seed_from(&self, from: SeedFrom, on_seeded: Box<dyn Fn() + Send + Sync>) {
         self.seeding().prefer(from, on_seeded);
     }
@@ -586,13 +595,14 @@ impl Node {
         tokio::time::timeout(limit, ready).await.map_err(timeout)?
     }
 
-    /// Whether a quorum confirms the leader right now, so that a write could commit. Waits at most the maximum election
-    /// timeout.
+    /// Whether a quorum confirms the leader right now, so that a write could commit. Waits at most
+    /// the maximum election timeout.
     pub async fn reaches_quorum(&self) -> bool {
         self.core().read_index(None).await.is_ok()
     }
 
-    /// Stops the node in the order that the module describes. With `hand_over`, it transfers leadership first.
+    /// Stops the node in the order that the module describes. With `hand_over`, it transfers
+    /// leadership first.
     ///
     /// # Errors
     /// If the final checkpoint fails. The node is stopped regardless.
@@ -600,7 +610,8 @@ impl Node {
         self.resign(hand_over).await;
         self.inner.merger.stop().await;
         self.core().shutdown(SHUT_DOWN).await;
-        // A stopped node must not appear to lead. The leadership task publishes `Stopped` without delay.
+        // A stopped node must not appear to lead. The leadership task publishes `Stopped` without
+        // delay.
         let mut leadership = self.leadership();
         let _ = leadership
             .wait_for(|shown| matches!(shown, Leadership::Stopped { .. }))
@@ -655,8 +666,8 @@ impl Node {
     }
 }
 
-/// Stops the consensus if the merger panics. A leader without a merger would reject every write, while its heartbeats
-/// prevented an election.
+/// Stops the consensus if the merger panics. A leader without a merger would reject every write,
+/// while its heartbeats prevented an election.
 async fn stop_with_the_merger(ended: impl Future<Output = bool>, core: Core) {
     if !ended.await {
         let why = "the merger ended unexpectedly, which is a bug: see its panic in the log";

@@ -1,17 +1,18 @@
 //! Reads on any node.
 //!
-//! A *linearizable* read sees every commit that precedes it. A new quorum round confirms the leader and yields a read
-//! index. The node applies up to that index and then opens the snapshot. One round serves all readers that are waiting
-//! when it begins. The next round begins when the previous one ends or is unusually slow, so a round that hangs on a
-//! lost leader delays only its own readers.
+//! A *linearizable* read sees every commit that precedes it. A new quorum round confirms the leader
+//! and yields a read index. The node applies up to that index and then opens the snapshot. One
+//! round serves all readers that are waiting when it begins. The next round begins when the
+//! previous one ends or is unusually slow, so a round that hangs on a lost leader delays only its
+//! own readers.
 //!
-//! A *local* read sees the node's applied state. After a restart it is rejected until the node has reapplied all
-//! entries that it knew to be committed.
+//! A *local* read sees the node's applied state. After a restart it is rejected until the node has
+//! reapplied all entries that it knew to be committed.
 //!
 //! # Reading your own writes
 //!
-//! A reader can pass a txn id and timeline from an earlier commit or read. Txn ids are consecutive within a timeline,
-//! so any snapshot with at least that txn id includes the transaction.
+//! A reader can pass a txn id and timeline from an earlier commit or read. Txn ids are consecutive
+//! within a timeline, so any snapshot with at least that txn id includes the transaction.
 //!
 //! | the requested transaction | decision |
 //! | --- | --- |
@@ -21,7 +22,8 @@
 //! | applied, on another timeline | `other_timeline`: the id denotes a different transaction here |
 //! | newer than a linearizable snapshot | `no_such_txn`: the id was never assigned |
 //!
-//! Timelines are compared only after the wait, because a new node is on the initial timeline until it has data.
+//! Timelines are compared only after the wait, because a new node is on the initial timeline until
+//! it has data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -69,7 +71,8 @@ pub struct Reads {
 }
 
 impl Reads {
-    /// Starts the task that runs the rounds. `known_committed` is the commit position that the node knew at startup.
+    /// Starts the task that runs the rounds. `known_committed` is the commit position that the node
+    /// knew at startup.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -101,7 +104,8 @@ impl Reads {
         let (waiter, done) = oneshot::channel();
         let first = {
             let mut waiters = self.shared.waiters.lock();
-            // Drop cancelled readers before the list grows, so that they do not accumulate while rounds hang.
+            // Drop cancelled readers before the list grows, so that they do not accumulate while
+            // rounds hang.
             if waiters.len() == waiters.capacity() {
                 waiters.retain(|waiter| !waiter.is_closed());
             }
@@ -138,8 +142,8 @@ impl Reads {
                 return Err(TxnError::not_committed(
                     reason::RECOVERING,
                     format!(
-                        "this node was started and has applied log id {} of {}, which it knew to be committed before; \
-                         read again shortly, or from another node",
+                        "this node was started and has applied log id {} of {}, which it knew to \
+                         be committed before; read again shortly, or from another node",
                         text(applied),
                         text(self.known_committed)
                     ),
@@ -268,8 +272,8 @@ pub(crate) async fn wait_for_txn(
     Err(TxnError::not_committed(
         reason::BEHIND,
         format!(
-            "this node has applied txn {txn_id}, and not yet txn {} that the read asks for, within {} ms; read again, or \
-             from another node",
+            "this node has applied txn {txn_id}, and not yet txn {} that the read asks for, \
+             within {} ms; read again, or from another node",
             seen.txn_id,
             limit.as_millis()
         ),
@@ -290,8 +294,8 @@ pub(crate) fn check_read_point(seen: SeenTxn, point: &ReadPoint) -> Result<(), T
     Err(TxnError::invalid(
         reason::NO_SUCH_TXN,
         format!(
-            "the read asks for txn {}, and the newest of this database is {}: it is from another database, or from a time \
-             before a restore; read without it",
+            "the read asks for txn {}, and the newest of this database is {}: it is from another \
+             database, or from a time before a restore; read without it",
             seen.txn_id, point.txn_id
         ),
     ))
@@ -305,8 +309,8 @@ fn refuse_timeline(seen: SeenTxn, timeline: u64) -> TxnError {
     TxnError::invalid(
         reason::OTHER_TIMELINE,
         format!(
-            "the read asks for txn {} of timeline {}, and this database is of timeline {timeline} since it was restored: \
-             earlier writes may be gone; read without the txn id to check",
+            "the read asks for txn {} of timeline {}, and this database is of timeline {timeline} \
+             since it was restored: earlier writes may be gone; read without the txn id to check",
             seen.txn_id, seen.timeline
         ),
     )

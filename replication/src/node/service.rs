@@ -1,15 +1,17 @@
 //! The gRPC service that peers call.
 //!
-//! Every message is checked before it reaches the core, and a rejected message changes neither the log nor the vote:
-//! - The envelope must name this cluster and this node. If the caller's certificate names a node, the sender must not be
-//!   a member of another name.
+//! Every message is checked before it reaches the core, and a rejected message changes neither the
+//! log nor the vote:
+//! - The envelope must name this cluster and this node. If the caller's certificate names a node,
+//!   the sender must not be a member of another name.
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.
 //! - Every frame must pass the [`ChainCheck`].
 //! - No entry may contradict one that this node has applied; see `raft::lost_writes`.
-//! - Records must fit on the disk, because a journal error would stop the node. The service accepts the frames that fit
-//!   and then ends the stream with `RESOURCE_EXHAUSTED`. The leader retries after a pause. Blank and membership entries
-//!   always fit and are always accepted, so that a new leader can commit its first entry.
+//! - Records must fit on the disk, because a journal error would stop the node. The service accepts
+//!   the frames that fit and then ends the stream with `RESOURCE_EXHAUSTED`. The leader retries
+//!   after a pause. Blank and membership entries always fit and are always accepted, so that a new
+//!   leader can commit its first entry.
 //!
 //! The service stops reading an append stream while too many bytes are unacknowledged.
 
@@ -100,12 +102,13 @@ impl RaftService {
             return Ok(());
         };
         Err(Status::permission_denied(format!(
-            "the certificate of the node {name:?} does not speak for the node {other:?}; give each node its own files"
+            "the certificate of the node {name:?} does not speak for the node {other:?}; give \
+             each node its own files"
         )))
     }
 
-    /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting the highest possible
-    /// term would prevent all future elections.
+    /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting
+    /// the highest possible term would prevent all future elections.
     fn near_vote(&self, vote: Option<wire::Vote>) -> Result<RaftVote, Status> {
         let vote = types::vote_from_wire(vote)?;
         let own = self.core.term();
@@ -226,8 +229,8 @@ impl RaftService {
         })
     }
 
-    /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight. Returns the error
-    /// to report if it dropped any.
+    /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight.
+    /// Returns the error to report if it dropped any.
     fn fit(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,
@@ -255,8 +258,8 @@ impl RaftService {
         request.leader_commit = request.leader_commit.min(last);
         let space = self.engine.space();
         Some(Status::resource_exhausted(format!(
-            "the disk of this node has no space for {all} bytes of log: {} bytes are free, {} in the reserve, and {} may be \
-             needed for entries already accepted",
+            "the disk of this node has no space for {all} bytes of log: {} bytes are free, {} in \
+             the reserve, and {} may be needed for entries already accepted",
             space.free_bytes.unwrap_or(0),
             space.reserve_bytes,
             space.needed_bytes
@@ -537,7 +540,12 @@ impl wire::raft_server::Raft for RaftService {
             .map(|own| own.term);
         let forgot = candidacy
             .filter(|term| vote.is_none_or(|vote| vote.term < *term))
-            .map(|term| format!("it was a candidate in term {term}, and its directory has a vote of an earlier term"));
+            .map(|term| {
+                format!(
+                    "it was a candidate in term {term}, and its directory has a vote of an earlier \
+                 term"
+                )
+            });
         let contradiction = forgot.or_else(|| {
             self.core
                 .peers
@@ -670,11 +678,12 @@ fn after(index: LogIndex) -> Result<LogIndex, Status> {
 
 /// Verifies the frames of one append stream.
 ///
-/// Each frame must match its checksums and continue the previous index and chain value. It must also equal any local
-/// frame with the same log id. Raft guarantees that, so a mismatch is logged as an error and the request is rejected.
+/// Each frame must match its checksums and continue the previous index and chain value. It must
+/// also equal any local frame with the same log id. Raft guarantees that, so a mismatch is logged
+/// as an error and the request is rejected.
 ///
-/// Requests are pipelined, so the journal may not have the previous request yet. The check therefore tracks the
-/// position of the stream itself.
+/// Requests are pipelined, so the journal may not have the previous request yet. The check
+/// therefore tracks the position of the stream itself.
 pub struct ChainCheck {
     engine: Engine,
     at: Option<(LogId, u64)>,
@@ -690,8 +699,8 @@ impl ChainCheck {
     /// Decodes and verifies the frames of one request.
     ///
     /// # Errors
-    /// `DATA_LOSS` for a malformed or out-of-sequence frame. `FAILED_PRECONDITION` for a frame that differs from the
-    /// local frame with the same log id.
+    /// `DATA_LOSS` for a malformed or out-of-sequence frame. `FAILED_PRECONDITION` for a frame that
+    /// differs from the local frame with the same log id.
     pub fn take(
         &mut self,
         previous: Option<LogId>,
@@ -732,7 +741,8 @@ impl ChainCheck {
         Ok(checked)
     }
 
-    /// The chain value of `previous`, taken from this stream, the journal or the sender, in that order.
+    /// The chain value of `previous`, taken from this stream, the journal or the sender, in that
+    /// order.
     fn chain_of(&self, previous: Option<LogId>, said: Option<u64>) -> Result<Option<u64>, Status> {
         let Some(log_id) = previous else {
             return Ok(Some(calamus_engine::journal::CHAIN_START));
@@ -762,7 +772,8 @@ impl ChainCheck {
             Some(own) if own != chain => {
                 tracing::error!(%log_id, own, theirs = chain, "two replicas differ in a frame of the same log id");
                 Err(Status::failed_precondition(format!(
-                    "frame {log_id} has chain value {chain:016x} at the sender and {own:016x} here: the histories differ"
+                    "frame {log_id} has chain value {chain:016x} at the sender and {own:016x} \
+                     here: the histories differ"
                 )))
             }
             _ => Ok(()),

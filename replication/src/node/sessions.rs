@@ -1,4 +1,5 @@
-//! The session calls of a [`Node`]. Each becomes an internal transaction; [`crate::leader::sessions`] runs it.
+//! The session calls of a [`Node`]. Each becomes an internal transaction;
+//! [`crate::leader::sessions`] runs it.
 
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
@@ -96,7 +97,8 @@ impl Node {
         }
     }
 
-    /// The owner that a session was opened for; 0 for none. It never changes, so any copy of the session will do.
+    /// The owner that a session was opened for; 0 for none. It never changes, so any copy of the
+    /// session will do.
     ///
     /// # Errors
     /// If there is no such session, or the read fails.
@@ -125,7 +127,8 @@ impl Node {
     }
 }
 
-/// The result does not match the session operation, because of a bug or a leader of another version.
+/// The result does not match the session operation, because of a bug or a leader of another
+/// version.
 fn not_understood() -> TxnError {
     TxnError::unknown(
         reason::OTHER,

@@ -39,7 +39,8 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         .waits_for
         .map(Shortage::words)
         .or(hangs.then_some("its disk: a sync hangs"));
-    // A core that is blocked on the disk still reports itself as elected after another node has taken over.
+    // A core that is blocked on the disk still reports itself as elected after another node has
+    // taken over.
     let deposed = waits_for.is_some() && core.is_elected() && !core.leads_a_quorum();
     let leader = node.core().leader().filter(|_| !deposed);
     let role = match (membership.get_node(&id), core.role(), metrics.state) {
@@ -140,8 +141,9 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
 
 /// The pages of the data file, and the free ones among them.
 ///
-/// Only a node that executes transactions keeps an allocator. Any other node counts the bits of the bitmaps, which is one
-/// page for each 512 MiB of the file. While a bitmap is damaged, no page counts as free.
+/// Only a node that executes transactions keeps an allocator. Any other node counts the bits of the
+/// bitmaps, which is one page for each 512 MiB of the file. While a bitmap is damaged, no page
+/// counts as free.
 fn count_pages(engine: &Engine, counters: &EngineStatus) -> (u64, u64) {
     if let Some(free_pages) = counters.free_pages {
         return (counters.page_count, free_pages);

@@ -1,8 +1,9 @@
 //! What a node does while one leader gives way to the next.
 //!
-//! A transaction that was sent to a frozen leader has an unknown outcome. So a follower that has missed its leader's
-//! heartbeats first asks that leader for a read index, which changes nothing. It forwards the transaction only after the
-//! answer, or to the next leader. Until then nothing is sent, so every error here means *not committed*.
+//! A transaction that was sent to a frozen leader has an unknown outcome. So a follower that has
+//! missed its leader's heartbeats first asks that leader for a read index, which changes nothing.
+//! It forwards the transaction only after the answer, or to the next leader. Until then nothing is
+//! sent, so every error here means *not committed*.
 
 use calamus_disk::ids::Term;
 
@@ -11,11 +12,13 @@ use super::{DRAIN, Node};
 use crate::consensus::Leadership;
 use crate::error::TxnError;
 
-/// After this many heartbeat intervals without a message, a leader must answer before it gets a transaction.
+/// After this many heartbeat intervals without a message, a leader must answer before it gets a
+/// transaction.
 const SILENT_HEARTBEATS: u32 = 2;
 
 impl Node {
-    /// Like [`Self::wait_for_leader`], but returns another node as the leader only if it has just been heard.
+    /// Like [`Self::wait_for_leader`], but returns another node as the leader only if it has just
+    /// been heard.
     pub(super) async fn wait_for_live_leader(&self) -> Result<Leadership, TxnError> {
         let core = self.core();
         loop {
@@ -47,8 +50,9 @@ impl Node {
         superseded(self.leadership(), term).await;
     }
 
-    /// The first steps of [`Self::shutdown`]: stops admitting transactions, gives those in flight a short time, and
-    /// transfers leadership if `hand_over` is set. The node still serves reads, and forwards to the next leader.
+    /// The first steps of [`Self::shutdown`]: stops admitting transactions, gives those in flight a
+    /// short time, and transfers leadership if `hand_over` is set. The node still serves reads, and
+    /// forwards to the next leader.
     pub async fn resign(&self, hand_over: bool) {
         self.inner.merger.freeze(true);
         if tokio::time::timeout(DRAIN, self.inner.merger.drained())

@@ -1,12 +1,13 @@
 //! Delays append requests that only announce a new commit index (*commit notes*).
 //!
-//! Under load, the next request with entries follows within a fraction of a millisecond and carries the commit index
-//! too. A separate note wakes every follower twice per entry, and adds about 50 us to a single client's 570 us. The
-//! note is therefore held briefly, and dropped if another request arrives.
+//! Under load, the next request with entries follows within a fraction of a millisecond and carries
+//! the commit index too. A separate note wakes every follower twice per entry, and adds about 50 us
+//! to a single client's 570 us. The note is therefore held briefly, and dropped if another request
+//! arrives.
 //!
-//! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later request does not
-//! end earlier. Only reads on the follower wait for the note, so a read index request releases it at once
-//! ([`CommitNotes::wanted`]).
+//! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later
+//! request does not end earlier. Only reads on the follower wait for the note, so a read index
+//! request releases it at once ([`CommitNotes::wanted`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ impl CommitNotes {
     }
 }
 
-/// Returns the next request to send. `input` must be fused, because it may end while a note is held.
+/// Returns the next request to send. `input` must be fused, because it may end while a note is
+/// held.
 pub(crate) async fn next_request<S>(
     input: &mut S,
     wanted: &Notify,

@@ -1,10 +1,12 @@
-//! State for the shortcut in `raft::search`, which replaces openraft's binary search of a follower's log.
+//! State for the shortcut in `raft::search`, which replaces openraft's binary search of a
+//! follower's log.
 //!
-//! A voter reports the end of its log with its vote, and [`VoterLogEnds`] records it. This is only a hint: it
-//! determines where the new leader probes first.
+//! A voter reports the end of its log with its vote, and [`VoterLogEnds`] records it. This is only
+//! a hint: it determines where the new leader probes first.
 //!
-//! openraft treats a response as proof that the peer was alive when the request was sent. The shortcut answers requests
-//! locally from an earlier probe, which makes that time too recent. [`AckSkew`] tracks the error.
+//! openraft treats a response as proof that the peer was alive when the request was sent. The
+//! shortcut answers requests locally from an earlier probe, which makes that time too recent.
+//! [`AckSkew`] tracks the error.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,7 +30,8 @@ struct Election {
 pub(crate) struct VoterLogEnds(Mutex<Election>);
 
 impl VoterLogEnds {
-    /// Records a vote in `term` from a peer whose log ends at `theirs`. This node's log ended at `own`.
+    /// Records a vote in `term` from a peer whose log ends at `theirs`. This node's log ended at
+    /// `own`.
     pub(crate) fn voted(
         &self,
         term: Term,
@@ -50,7 +53,8 @@ impl VoterLogEnds {
         election.others.insert(peer, theirs);
     }
 
-    /// The leader's last entry before `term` that the peer may have. `log` looks up the leader's log ids.
+    /// The leader's last entry before `term` that the peer may have. `log` looks up the leader's
+    /// log ids.
     pub(crate) fn place(
         &self,
         term: Term,
@@ -69,7 +73,8 @@ impl VoterLogEnds {
     }
 }
 
-/// The time of the last local answer, and the maximum age of the probes on which such answers were based.
+/// The time of the last local answer, and the maximum age of the probes on which such answers were
+/// based.
 #[derive(Default)]
 pub(crate) struct AckSkew(Mutex<Option<(Instant, Duration)>>);
 

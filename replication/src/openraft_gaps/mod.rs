@@ -1,6 +1,8 @@
-//! Workarounds for features that openraft 0.10.0-alpha.37 lacks. Review this table when upgrading openraft.
+//! Workarounds for features that openraft 0.10.0-alpha.37 lacks. Review this table when upgrading
+//! openraft.
 //!
-//! The self-contained parts are in this folder. The parts that drive the core or the network are next to their callers.
+//! The self-contained parts are in this folder. The parts that drive the core or the network are
+//! next to their callers.
 //!
 //! | gap | file | upstream issue | can be removed when |
 //! | --- | --- | --- | --- |

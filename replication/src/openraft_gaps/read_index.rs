@@ -2,31 +2,34 @@
 //!
 //! # Why not openraft's read index
 //!
-//! openraft credits a response on the append stream to every request that ends at the same log id. After an append that
-//! ends at index 100, it sends an empty one to announce the commit, which also ends at 100. The response to the first
-//! then counts for the second. A response that was delayed across an election can thus confirm a read, although another
-//! leader has committed newer entries.
+//! openraft credits a response on the append stream to every request that ends at the same log id.
+//! After an append that ends at index 100, it sends an empty one to announce the commit, which also
+//! ends at 100. The response to the first then counts for the second. A response that was delayed
+//! across an election can thus confirm a read, although another leader has committed newer entries.
 //!
 //! # Correctness
 //!
-//! A round counts only responses to probes that were sent after it began. Each probe is one question on the control lane.
-//! For a round that the leader of vote *v* begins at time *t*:
-//! - A follower that accepts the probe has granted no vote above *v* before *t*. A quorum accepts it, so no later
-//!   leader was elected before *t*. Every commit before *t* therefore came from a leader up to *v*.
-//! - This leader's commits are at or below its commit index, and those of earlier leaders precede its first entry. The
-//!   read index is therefore the commit index, or the end of the log while the commit index is from an earlier term.
-//!   The commit index, log and voters are read atomically, at or after *t*.
+//! A round counts only responses to probes that were sent after it began. Each probe is one
+//! question on the control lane. For a round that the leader of vote *v* begins at time *t*:
+//! - A follower that accepts the probe has granted no vote above *v* before *t*. A quorum accepts
+//!   it, so no later leader was elected before *t*. Every commit before *t* therefore came from a
+//!   leader up to *v*.
+//! - This leader's commits are at or below its commit index, and those of earlier leaders precede
+//!   its first entry. The read index is therefore the commit index, or the end of the log while the
+//!   commit index is from an earlier term. The commit index, log and voters are read atomically, at
+//!   or after *t*.
 //!
-//! Each peer has at most one probe in flight, and rounds that begin meanwhile share the next one. A failed probe is
-//! retried while a round waits for it.
+//! Each peer has at most one probe in flight, and rounds that begin meanwhile share the next one. A
+//! failed probe is retried while a round waits for it.
 //!
-//! A round first probes only the peers that decided the previous one, and the others after [`WIDEN_AFTER`]. This halves
-//! the probes. It changes who is asked, not which responses count.
+//! A round first probes only the peers that decided the previous one, and the others after
+//! [`WIDEN_AFTER`]. This halves the probes. It changes who is asked, not which responses count.
 //!
-//! A follower that asks for a read index names its vote, which it looked up after its read began. If that is *v*, the
-//! follower has proved what a probe would, for this read alone. Among three voters, no round is then needed ([`Witness`]).
-//! One still runs in each heartbeat interval, because health checks take a read index for a sign that the leader reaches
-//! a quorum, and a witness shows only the other direction.
+//! A follower that asks for a read index names its vote, which it looked up after its read began.
+//! If that is *v*, the follower has proved what a probe would, for this read alone. Among three
+//! voters, no round is then needed ([`Witness`]). One still runs in each heartbeat interval,
+//! because health checks take a read index for a sign that the leader reaches a quorum, and a
+//! witness shows only the other direction.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -72,7 +75,8 @@ struct RoundState {
 
 /// The network, as quorum rounds use it.
 pub(crate) trait Probe: Send + Sync + 'static {
-    /// Asks node `id` whether it accepts the leader of `vote`. Returns `None` without a usable response.
+    /// Asks node `id` whether it accepts the leader of `vote`. Returns `None` without a usable
+    /// response.
     fn accepts_leader(
         &self,
         id: RaftId,
@@ -129,8 +133,8 @@ impl<P: Probe> Rounds<P> {
         }
     }
 
-    /// Begins a round and waits until a quorum of each of `voter_sets` has accepted a new probe. Probing stops at
-    /// `deadline`, but the wait does not: the caller must apply its own timeout.
+    /// Begins a round and waits until a quorum of each of `voter_sets` has accepted a new probe.
+    /// Probing stops at `deadline`, but the wait does not: the caller must apply its own timeout.
     pub(crate) async fn confirm(
         self: &Arc<Self>,
         vote: RaftVote,

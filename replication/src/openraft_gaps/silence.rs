@@ -1,18 +1,20 @@
 //! A leader without a quorum stops sending, so that another leader can be elected.
 //!
-//! In a one-way partition, a leader can send but receives nothing. It commits nothing, yet its heartbeats prevent an
-//! election. Ongaro's thesis (6.2) has such a leader step down, which openraft does not support. Its
-//! `quorum_loss_probe_interval` suppresses only heartbeats, but appends and quorum probes also renew the lease.
+//! In a one-way partition, a leader can send but receives nothing. It commits nothing, yet its
+//! heartbeats prevent an election. Ongaro's thesis (6.2) has such a leader step down, which
+//! openraft does not support. Its `quorum_loss_probe_interval` suppresses only heartbeats, but
+//! appends and quorum probes also renew the lease.
 //!
-//! With E as the maximum election timeout, a leader that has had no quorum for E alternates between two phases:
+//! With E as the maximum election timeout, a leader that has had no quorum for E alternates between
+//! two phases:
 //!
 //! ```text
 //! send for E             it may be newly elected, or its peers may be slow or have just returned
 //! stay silent for 5/2 E  a follower waits for E, and then up to E more, before it campaigns
 //! ```
 //!
-//! This is safe because an unsent message is the same as a lost one. A returning quorum either elects a new leader or
-//! is contacted within 5/2 E.
+//! This is safe because an unsent message is the same as a lost one. A returning quorum either
+//! elects a new leader or is contacted within 5/2 E.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -46,8 +48,8 @@ impl Silence {
 pub(crate) struct QuorumLoss(Option<Instant>);
 
 impl QuorumLoss {
-    /// Whether to be silent at `now`. `answers` is whether a quorum responds; `longest` is the maximum election
-    /// timeout.
+    /// Whether to be silent at `now`. `answers` is whether a quorum responds; `longest` is the
+    /// maximum election timeout.
     pub(crate) fn is_silent(
         &mut self,
         now: Instant,

@@ -6,8 +6,9 @@ use std::time::Duration;
 use calamus_disk::ids::RaftId;
 use parking_lot::Mutex;
 
-/// Expands `address` (HOST:PORT) if its name resolves to several addresses, as a Kubernetes headless service does.
-/// Otherwise returns it unchanged. Connecting to such a name might always reach the same node.
+/// Expands `address` (HOST:PORT) if its name resolves to several addresses, as a Kubernetes
+/// headless service does. Otherwise returns it unchanged. Connecting to such a name might always
+/// reach the same node.
 pub async fn resolve_all(address: &str, limit: Duration) -> Vec<String> {
     let found = tokio::time::timeout(limit, tokio::net::lookup_host(address)).await;
     let found: BTreeSet<String> = found

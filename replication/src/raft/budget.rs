@@ -7,7 +7,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The size and send time of each unanswered request, in order. One request may always be in flight, however large.
+/// The size and send time of each unanswered request, in order. One request may always be in
+/// flight, however large.
 pub(crate) struct Budget {
     limit: usize,
     sent: Mutex<VecDeque<(usize, Instant)>>,

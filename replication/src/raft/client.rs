@@ -1,11 +1,14 @@
 //! The network client through which openraft sends appends, heartbeats and votes to peers.
 //!
 //! The append stream follows three rules:
-//! - The transport never owns openraft's request stream. That stream holds a lock of the replication task while it
-//!   waits, so a transport that outlived the timeout would block replication until TCP gave up. A separate task
-//!   (`pump`) reads the stream, and is aborted when the responses are dropped.
-//! - Unacknowledged requests are bounded in bytes. One request may always be in flight, however large.
-//! - Opening the stream and each response have a timeout. A silent peer with no outstanding request is just idle.
+//! - The transport never owns openraft's request stream. That stream holds a lock of the
+//!   replication task while it waits, so a transport that outlived the timeout would block
+//!   replication until TCP gave up. A separate task (`pump`) reads the stream, and is aborted when
+//!   the responses are dropped.
+//! - Unacknowledged requests are bounded in bytes. One request may always be in flight, however
+//!   large.
+//! - Opening the stream and each response have a timeout. A silent peer with no outstanding request
+//!   is just idle.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -117,8 +120,8 @@ pub struct Peer {
     pub(super) search: Search,
 }
 
-/// The delay before reopening a stream, doubled after each failure. openraft's backoff only delays requests, so without
-/// this a stream that fails to open is retried thousands of times a second.
+/// The delay before reopening a stream, doubled after each failure. openraft's backoff only delays
+/// requests, so without this a stream that fails to open is retried thousands of times a second.
 const REOPEN_PAUSE: Duration = Duration::from_millis(10);
 const REOPEN_PAUSE_MOST: Duration = Duration::from_millis(160);
 
@@ -274,7 +277,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let mut input = input.fuse();
             let first = match self.search {
                 Search::Over => None,
-                // openraft issues search steps without delay, so a timeout means that it is not searching.
+                // openraft issues search steps without delay, so a timeout means that it is not
+                // searching.
                 Search::Begins | Search::Has { .. } => {
                     match tokio::time::timeout(self.shared.config.heartbeat_interval, input.next())
                         .await
@@ -611,7 +615,8 @@ impl ClientContext {
         }
     }
 
-    /// Rejects a conflict at an entry that the peer has acknowledged. openraft assumes that this cannot happen.
+    /// Rejects a conflict at an entry that the peer has acknowledged. openraft assumes that this
+    /// cannot happen.
     pub(super) fn check_denial(
         &self,
         peer: RaftId,
@@ -626,8 +631,8 @@ impl ClientContext {
             return Ok(());
         }
         Err(rpc_error(&Status::data_loss(format!(
-            "{peer} denies the entry {missing}, which it has acknowledged in this term: its directory was put back to an \
-             earlier state; wipe it, and let it join again"
+            "{peer} denies the entry {missing}, which it has acknowledged in this term: its \
+             directory was put back to an earlier state; wipe it, and let it join again"
         ))))
     }
 }

@@ -1,7 +1,8 @@
 //! The handle to the running openraft instance.
 //!
-//! [`Core`] wraps openraft's generic API in plain types, so that it is compiled only in this crate. It also holds the
-//! state that the background tasks share. The write path is `propose`, in the implementation of [`Consensus`].
+//! [`Core`] wraps openraft's generic API in plain types, so that it is compiled only in this crate.
+//! It also holds the state that the background tasks share. The write path is `propose`, in the
+//! implementation of [`Consensus`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
@@ -277,7 +278,8 @@ impl Core {
         )
     }
 
-    /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut down.
+    /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut
+    /// down.
     pub(crate) async fn changed(&self, seen: &mut ServerWatch) -> bool {
         seen.0.changed().await.is_ok()
     }
@@ -297,7 +299,8 @@ impl Core {
         }
     }
 
-    /// Waits for `pause`. Returns `false` if the core stops first, which ends the loop of a background task.
+    /// Waits for `pause`. Returns `false` if the core stops first, which ends the loop of a
+    /// background task.
     pub(crate) async fn runs_after(&self, pause: impl Future) -> bool {
         tokio::select! {
             _ = pause => true,
@@ -305,8 +308,9 @@ impl Core {
         }
     }
 
-    /// Whether this node is elected and either is the only voter or had a response from a quorum within an election
-    /// timeout. The role alone is not enough, because a blocked core keeps reporting itself as elected.
+    /// Whether this node is elected and either is the only voter or had a response from a quorum
+    /// within an election timeout. The role alone is not enough, because a blocked core keeps
+    /// reporting itself as elected.
     pub(crate) fn leads_a_quorum(&self) -> bool {
         if !self.is_elected() {
             return false;
@@ -361,7 +365,8 @@ impl Core {
             .is_some()
     }
 
-    /// Whether a removal notice is credible: the local membership contains this node and is older than `as_of`.
+    /// Whether a removal notice is credible: the local membership contains this node and is older
+    /// than `as_of`.
     pub(crate) fn believes_removal(&self, as_of: LogId) -> bool {
         let own = self.membership();
         let older = own
@@ -371,7 +376,8 @@ impl Core {
         older && own.get_node(&self.id).is_some()
     }
 
-    /// Marks this node as removed from the cluster, so that it starts no more elections. Returns `true` the first time.
+    /// Marks this node as removed from the cluster, so that it starts no more elections. Returns
+    /// `true` the first time.
     pub(crate) fn leave(&self) -> bool {
         let first = !self.removed.swap(true, Ordering::AcqRel);
         self.raft.runtime_config().elect(false);
@@ -388,8 +394,8 @@ impl Core {
         self.recheck_leadership.notify_one();
     }
 
-    /// Runs a new quorum round as the leader of `term` and returns the read index; see [`crate::openraft_gaps::read_index`]. Times out
-    /// after the maximum election timeout.
+    /// Runs a new quorum round as the leader of `term` and returns the read index; see
+    /// [`crate::openraft_gaps::read_index`]. Times out after the maximum election timeout.
     pub(crate) async fn leader_read_index(
         &self,
         term: Option<Term>,
@@ -397,7 +403,8 @@ impl Core {
         self.read_index_with(term, None).await
     }
 
-    /// Like [`Self::leader_read_index`], for a follower's read. The round is skipped if `witness` completes a quorum.
+    /// Like [`Self::leader_read_index`], for a follower's read. The round is skipped if `witness`
+    /// completes a quorum.
     pub(crate) async fn read_index_with(
         &self,
         term: Option<Term>,
@@ -453,8 +460,8 @@ impl Core {
         Ok(point.expect("a leader has at least its own first entry"))
     }
 
-    /// Whether openraft accepts proposals. It refuses them after an election timeout without a response from a quorum.
-    /// In that case this call contacts the quorum first.
+    /// Whether openraft accepts proposals. It refuses them after an election timeout without a
+    /// response from a quorum. In that case this call contacts the quorum first.
     pub(crate) async fn accepts_proposals(&self) -> bool {
         // This checks the same lease that openraft checks for a proposal.
         let lease = self
@@ -531,7 +538,8 @@ impl Core {
                 .as_ref()
                 .is_some_and(|snapshot| snapshot.index() >= checkpointed.index.0)
         };
-        // openraft ignores the trigger while it builds a snapshot. After a timeout, the next trimming pass retries.
+        // openraft ignores the trigger while it builds a snapshot. After a timeout, the next
+        // trimming pass retries.
         let _ = self
             .raft
             .wait(Some(Duration::from_secs(2)))
@@ -602,7 +610,8 @@ impl Core {
         self.best_voter(|_, _| true)
     }
 
-    /// Among the other voters that responded recently and are `eligible`, the one with the longest matching log.
+    /// Among the other voters that responded recently and are `eligible`, the one with the longest
+    /// matching log.
     fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
         let metrics = self.metrics();
         let fresh = self.config.heartbeat_interval * 3;
@@ -678,7 +687,8 @@ impl Core {
             .map_err(|error| error.to_string())
     }
 
-    /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the wait times out.
+    /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the
+    /// wait times out.
     pub(crate) async fn shutdown(&self, why: &str) {
         self.stop.set(why);
         match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
@@ -735,8 +745,9 @@ impl Consensus for Core {
             .write(Proposal(payload))
             .responder(responder)
             .with_leader(leader);
-        // The first poll queues the request, because openraft's channel holds far more than the merger has in flight.
-        // If the channel is full or closed, the request is dropped with its sender, and the outcome is unknown.
+        // The first poll queues the request, because openraft's channel holds far more than the
+        // merger has in flight. If the channel is full or closed, the request is dropped with its
+        // sender, and the outcome is unknown.
         let queued = tokio::task::unconstrained(request.into_future()).now_or_never();
         if !matches!(queued, Some(Ok(()))) {
             self.recheck_leadership.notify_one();

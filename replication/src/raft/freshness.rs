@@ -1,7 +1,7 @@
 //! Bounds the staleness of a follower's state, for local reads.
 //!
-//! A heartbeat carries the leader's commit index. Once the follower has applied that index, its state is at least as
-//! recent as that heartbeat.
+//! A heartbeat carries the leader's commit index. Once the follower has applied that index, its
+//! state is at least as recent as that heartbeat.
 
 use calamus_disk::ids::LogId;
 use parking_lot::Mutex;

@@ -1,11 +1,13 @@
-//! What passes between this node and each peer: bytes, round trips and failures. Only metrics read it.
+//! What passes between this node and each peer: bytes, round trips and failures. Only metrics read
+//! it.
 //!
-//! Bytes are counted for the messages that carry data, and for their answers: frames, heartbeats, forwarded transactions
-//! and seedings.
+//! Bytes are counted for the messages that carry data, and for their answers: frames, heartbeats,
+//! forwarded transactions and seedings.
 //!
-//! Round trips and failures come from a ping. Followers send nothing to each other, an idle leader sends no frames, and
-//! the time of an append includes the peer's disk. The ping is a `Meet` without addresses, which touches neither the
-//! consensus nor the disk. It has a connection of its own, so it delays no vote and no heartbeat.
+//! Round trips and failures come from a ping. Followers send nothing to each other, an idle leader
+//! sends no frames, and the time of an append includes the peer's disk. The ping is a `Meet`
+//! without addresses, which touches neither the consensus nor the disk. It has a connection of its
+//! own, so it delays no vote and no heartbeat.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -45,7 +47,8 @@ pub(crate) struct Link {
 #[derive(Default)]
 pub(crate) struct Links {
     by_peer: Mutex<HashMap<RaftId, Link>>,
-    /// The raft id that has sent the last append or heartbeat. An answer does not name its recipient.
+    /// The raft id that has sent the last append or heartbeat. An answer does not name its
+    /// recipient.
     appender: AtomicU64,
 }
 
@@ -96,7 +99,8 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
     }
 }
 
-/// Pings `peer` and records the result. Returns the connection for the next time, if the peer has answered.
+/// Pings `peer` and records the result. Returns the connection for the next time, if the peer has
+/// answered.
 async fn measure(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(RaftId, Line)> {
     let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, line))
         .await

@@ -2,29 +2,38 @@
 //!
 //! # Writing
 //!
-//! - `append` seals and queues frames without waiting for the disk. Its callback runs after the sync, and the node
-//!   acknowledges nothing before that. A crash in between loses only unacknowledged frames.
-//! - Votes and frames share the journal's queue, so a frame is never durable before the vote for its leader.
-//! - `save_vote` and `truncate_after` wait until they are durable. A forgotten vote would let the node vote twice in a
-//!   term. A forgotten truncation would bring back entries that a leader has replaced.
-//! - A leader's entry becomes a frame only here, where the previous chain value and the commit index are known. The
-//!   bytes never change afterwards, and followers write exactly the same bytes.
-//! - The commit index is persisted only in frame headers. On restart, the engine applies up to the highest one, capped
-//!   at the end of the journal. openraft refuses to start with a commit index beyond its log.
-//! - `purge` only moves the logical purge point, which reads respect. The journal recycles segments later, and never
-//!   past the checkpoint, the retention or a pin. A restart resets the logical point to the physical one, so the log
-//!   may have more entries than openraft asked to keep, but never fewer.
-//! - After seeding, openraft may append to the new generation's log before the engine has switched to it. Such an
-//!   append waits at the [`SwitchGate`]. Nothing else has to wait: earlier truncations belong to the old journal, and
-//!   votes do not depend on a journal.
+//! - `append` seals and queues frames without waiting for the disk. Its callback runs after the
+//!   sync, and the node acknowledges nothing before that. A crash in between loses only
+//!   unacknowledged frames.
+//! - Votes and frames share the journal's queue, so a frame is never durable before the vote for
+//!   its leader.
+//! - `save_vote` and `truncate_after` wait until they are durable. A forgotten vote would let the
+//!   node vote twice in a term. A forgotten truncation would bring back entries that a leader has
+//!   replaced.
+//! - A leader's entry becomes a frame only here, where the previous chain value and the commit
+//!   index are known. The bytes never change afterwards, and followers write exactly the same
+//!   bytes.
+//! - The commit index is persisted only in frame headers. On restart, the engine applies up to the
+//!   highest one, capped at the end of the journal. openraft refuses to start with a commit index
+//!   beyond its log.
+//! - `purge` only moves the logical purge point, which reads respect. The journal recycles segments
+//!   later, and never past the checkpoint, the retention or a pin. A restart resets the logical
+//!   point to the physical one, so the log may have more entries than openraft asked to keep, but
+//!   never fewer.
+//! - After seeding, openraft may append to the new generation's log before the engine has switched
+//!   to it. Such an append waits at the [`SwitchGate`]. Nothing else has to wait: earlier
+//!   truncations belong to the old journal, and votes do not depend on a journal.
 //!
 //! # Reading
 //!
-//! - An appended entry is readable at once, because the journal keeps each frame in memory until it is written.
-//! - A deposed leader's replication task may race with a truncation or purge. The read then returns fewer entries. An
-//!   error would stop the node.
-//! - Reads are bounded in bytes. openraft's limit of 300 entries is not enough when an entry can have 16 MiB.
-//! - Startup needs only the term boundaries. The journal has all log ids in memory, so no frame is read for them.
+//! - An appended entry is readable at once, because the journal keeps each frame in memory until it
+//!   is written.
+//! - A deposed leader's replication task may race with a truncation or purge. The read then returns
+//!   fewer entries. An error would stop the node.
+//! - Reads are bounded in bytes. openraft's limit of 300 entries is not enough when an entry can
+//!   have 16 MiB.
+//! - Startup needs only the term boundaries. The journal has all log ids in memory, so no frame is
+//!   read for them.
 
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
@@ -111,7 +120,8 @@ impl LogStore {
         }
     }
 
-    /// Returns the frames of `entries`. Received entries already have one. The leader's own are encoded here, in order.
+    /// Returns the frames of `entries`. Received entries already have one. The leader's own are
+    /// encoded here, in order.
     fn encode_frame(&self, entries: Vec<Entry>) -> Vec<Frame> {
         let mut chain = self.engine.last_chain();
         let commit = self.committed.lock().map(|log_id| log_id.index);
@@ -286,7 +296,8 @@ impl LogReader {
         start < end
     }
 
-    /// Reads a prefix of the entries [start, end). The result is empty only if no such entry exists.
+    /// Reads a prefix of the entries [start, end). The result is empty only if no such entry
+    /// exists.
     fn read_some(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
         if start >= end {
             return Ok(Vec::new());

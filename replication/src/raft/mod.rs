@@ -1,4 +1,5 @@
-//! The binding to openraft: the storage and network that it needs, and a handle to the running consensus.
+//! The binding to openraft: the storage and network that it needs, and a handle to the running
+//! consensus.
 //!
 //! | module | role |
 //! | --- | --- |
@@ -14,14 +15,17 @@
 //!
 //! # Network rules
 //!
-//! - There are two connections per peer, so that a vote never queues after megabytes of frames. The *control* lane
-//!   carries heartbeats, votes, read indexes and leadership transfers. The *data* lane carries appends and seeding.
-//! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A message for a wiped
-//!   node, or for an address that another cluster has reused, therefore never reaches openraft.
+//! - There are two connections per peer, so that a vote never queues after megabytes of frames. The
+//!   *control* lane carries heartbeats, votes, read indexes and leadership transfers. The *data*
+//!   lane carries appends and seeding.
+//! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A
+//!   message for a wiped node, or for an address that another cluster has reused, therefore never
+//!   reaches openraft.
 //! - Discovery can change where a message is sent, but never which node accepts it.
-//! - The receiver verifies each frame before openraft sees it. A rejection costs the sender a retry, whereas an error
-//!   inside openraft would stop the node.
-//! - All data in flight is bounded in bytes. Opening a stream and waiting for a response both have a timeout.
+//! - The receiver verifies each frame before openraft sees it. A rejection costs the sender a
+//!   retry, whereas an error inside openraft would stop the node.
+//! - All data in flight is bounded in bytes. Opening a stream and waiting for a response both have
+//!   a timeout.
 
 pub mod addresses;
 pub(crate) mod budget;

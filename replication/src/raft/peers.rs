@@ -1,7 +1,8 @@
 //! The connections to the other nodes.
 //!
-//! Each use looks up the connection by raft id and lane, and reconnects if the address has changed, because replication
-//! streams outlive address changes. An address from `cluster::discovery` overrides the membership.
+//! Each use looks up the connection by raft id and lane, and reconnects if the address has changed,
+//! because replication streams outlive address changes. An address from `cluster::discovery`
+//! overrides the membership.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub enum Lane {
     Data,
 }
 
-/// HTTP/2 windows of a data connection, in bytes: a frame of 16 MiB must not wait for window updates in the middle.
+/// HTTP/2 windows of a data connection, in bytes: a frame of 16 MiB must not wait for window
+/// updates in the middle.
 const DATA_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Why there is no connection.
@@ -292,7 +294,8 @@ pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Ch
 pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    // Each late answer to a cancelled call counts as such a reset, and must not end the other calls.
+    // Each late answer to a cancelled call counts as such a reset, and must not end the other
+    // calls.
     Ok(endpoint
         .connect_timeout(connect_limit)
         .tcp_nodelay(true)

@@ -1,15 +1,18 @@
 //! Records the votes and acknowledgements of peers, to detect a directory that was rolled back.
 //!
-//! A directory restored from a file system snapshot or disk image is valid, but lacks the node's latest votes and
-//! entries. Trusting it could lose committed writes. Inode and birth time reveal a copy, but not a rollback. A starting
-//! node therefore reports its vote and log end to its peers, and does not start if one of them knows more.
+//! A directory restored from a file system snapshot or disk image is valid, but lacks the node's
+//! latest votes and entries. Trusting it could lose committed writes. Inode and birth time reveal a
+//! copy, but not a rollback. A starting node therefore reports its vote and log end to its peers,
+//! and does not start if one of them knows more.
 //!
 //! A peer makes these promises, each after a sync:
-//! - It votes for this node in a term. From then on its vote is that vote, a vote for the elected leader of that term,
-//!   or a vote in a later term.
-//! - It acknowledges an entry of the term that this node leads. The same rule holds for its vote. The entry stays in
-//!   its log at least until it has a later vote, because only a later leader can truncate it.
-//! - If this node has also applied the entry, it is committed, and the peer's log always reaches that index.
+//! - It votes for this node in a term. From then on its vote is that vote, a vote for the elected
+//!   leader of that term, or a vote in a later term.
+//! - It acknowledges an entry of the term that this node leads. The same rule holds for its vote.
+//!   The entry stays in its log at least until it has a later vote, because only a later leader can
+//!   truncate it.
+//! - If this node has also applied the entry, it is committed, and the peer's log always reaches
+//!   that index.
 //!
 //! | the directory has | recorded promise | decision |
 //! | --- | --- | --- |
@@ -18,16 +21,18 @@
 //! | a later vote | a committed entry after its log end | rolled back |
 //! | anything else | | plausible |
 //!
-//! This node's stored vote is evidence too. If it is for the starting node, that node campaigned in that term, and a
-//! candidate persists its own vote first.
+//! This node's stored vote is evidence too. If it is for the starting node, that node campaigned in
+//! that term, and a candidate persists its own vote first.
 //!
-//! A leader also stops replicating to a follower that denies an entry which it acknowledged in the current term.
+//! A leader also stops replicating to a follower that denies an entry which it acknowledged in the
+//! current term.
 //!
 //! # Limits
 //!
-//! Only leaders and candidates record promises, and only in memory. A rollback goes undetected if all of them have
-//! restarted or are unreachable, if nothing was promised since, or if a leader is rolled back within its own term.
-//! Never restore an image of a node. If it has happened, wipe the node and let it rejoin.
+//! Only leaders and candidates record promises, and only in memory. A rollback goes undetected if
+//! all of them have restarted or are unreachable, if nothing was promised since, or if a leader is
+//! rolled back within its own term. Never restore an image of a node. If it has happened, wipe the
+//! node and let it rejoin.
 
 use std::collections::HashMap;
 
@@ -64,7 +69,8 @@ impl Promises {
         }
     }
 
-    /// Records that a peer acknowledged `matched`. This node leads `term` and has applied up to `applied`.
+    /// Records that a peer acknowledged `matched`. This node leads `term` and has applied up to
+    /// `applied`.
     pub(crate) fn acknowledged(
         &self,
         peer: RaftId,
@@ -91,7 +97,8 @@ impl Promises {
         known.committed = known.committed.max(applied.min(Some(matched)));
     }
 
-    /// Whether a follower denies an entry that it acknowledged to this node in the term that this node leads now.
+    /// Whether a follower denies an entry that it acknowledged to this node in the term that this
+    /// node leads now.
     pub(crate) fn is_denied(&self, peer: RaftId, term: Term, missing: LogId) -> bool {
         let all = self.0.lock();
         all.get(&peer).is_some_and(|known| {
@@ -99,7 +106,8 @@ impl Promises {
         })
     }
 
-    /// Describes the promise to `this` node that a peer's reported `vote` and `last` log id break, if any.
+    /// Describes the promise to `this` node that a peer's reported `vote` and `last` log id break,
+    /// if any.
     pub(crate) fn contradiction(
         &self,
         this: RaftId,

@@ -1,12 +1,15 @@
-//! The two requests that a linearizable read waits for: the leader's probe, and a follower's request for a read index.
+//! The two requests that a linearizable read waits for: the leader's probe, and a follower's
+//! request for a read index.
 //!
-//! They travel on `Ask` streams that stay open, because starting a gRPC call takes longer than its round trip.
+//! They travel on `Ask` streams that stay open, because starting a gRPC call takes longer than its
+//! round trip.
 //!
 //! # An answer belongs to its question
 //!
-//! A read is linearizable only if its answer was given after the read began. So a stream carries one question at a
-//! time. Its caller takes it out of the pool, and puts it back only once it has the answer. A caller that fails, times
-//! out or is cancelled drops the stream, and a late answer with it.
+//! A read is linearizable only if its answer was given after the read began. So a stream carries
+//! one question at a time. Its caller takes it out of the pool, and puts it back only once it has
+//! the answer. A caller that fails, times out or is cancelled drops the stream, and a late answer
+//! with it.
 //!
 //! Both questions may be asked twice, so one that fails on an old stream is repeated on a new one.
 

@@ -1,8 +1,8 @@
 //! Finds the last entry that a peer shares with a new leader, with a single probe.
 //!
-//! openraft uses a binary search. Each step opens a stream, sends up to eight entries and waits for the response, so a
-//! million entries take seventeen steps. Nothing commits until the search ends and the leader's first entry is sent.
-//! Yet the peer almost always has the whole log.
+//! openraft uses a binary search. Each step opens a stream, sends up to eight entries and waits for
+//! the response, so a million entries take seventeen steps. Nothing commits until the search ends
+//! and the leader's first entry is sent. Yet the peer almost always has the whole log.
 //!
 //! This shortcut probes the likely position first, and answers openraft's earlier steps locally:
 //!
@@ -16,20 +16,24 @@
 //!
 //! # Correctness
 //!
-//! - The probe is an ordinary append in the leader's term. The peer adopts the vote, compares X with its log, and
-//!   responds once all its earlier votes, frames and truncations are durable; the journal preserves their order. So X
-//!   is on the peer's disk, and by Raft's log matching property so is every earlier entry.
-//! - Only a leader of a later term can truncate these entries. Any append response promises the same.
-//! - The first entry is used only if this node's vote is still its own after the read, which is also how openraft reads
-//!   entries to send. A later leader's entries reach the log only after its vote.
+//! - The probe is an ordinary append in the leader's term. The peer adopts the vote, compares X
+//!   with its log, and responds once all its earlier votes, frames and truncations are durable; the
+//!   journal preserves their order. So X is on the peer's disk, and by Raft's log matching property
+//!   so is every earlier entry.
+//! - Only a leader of a later term can truncate these entries. Any append response promises the
+//!   same.
+//! - The first entry is used only if this node's vote is still its own after the read, which is
+//!   also how openraft reads entries to send. A later leader's entries reach the log only after its
+//!   vote.
 //! - No step beyond the peer's match is answered locally.
 //!
-//! If the peer lacks X or knows a later vote, openraft's search takes over. If it does not respond, the next step
-//! probes again.
+//! If the peer lacks X or knows a later vote, openraft's search takes over. If it does not respond,
+//! the next step probes again.
 //!
-//! openraft also treats responses as proof of liveness. Local answers therefore stop one heartbeat interval after the
-//! real response, and `AckSkew` corrects the age that this node reports. A request that ends in this term and announces
-//! a commit in this term is always sent, because the peer needs the commit index.
+//! openraft also treats responses as proof of liveness. Local answers therefore stop one heartbeat
+//! interval after the real response, and `AckSkew` corrects the age that this node reports. A
+//! request that ends in this term and announces a commit in this term is always sent, because the
+//! peer needs the commit index.
 
 use calamus_disk::ids::{LogId, LogIndex, Term};
 use calamus_engine::journal::FrameKind;
@@ -57,7 +61,8 @@ pub(super) enum Search {
 }
 
 impl Peer {
-    /// Returns the request's last log id as a local answer, if the peer is known to have all its entries.
+    /// Returns the request's last log id as a local answer, if the peer is known to have all its
+    /// entries.
     pub(super) async fn has_all_of(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -89,7 +94,8 @@ impl Peer {
         Some(end)
     }
 
-    /// Probes whether the peer has the log before this term. `last` is the end of openraft's first search step.
+    /// Probes whether the peer has the log before this term. `last` is the end of openraft's first
+    /// search step.
     async fn ask_for_end(&self, vote: RaftVote, last: LogId) -> Search {
         let peers = &self.shared.peers;
         let engine = &self.shared.engine;
@@ -100,7 +106,8 @@ impl Peer {
         else {
             return Search::Over;
         };
-        // There is no search if the log is short or the stream was reopened in the middle of a term.
+        // There is no search if the log is short or the stream was reopened in the middle of a
+        // term.
         if last > place {
             return Search::Over;
         }
@@ -142,7 +149,8 @@ impl Peer {
         }
     }
 
-    /// The entry at `index`, if it is the one that this node appended when it was elected for `term`.
+    /// The entry at `index`, if it is the one that this node appended when it was elected for
+    /// `term`.
     fn first_entry(&self, term: Term, index: LogIndex) -> Option<Entry> {
         let engine = &self.shared.engine;
         let wanted = LogId { term, index };

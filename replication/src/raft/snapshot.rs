@@ -1,12 +1,13 @@
 //! The leader's side of seeding. Sending a snapshot means instructing the follower to seed itself.
 //!
 //! The instruction lists every other member as a source, in this order:
-//! 1. Followers that responded recently and have the required entry, least lag first. Followers with a similar lag are
-//!    ordered by a hash of the ids, which spreads the load.
+//! 1. Followers that responded recently and have the required entry, least lag first. Followers
+//!    with a similar lag are ordered by a hash of the ids, which spreads the load.
 //! 2. The leader, which is the busiest node.
 //! 3. The remaining members, which may be down or may still catch up.
 //!
-//! While the follower seeds itself, a [`SeedHold`] keeps the leader from purging the entries that it needs next.
+//! While the follower seeds itself, a [`SeedHold`] keeps the leader from purging the entries that
+//! it needs next.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use super::peers::Lane;
 use crate::types::{self, NodeInfo, RaftVote, TypeConfig};
 
 impl Peer {
-    /// The sources for the peer, best first. This node is always included, with its current address.
+    /// The sources for the peer, best first. This node is always included, with its current
+    /// address.
     fn seed_sources(&self, at_least: LogId) -> Vec<wire::SeedSource> {
         let shared = &self.shared;
         let identity = self.shared.engine.identity();
@@ -110,7 +112,8 @@ impl PeerPositions {
         self.0.lock().insert(peer, PeerPosition { matching, at });
     }
 
-    /// Ranks `members` as sources for `target`, with `this` as the leader. Responses before `since` are ignored.
+    /// Ranks `members` as sources for `target`, with `this` as the leader. Responses before `since`
+    /// are ignored.
     pub(crate) fn sources(
         &self,
         members: &[(RaftId, NodeInfo)],
@@ -181,8 +184,8 @@ impl SeedHolds {
         }
     }
 
-    /// The lowest held index, ignoring holds that retain more than `most` bytes. `bytes_from` returns the size of the
-    /// journal after an index.
+    /// The lowest held index, ignoring holds that retain more than `most` bytes. `bytes_from`
+    /// returns the size of the journal after an index.
     pub(crate) fn lowest(
         &self,
         most: u64,

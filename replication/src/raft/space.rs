@@ -1,19 +1,23 @@
 //! Tracks the free space of all nodes, which determines the transactions that a leader accepts.
 //!
-//! A transaction needs space on every node of a quorum. Each node reports its [`SpaceLevel`] in every response. The
-//! cluster's level is the worst level in the best quorum. The leader writes everything, so it always counts.
+//! A transaction needs space on every node of a quorum. Each node reports its [`SpaceLevel`] in
+//! every response. The cluster's level is the worst level in the best quorum. The leader writes
+//! everything, so it always counts.
 //!
 //! - One full node out of three blocks nothing. It lags until it has space again.
-//! - A node without a recent response belongs to no quorum. If too few nodes have responded, only the leader's own
-//!   level counts. A new leader therefore does not start by rejecting transactions.
-//! - A leader that is short of space transfers leadership to a voter that is not; see `cluster::watchdog`.
+//! - A node without a recent response belongs to no quorum. If too few nodes have responded, only
+//!   the leader's own level counts. A new leader therefore does not start by rejecting
+//!   transactions.
+//! - A leader that is short of space transfers leadership to a voter that is not; see
+//!   `cluster::watchdog`.
 //!
-//! A level promises space only for an ordinary frame. So a node also reports its available bytes, and the leader makes no
-//! larger frame than a quorum can store.
+//! A level promises space only for an ordinary frame. So a node also reports its available bytes,
+//! and the leader makes no larger frame than a quorum can store.
 //!
-//! Reports can be stale, so a follower also checks its space before openraft sees a frame (`node::service`). If the
-//! frame does not fit, the follower closes the stream with an error, and the leader retries as for an unreachable peer.
-//! A later rejection is impossible, because a journal error would stop the node.
+//! Reports can be stale, so a follower also checks its space before openraft sees a frame
+//! (`node::service`). If the frame does not fit, the follower closes the stream with an error, and
+//! the leader retries as for an unreachable peer. A later rejection is impossible, because a
+//! journal error would stop the node.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -85,8 +89,8 @@ impl Spaces {
             .insert(id, if is_unknown { u64::MAX } else { bytes });
     }
 
-    /// The size of the largest frame that the best quorum of each of `voter_sets` has space for, in bytes. This node
-    /// checks its own disk elsewhere.
+    /// The size of the largest frame that the best quorum of each of `voter_sets` has space for, in
+    /// bytes. This node checks its own disk elsewhere.
     pub(crate) fn frame_limit(
         &self,
         this: u64,

@@ -2,25 +2,30 @@
 //!
 //! # Applying
 //!
-//! - `apply` passes committed frames to the engine in log order, on the leader and on followers alike. It writes
-//!   nothing to disk. Checkpoints write the pages later, once their frames are durable.
-//! - After a crash, the engine replays its journal, and `applied_state` reports to openraft where the replay ended.
+//! - `apply` passes committed frames to the engine in log order, on the leader and on followers
+//!   alike. It writes nothing to disk. Checkpoints write the pages later, once their frames are
+//!   durable.
+//! - After a crash, the engine replays its journal, and `applied_state` reports to openraft where
+//!   the replay ended.
 //! - A record that does not build on the applied transaction is void, on every node alike.
-//! - A page checksum or digest mismatch means that this node has diverged. The node stops and records the reason,
-//!   because continuing would spread the divergence.
+//! - A page checksum or digest mismatch means that this node has diverged. The node stops and
+//!   records the reason, because continuing would spread the divergence.
 //!
 //! # Snapshots
 //!
-//! - A snapshot copies nothing. It only declares "checkpointed up to this log id, with this membership".
-//! - Installing a snapshot switches to a generation that [`crate::cluster::seeding`] has already filled and verified. openraft
-//!   has purged its view of the log by then, and holds back votes and appends until the switch is done.
-//! - If the journal already holds the snapshot's last entry, the node applies up to that entry instead. A switch would
-//!   lose later entries, which the node may have acknowledged.
-//! - The current snapshot is the newer of the last checkpoint and the last installed snapshot. A seeded generation
-//!   starts from its source's older checkpoint, but openraft purges up to the end of the seeding. A leader that offered
-//!   only the checkpoint would offer less than it has purged, and would seed the same follower forever. The newer
-//!   position is safe to offer, because a seed stream continues to its source's applied entry. After a restart,
-//!   openraft takes the purge point from the journal, which begins at the checkpoint.
+//! - A snapshot copies nothing. It only declares "checkpointed up to this log id, with this
+//!   membership".
+//! - Installing a snapshot switches to a generation that [`crate::cluster::seeding`] has already
+//!   filled and verified. openraft has purged its view of the log by then, and holds back votes and
+//!   appends until the switch is done.
+//! - If the journal already holds the snapshot's last entry, the node applies up to that entry
+//!   instead. A switch would lose later entries, which the node may have acknowledged.
+//! - The current snapshot is the newer of the last checkpoint and the last installed snapshot. A
+//!   seeded generation starts from its source's older checkpoint, but openraft purges up to the end
+//!   of the seeding. A leader that offered only the checkpoint would offer less than it has purged,
+//!   and would seed the same follower forever. The newer position is safe to offer, because a seed
+//!   stream continues to its source's applied entry. After a restart, openraft takes the purge
+//!   point from the journal, which begins at the checkpoint.
 
 use std::io;
 use std::panic::resume_unwind;
@@ -48,7 +53,8 @@ use crate::types::{
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Ticket>;
 
-/// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be blocked.
+/// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be
+/// blocked.
 #[derive(Clone, Default)]
 pub struct StopReason(watch::Sender<Option<String>>);
 
@@ -309,8 +315,8 @@ pub struct Seeded {
 
 /// Applies a frame, on a blocking thread if it touches many pages.
 ///
-/// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which would delay
-/// heartbeats and elections on a single-threaded runtime.
+/// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which
+/// would delay heartbeats and elections on a single-threaded runtime.
 async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
     if !is_long(frame) {
         return engine.apply(frame);

@@ -1,7 +1,7 @@
 //! An in-process cluster over loopback. Each node has its own runtime, directory and port.
 //!
-//! Killing a node drops its runtime, which closes its connections and listener as if a process had died. Its disk loses
-//! all unsynced writes.
+//! Killing a node drops its runtime, which closes its connections and listener as if a process had
+//! died. Its disk loses all unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -259,7 +259,8 @@ impl TestCluster {
         Self::start_each(count, config, config)
     }
 
-    /// Uses one configuration for the first node, which is the initial leader, and another for the rest.
+    /// Uses one configuration for the first node, which is the initial leader, and another for the
+    /// rest.
     pub(super) fn start_each(count: u64, first: &NodeConfig, config: &NodeConfig) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut cluster = Self {
@@ -314,8 +315,8 @@ impl TestCluster {
         self.wait_until_all_know();
     }
 
-    /// Waits until every node has committed the full set of voters and applied the leader's last entry. A node that
-    /// does not know of its promotion yet would not campaign if the leader died.
+    /// Waits until every node has committed the full set of voters and applied the leader's last
+    /// entry. A node that does not know of its promotion yet would not campaign if the leader died.
     fn wait_until_all_know(&self) {
         let all: BTreeSet<u64> = self
             .nodes
@@ -403,9 +404,9 @@ impl TestCluster {
         answer
     }
 
-    /// Ends a cluster test. Restarts stopped members and checks that each has every acknowledged write and the same
-    /// state. After a clean shutdown, the directories must pass the check and the data files must be identical. Removed
-    /// nodes are ignored.
+    /// Ends a cluster test. Restarts stopped members and checks that each has every acknowledged
+    /// write and the same state. After a clean shutdown, the directories must pass the check and
+    /// the data files must be identical. Removed nodes are ignored.
     #[track_caller]
     pub(super) fn close(mut self) {
         for node in &mut self.nodes {

@@ -154,8 +154,8 @@ fn short_timeouts() -> NodeConfig {
     }
 }
 
-/// Hangs the leader's syncs in a cluster of three, and waits for a new leader. Returns the hung node and the start
-/// time.
+/// Hangs the leader's syncs in a cluster of three, and waits for a new leader. Returns the hung
+/// node and the start time.
 fn hung_and_replaced() -> (TestCluster, usize, Instant) {
     let cluster = TestCluster::start_with(3, &short_timeouts());
     cluster.write("before", b"x");

@@ -22,8 +22,9 @@ fn speed_up(cluster: &TestCluster) {
     }
 }
 
-/// The node with the shortest log grants the pre-votes of both others, and a new leader needs several round trips before
-/// that node has its first entry. So each of the two can depose the other.
+/// The node with the shortest log grants the pre-votes of both others, and a new leader needs
+/// several round trips before that node has its first entry. So each of the two can depose the
+/// other.
 #[test]
 fn two_candidates_on_slow_disks_do_not_depose_each_other_for_ever() {
     let mut cluster = TestCluster::start(3);

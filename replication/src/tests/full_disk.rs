@@ -168,7 +168,8 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
     let leader = cluster.leader();
     let term = leader.leading();
     let core = leader.node().core();
-    // The followers go first: the leader would hand over to one that has not reported its shortage yet.
+    // The followers go first: the leader would hand over to one that has not reported its shortage
+    // yet.
     for node in cluster
         .nodes
         .iter()

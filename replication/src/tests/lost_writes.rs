@@ -11,7 +11,8 @@ use super::support::CLUSTER;
 use crate::options::NodeConfig;
 use crate::types;
 
-/// Sends blank entries of these terms from the start of the log, as the leader of `term`, and commits them.
+/// Sends blank entries of these terms from the start of the log, as the leader of `term`, and
+/// commits them.
 fn append(node: &TestNode, term: u64, terms: &[u64]) -> Result<(), Status> {
     let mut chain = CHAIN_START;
     let mut frames = Vec::new();

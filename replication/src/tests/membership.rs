@@ -175,8 +175,8 @@ fn remove(cluster: &TestCluster, request: &RemoveRequest) -> Result<(), NodeErro
     })
 }
 
-/// With one of three voters dead, removing a live one leaves no quorum. Forcing the change with the cluster id also
-/// removes the dead voter, so the cluster keeps working.
+/// With one of three voters dead, removing a live one leaves no quorum. Forcing the change with the
+/// cluster id also removes the dead voter, so the cluster keeps working.
 #[test]
 fn a_removal_that_leaves_no_quorum_needs_force_and_removes_the_dead_voters() {
     let mut cluster = TestCluster::start(3);

@@ -67,7 +67,8 @@ async fn accepts(questions: &Questions, term: u64, leader: u64) -> bool {
     )
 }
 
-/// The core has answered the first stream a moment ago, so only the engine's vote can refuse its last probe.
+/// The core has answered the first stream a moment ago, so only the engine's vote can refuse its
+/// last probe.
 #[test]
 fn a_probe_is_refused_as_soon_as_the_node_knows_a_later_vote() {
     let (root, runtime) = setting();

@@ -258,7 +258,8 @@ fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
     cluster.nodes[(leader + 2) % 3].kill();
     let node = &cluster.nodes[leader];
     let before = node.engine().applied().txn_id;
-    // Proposals are accepted until the lease expires, but never get an outcome. Wait only for a refusal.
+    // Proposals are accepted until the lease expires, but never get an outcome. Wait only for a
+    // refusal.
     retry("a proposal is refused", || {
         let mut batch = node.engine().begin_batch().expect("a batch");
         batch.begin_txn();

@@ -10,7 +10,8 @@ use super::cluster::{TestCluster, TestNode, retry};
 use super::support;
 use crate::cluster::membership;
 
-/// A restored directory needs no bootstrap. Other nodes join as usual and receive the restored pages.
+/// A restored directory needs no bootstrap. Other nodes join as usual and receive the restored
+/// pages.
 #[test]
 fn a_restored_directory_leads_a_cluster_of_its_own_and_others_join_it() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());

@@ -81,7 +81,8 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
         last
     };
     catch_up();
-    // Holding one of openraft's probes would stall replication. After this write, both streams are past probing.
+    // Holding one of openraft's probes would stall replication. After this write, both streams are
+    // past probing.
     node.put("warm", b"up").expect("it leads");
     let before = catch_up();
     first.hold();
@@ -115,8 +116,8 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
         // This poll starts the quorum round.
         assert!(poll!(&mut read).is_pending());
     });
-    // The first peer's old response commits the entry. The second peer receives a commit note, and only then does its
-    // old response arrive.
+    // The first peer's old response commits the entry. The second peer receives a commit note, and
+    // only then does its old response arrive.
     first.let_appends_to(append);
     retry("it is committed", || node.get("k"));
     let commit = Arrived {

@@ -1,5 +1,5 @@
-//! A scripted peer. It grants every vote and responds when the test allows it. Instead of a log, it keeps an entry
-//! count.
+//! A scripted peer. It grants every vote and responds when the test allows it. Instead of a log, it
+//! keeps an entry count.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ impl ScriptedPeer {
         self.heartbeats.add_permits(PLENTY);
     }
 
-    /// Sets the log end reported with votes, and the real entry count. Initially the peer has every entry.
+    /// Sets the log end reported with votes, and the real entry count. Initially the peer has every
+    /// entry.
     pub(super) fn set_log(&self, voted_end: Option<LogId>, entries: u64) {
         *self.voted_end.lock() = voted_end;
         *self.entries.lock() = entries;

@@ -13,9 +13,9 @@ use crate::options::NodeConfig;
 /// Enough that openraft's search takes several steps.
 const ENTRIES: u64 = 200;
 
-/// Restarts and re-elects a leader with a long log. Its two peers report `said` entries but have `entries`. Returns the
-/// appends to the peer that received less, because one vote decides the election and the other may arrive too late to
-/// serve as a hint.
+/// Restarts and re-elects a leader with a long log. Its two peers report `said` entries but have
+/// `entries`. Returns the appends to the peer that received less, because one vote decides the
+/// election and the other may arrive too late to serve as a hint.
 fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let root = tempfile::tempdir().expect("a temporary directory");
     // Keep the probe's result valid even on a busy machine.

@@ -98,8 +98,8 @@ fn end_of_stream(engine: &Engine) -> Option<LogId> {
     })
 }
 
-/// Installs a seed that ends after its checkpoint, and checks the snapshot that the node then offers. `held` is whether
-/// the journal already holds the seed's last entry.
+/// Installs a seed that ends after its checkpoint, and checks the snapshot that the node then
+/// offers. `held` is whether the journal already holds the seed's last entry.
 async fn offers_what_it_installed(held: bool) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let source = engine(root.path(), "source");
@@ -169,8 +169,8 @@ async fn a_node_that_held_the_end_of_its_seed_offers_it_too() {
     offers_what_it_installed(true).await;
 }
 
-/// Kills `node`, purges the log past its end, and seeds it during writes and checkpoints. Returns whether the seed
-/// ended after its checkpoint.
+/// Kills `node`, purges the log past its end, and seeds it during writes and checkpoints. Returns
+/// whether the seed ended after its checkpoint.
 fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
     let engine = cluster.nodes[node].engine();
     let last = engine.log_state().last.expect("a log").index.0;
@@ -227,8 +227,8 @@ fn a_seeded_node_that_leads_seeds_the_next() {
 
 const STALL: Duration = Duration::from_millis(500);
 
-/// A cluster of three in which one node needs seeding, with `trouble` injected into its new generation. Returns that
-/// node too.
+/// A cluster of three in which one node needs seeding, with `trouble` injected into its new
+/// generation. Returns that node too.
 fn seeded_with(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize) {
     let mut cluster = TestCluster::start_with(
         3,

@@ -1,4 +1,5 @@
-//! Exactly-once on real engines. Between a lost answer and its retry, every node crashes and loses its unsynced writes.
+//! Exactly-once on real engines. Between a lost answer and its retry, every node crashes and loses
+//! its unsynced writes.
 
 use calamus_proto::v1::{
     CloseSessionRequest, Consistency, OpenSessionRequest, ResolveRequest, TxnRequest, TxnResponse,

@@ -201,7 +201,8 @@ fn the_operator_chooses_the_source_even_in_the_middle() {
     cluster.close();
 }
 
-/// Seeds a node from backups. `purged` is whether the other nodes have purged the frames after the last backup.
+/// Seeds a node from backups. `purged` is whether the other nodes have purged the frames after the
+/// last backup.
 fn seed_from_backups(purged: bool) {
     let (mut cluster, lagging) = filled(3, &NodeConfig::default());
     let store = DirectoryStore::new(
@@ -295,7 +296,8 @@ fn instruct(cluster: &TestCluster, node: &TestNode, vote: &RaftVote, at_least: L
     });
 }
 
-/// A seed may contain entries of a later term than its instruction. Installing it would stop openraft.
+/// A seed may contain entries of a later term than its instruction. Installing it would stop
+/// openraft.
 #[test]
 fn entries_of_a_later_term_wait_for_its_leader() {
     let mut cluster = TestCluster::start(1);
@@ -334,7 +336,8 @@ fn entries_of_a_later_term_wait_for_its_leader() {
     cluster.close();
 }
 
-/// The first source detects its damaged page and does not send it. The seeding continues from another source.
+/// The first source detects its damaged page and does not send it. The seeding continues from
+/// another source.
 #[test]
 fn a_source_with_a_damaged_page_does_not_block_seeding() {
     let (mut cluster, lagging) = filled(3, &NodeConfig::default());
@@ -434,8 +437,8 @@ fn several_nodes_are_seeded_at_once() {
     cluster.close();
 }
 
-/// A stalled leader sends nothing and closes no connection. The seeding resumes under the next leader, and the callback
-/// runs only once the node is seeded.
+/// A stalled leader sends nothing and closes no connection. The seeding resumes under the next
+/// leader, and the callback runs only once the node is seeded.
 #[test]
 fn a_seeding_survives_a_stalled_leader() {
     let config = NodeConfig {

@@ -1,10 +1,12 @@
-//! openraft's own test suite for a log store and a state machine, against the real journal on real files.
+//! openraft's own test suite for a log store and a state machine, against the real journal on real
+//! files.
 //!
-//! The suite skips steps that a cluster never skips. It starts logs at index 1 or 2, applies entries that were never
-//! appended, leaves gaps, and gives the log and the state machine different histories. The engine asserts against all
-//! of these. The log and the state machine therefore get separate engines, and wrappers add the missing steps: blank
-//! entries in gaps, an append before each apply, and a checkpoint before each snapshot. Every result that the suite
-//! checks comes from the real adapter.
+//! The suite skips steps that a cluster never skips. It starts logs at index 1 or 2, applies
+//! entries that were never appended, leaves gaps, and gives the log and the state machine different
+//! histories. The engine asserts against all of these. The log and the state machine therefore get
+//! separate engines, and wrappers add the missing steps: blank entries in gaps, an append before
+//! each apply, and a checkpoint before each snapshot. Every result that the suite checks comes from
+//! the real adapter.
 
 use std::io;
 use std::sync::Arc;

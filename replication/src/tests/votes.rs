@@ -36,8 +36,9 @@ async fn is_granted(address: String, candidate: u64) -> bool {
         .granted
 }
 
-/// A node votes while its syncs hang, loses power once the candidate has the vote, and is then asked by a second
-/// candidate. Returns whether both got the vote, which could elect two leaders in one term.
+/// A node votes while its syncs hang, loses power once the candidate has the vote, and is then
+/// asked by a second candidate. Returns whether both got the vote, which could elect two leaders in
+/// one term.
 fn votes_twice(config: &NodeConfig) -> bool {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut node = TestNode::create(root.path(), "n1", VOTER, config);
@@ -82,7 +83,8 @@ fn an_injected_vote_that_is_not_synced_is_found() {
     );
 }
 
-/// Two candidates can collide so that one wins and is deposed at once, while a third voter already follows it.
+/// Two candidates can collide so that one wins and is deposed at once, while a third voter already
+/// follows it.
 #[test]
 fn followers_of_a_deposed_leader_vote_without_waiting_for_their_leases() {
     // No lease ends while the test waits.

@@ -1,4 +1,5 @@
-//! The payload format of a membership frame. It is stored on disk, so it does not depend on openraft's types.
+//! The payload format of a membership frame. It is stored on disk, so it does not depend on
+//! openraft's types.
 //!
 //! ```text
 //! offset  size  field (little endian)
@@ -41,8 +42,8 @@ pub struct MembershipError {
 /// Encodes a membership.
 ///
 /// # Panics
-/// If a name or address is longer than [`MAX_TEXT_BYTES`], or there are more than 65,535 nodes. Membership changes
-/// reject such requests.
+/// If a name or address is longer than [`MAX_TEXT_BYTES`], or there are more than 65,535 nodes.
+/// Membership changes reject such requests.
 #[must_use]
 pub fn encode(membership: &Membership) -> Bytes {
     let mut out = BytesMut::with_capacity(256);

@@ -1,12 +1,12 @@
 //! openraft's type configuration, and conversions between openraft, engine and wire types.
 //!
-//! - A node id is the raft id of a directory. It is random and never reused, so an empty log cannot appear under an id
-//!   whose votes and acknowledgements still count.
-//! - Each term has one leader (openraft's standard leader id). A log id is therefore (term, index), exactly as in a
-//!   frame header.
-//! - A leader's new entry has no frame until the log store seals it, because only then are its log id, the previous
-//!   chain value and the commit index known. Entries from the journal or from a leader always have a frame, whose bytes
-//!   never change.
+//! - A node id is the raft id of a directory. It is random and never reused, so an empty log cannot
+//!   appear under an id whose votes and acknowledgements still count.
+//! - Each term has one leader (openraft's standard leader id). A log id is therefore (term, index),
+//!   exactly as in a frame header.
+//! - A leader's new entry has no frame until the log store seals it, because only then are its log
+//!   id, the previous chain value and the commit index known. Entries from the journal or from a
+//!   leader always have a frame, whose bytes never change.
 //! - Wire input is untrusted. No conversion panics on it.
 
 pub mod codec;
@@ -214,8 +214,9 @@ impl RaftEntry for Entry {
     }
 }
 
-/// Passes the result of a proposal to a closure, which saves a task switch between openraft and the merger. If the core
-/// stops, the closure is dropped without being called, and the outcome is *unknown*.
+/// Passes the result of a proposal to a closure, which saves a task switch between openraft and the
+/// merger. If the core stops, the closure is dropped without being called, and the outcome is
+/// *unknown*.
 pub struct Responder<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> Responder<T> {
@@ -357,7 +358,8 @@ pub fn envelope(cluster: ClusterId, from: RaftId, to: RaftId) -> wire::Envelope 
 /// Checks that a message is addressed to this node in this cluster. Returns the sender.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for no envelope, `FAILED_PRECONDITION` naming both sides for any other mismatch.
+/// `INVALID_ARGUMENT` for no envelope, `FAILED_PRECONDITION` naming both sides for any other
+/// mismatch.
 pub fn check_envelope(
     envelope: Option<&wire::Envelope>,
     cluster: ClusterId,
@@ -378,7 +380,8 @@ pub fn check_envelope(
     }
     if envelope.to != this.0 {
         return Err(Status::failed_precondition(format!(
-            "the message is for raft id {:016x}, this node is {:016x}: another node has this address now",
+            "the message is for raft id {:016x}, this node is {:016x}: another node has this \
+             address now",
             envelope.to, this.0
         )));
     }

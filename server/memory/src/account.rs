@@ -15,14 +15,16 @@ use crate::sizes::Lane;
 
 /// A call may take this much without a reservation: a value of 64 KiB, and its encoded copy.
 pub const FREE_BYTES: usize = 132 << 10;
-/// How long a call waits for an answer's memory. Stalled calls give theirs up several times within that.
+/// How long a call waits for an answer's memory. Stalled calls give theirs up several times within
+/// that.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// An answer that is translated to JSON takes this many times as much.
 const TRANSLATION_FACTOR: usize = 3;
 
 /// The connection of a call.
 pub trait Link: Send + Sync {
-    /// Closes the connection, which frees all that its calls hold. Returns `false` if it must stay open.
+    /// Closes the connection, which frees all that its calls hold. Returns `false` if it must stay
+    /// open.
     fn cut(&self) -> bool;
 }
 
@@ -45,19 +47,22 @@ impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Shortage::Busy => f.write_str(
-                "other calls hold this node's memory (--memory-mib), or this client's share of it (--client-mib); \
-                 this call did nothing; try again, with fewer large calls at once",
+                "other calls hold this node's memory (--memory-mib), or this client's share of it \
+                 (--client-mib); this call did nothing; try again, with fewer large calls at once",
             ),
-            Shortage::TooLarge { lane: Lane::Requests, capacity_bytes } => write!(
+            Shortage::TooLarge {
+                lane: Lane::Requests,
+                capacity_bytes,
+            } => write!(
                 f,
-                "the request needs more than the {} MiB of memory that this node has for requests; nothing was \
-                 changed; split it, or raise --memory-mib",
+                "the request needs more than the {} MiB of memory that this node has for \
+                 requests; nothing was changed; split it, or raise --memory-mib",
                 capacity_bytes >> 20
             ),
             Shortage::TooLarge { capacity_bytes, .. } => write!(
                 f,
-                "the response needs more than the {} MiB of memory that this node has for large responses; read the \
-                 range in pages, with a limit, or raise --memory-mib",
+                "the response needs more than the {} MiB of memory that this node has for large \
+                 responses; read the range in pages, with a limit, or raise --memory-mib",
                 capacity_bytes >> 20
             ),
         }
@@ -80,7 +85,8 @@ pub(crate) struct Call {
     is_starved: AtomicBool,
     /// The counted frames that the transport has not dropped.
     pub unsent_frames: AtomicUsize,
-    /// The entries of `kept`, and 1 for a frame that is partly handed over. While it is 0, nothing needs the lock.
+    /// The entries of `kept`, and 1 for a frame that is partly handed over. While it is 0, nothing
+    /// needs the lock.
     pub backlog: AtomicUsize,
     pub is_closed: AtomicBool,
     pub kept: Mutex<Kept>,
@@ -90,7 +96,8 @@ pub(crate) struct Call {
 /// The claims that wait with the account.
 #[derive(Default)]
 pub(crate) struct Kept {
-    /// Answers in the order of their sending, each with the encoded bytes that have not appeared yet.
+    /// Answers in the order of their sending, each with the encoded bytes that have not appeared
+    /// yet.
     pub answers: VecDeque<(Claim, usize)>,
     pub requests: Vec<Claim>,
 }
@@ -161,7 +168,8 @@ impl Account {
         Account::with_factor(client, link, 1)
     }
 
-    /// The account of a request in JSON. The gRPC calls that it makes use it too, and so pay for the translation.
+    /// The account of a request in JSON. The gRPC calls that it makes use it too, and so pay for
+    /// the translation.
     #[must_use]
     pub fn translated(client: Arc<Client>, link: Arc<dyn Link>) -> Account {
         Account::with_factor(client, link, TRANSLATION_FACTOR)
@@ -233,7 +241,8 @@ impl Account {
         turn.await.map_err(|_| call.refuse(Shortage::Busy))
     }
 
-    /// Like [`Self::reserve`], for an estimate that may be too high: it takes at most the whole lane.
+    /// Like [`Self::reserve`], for an estimate that may be too high: it takes at most the whole
+    /// lane.
     ///
     /// # Errors
     /// If its turn has not come within 20 s.
@@ -241,7 +250,8 @@ impl Account {
         self.reserve(bytes.min(self.largest_answer())).await
     }
 
-    /// Like [`Self::reserve_at_most`], but waits for as long as it takes. For a stream that has begun.
+    /// Like [`Self::reserve_at_most`], but waits for as long as it takes. For a stream that has
+    /// begun.
     pub async fn wait_for(&self, bytes: usize) -> Reservation {
         let bytes = bytes.min(self.largest_answer());
         let Some(call) = self.paying(bytes) else {
@@ -250,7 +260,8 @@ impl Account {
         Box::pin(call.budget().wait(call, call.claim_for_answer(bytes))).await
     }
 
-    /// Makes a reservation cover an answer of `bytes`, if that needs no wait. Otherwise it stays as it is.
+    /// Makes a reservation cover an answer of `bytes`, if that needs no wait. Otherwise it stays as
+    /// it is.
     pub fn try_cover(&self, reservation: &mut Reservation, bytes: usize) -> bool {
         let Some(call) = self.paying(bytes) else {
             return true;
@@ -258,8 +269,8 @@ impl Account {
         bytes <= self.largest_answer() && reservation.try_grow(call, call.claim_for_answer(bytes))
     }
 
-    /// Makes a reservation cover a request of `bytes`. It never waits, because the unread bytes of waiting requests would
-    /// fill the window of their connection.
+    /// Makes a reservation cover a request of `bytes`. It never waits, because the unread bytes of
+    /// waiting requests would fill the window of their connection.
     ///
     /// # Errors
     /// If that does not fit now. The reservation stays as it is.
@@ -309,7 +320,8 @@ impl Account {
         }
     }
 
-    /// Keeps the reservation of a complete request until the call ends, or until [`Self::take_requests`].
+    /// Keeps the reservation of a complete request until the call ends, or until
+    /// [`Self::take_requests`].
     pub fn keep_request(&self, mut reservation: Reservation) {
         let Some(call) = reservation.call.take() else {
             return;
@@ -337,8 +349,8 @@ impl Account {
             .collect()
     }
 
-    /// Keeps the reservation of an answer until it is encoded. `encoded_bytes` is asked only if anything is reserved. It
-    /// must not be more than the call then sends.
+    /// Keeps the reservation of an answer until it is encoded. `encoded_bytes` is asked only if
+    /// anything is reserved. It must not be more than the call then sends.
     pub fn queue(&self, mut reservation: Reservation, encoded_bytes: impl FnOnce() -> usize) {
         let Some(call) = reservation.call.take() else {
             return;
@@ -349,8 +361,8 @@ impl Account {
         call.backlog.fetch_add(1, SeqCst);
     }
 
-    /// Waits until the transport has taken all queued answers, or the call has ended. A stream that awaits this before
-    /// each message builds none for a client that does not read.
+    /// Waits until the transport has taken all queued answers, or the call has ended. A stream that
+    /// awaits this before each message builds none for a client that does not read.
     pub async fn taken(&self) {
         let Some(call) = &self.0 else { return };
         while call.backlog.load(SeqCst) > 0 {

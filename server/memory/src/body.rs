@@ -1,8 +1,8 @@
 //! Encodes a stream of gRPC messages without keeping a buffer.
 //!
-//! tonic's encoder keeps its buffer, at the size of the largest message so far, for as long as the stream lives. A thousand
-//! idle watches that once caught up would hold gigabytes. So a lasting stream returns an [`OwnBody`] beside an empty
-//! stream, and the host sends that body instead.
+//! tonic's encoder keeps its buffer, at the size of the largest message so far, for as long as the
+//! stream lives. A thousand idle watches that once caught up would hold gigabytes. So a lasting
+//! stream returns an [`OwnBody`] beside an empty stream, and the host sends that body instead.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use tonic::{Response, Status};
 /// A frame takes further messages that are ready while it is smaller than this.
 const FRAME_BYTES: usize = 32 << 10;
 
-/// The five bytes that gRPC puts before an uncompressed message of `bytes`. `None` if no message can be so large.
+/// The five bytes that gRPC puts before an uncompressed message of `bytes`. `None` if no message
+/// can be so large.
 #[must_use]
 pub fn message_header(bytes: usize) -> Option<[u8; 5]> {
     let [a, b, c, d] = u32::try_from(bytes).ok()?.to_be_bytes();
@@ -36,7 +37,8 @@ pub struct Piece {
 }
 
 impl Piece {
-    /// The permit is returned when the transport drops the bytes. All pieces of a stream must use one semaphore.
+    /// The permit is returned when the transport drops the bytes. All pieces of a stream must use
+    /// one semaphore.
     #[must_use]
     pub fn new(bytes: Vec<u8>, permit: OwnedSemaphorePermit) -> Piece {
         Piece { bytes, permit }
@@ -81,7 +83,8 @@ impl OwnBody {
         }
     }
 
-    /// The response of a handler. `empty` is a stream without messages, of the type that the handler must return.
+    /// The response of a handler. `empty` is a stream without messages, of the type that the
+    /// handler must return.
     pub fn respond<S>(self, empty: S) -> Response<S> {
         let mut response = Response::new(empty);
         response.extensions_mut().insert(self);

@@ -1,6 +1,7 @@
 //! The lanes, their queues, and the search for stalled calls.
 //!
-//! One lock guards all counts. Dropping a call or a reservation takes that lock, so neither is dropped under it.
+//! One lock guards all counts. Dropping a call or a reservation takes that lock, so neither is
+//! dropped under it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -77,7 +78,8 @@ pub struct Client {
 /// These change only under the budget's lock.
 #[derive(Default)]
 struct ClientLane {
-    /// A reservation above the share counts as the share. So it is granted when the client has nothing else.
+    /// A reservation above the share counts as the share. So it is granted when the client has
+    /// nothing else.
     counted_bytes: AtomicUsize,
     waiters: AtomicUsize,
     short_until: AtomicU64,
@@ -88,7 +90,8 @@ impl Client {
         &self.lanes[lane as usize]
     }
 
-    /// Whether its unread answers exceed its limit. Only answers without a reservation can cause that.
+    /// Whether its unread answers exceed its limit. Only answers without a reservation can cause
+    /// that.
     #[must_use]
     pub fn is_overdrawn(&self) -> bool {
         let small = self.lane(Lane::Small).counted_bytes.load(Relaxed);
@@ -126,7 +129,8 @@ pub struct LaneFigures {
 }
 
 impl Budget {
-    /// A budget of `total_bytes`, of which the answers of one client may take `client_answer_bytes`.
+    /// A budget of `total_bytes`, of which the answers of one client may take
+    /// `client_answer_bytes`.
     #[must_use]
     pub fn new(total_bytes: usize, client_answer_bytes: usize) -> Arc<Budget> {
         let sizes = Sizes::new(total_bytes, client_answer_bytes);
@@ -424,7 +428,8 @@ impl Budget {
             self.state.lock().cuts += cuts;
             tracing::warn!(
                 calls = cuts,
-                "closing the connections of clients that neither read nor send, because others wait for their memory"
+                "closing the connections of clients that neither read nor send, because others \
+                 wait for their memory"
             );
         }
     }

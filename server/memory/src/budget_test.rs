@@ -1,4 +1,5 @@
-//! The accounting, the order of waiters, and the end of stalled calls. Futures are polled by hand, so no test waits.
+//! The accounting, the order of waiters, and the end of stalled calls. Futures are polled by hand,
+//! so no test waits.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;

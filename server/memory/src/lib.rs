@@ -1,7 +1,9 @@
-//! The memory that the calls of a node's clients may take. `docs/operations/memory.md` says what operators see of it.
+//! The memory that the calls of a node's clients may take. `docs/operations/memory.md` says what
+//! operators see of it.
 //!
-//! A node has one [`Budget`], each user or address is a [`Client`] of it, and each call has an [`Account`]. A call that
-//! needs more than [`FREE_BYTES`] gets a [`Reservation`] *before* it takes the memory:
+//! A node has one [`Budget`], each user or address is a [`Client`] of it, and each call has an
+//! [`Account`]. A call that needs more than [`FREE_BYTES`] gets a [`Reservation`] *before* it takes
+//! the memory:
 //!
 //! ```text
 //! reserve   the handler waits for its turn, and then builds the answer
@@ -13,16 +15,21 @@
 //! # Why nothing starves
 //!
 //! - A small call reserves nothing and takes no lock. Calls between nodes have no account.
-//! - Requests, small answers and large answers have separate [`Lane`]s, so a queue of lists delays no watch.
-//! - A client gets only a share of each lane. While it waits for its own share, other clients pass it.
-//! - Otherwise a lane serves in order of arrival, so small reservations cannot keep a large one out.
-//! - While a lane is short, a call that holds a part of it and makes no progress loses its connection.
+//! - Requests, small answers and large answers have separate [`Lane`]s, so a queue of lists delays
+//!   no watch.
+//! - A client gets only a share of each lane. While it waits for its own share, other clients pass
+//!   it.
+//! - Otherwise a lane serves in order of arrival, so small reservations cannot keep a large one
+//!   out.
+//! - While a lane is short, a call that holds a part of it and makes no progress loses its
+//!   connection.
 //!
 //! # Why waiters cannot deadlock
 //!
-//! A handler never waits for a lane while it holds a reservation of that lane that only the handler could return. It
-//! grows a reservation only if that needs no wait. If it cannot, it drops what it has built, and waits for the whole
-//! size: see [`Meter`]. A call that holds a request may wait for an answer, but never the other way round.
+//! A handler never waits for a lane while it holds a reservation of that lane that only the handler
+//! could return. It grows a reservation only if that needs no wait. If it cannot, it drops what it
+//! has built, and waits for the whole size: see [`Meter`]. A call that holds a request may wait for
+//! an answer, but never the other way round.
 //!
 //! | module | role |
 //! | --- | --- |

@@ -4,8 +4,9 @@ use crate::account::{Account, FREE_BYTES, Reservation};
 
 /// A reservation that grows with its answer.
 ///
-/// Once it cannot grow, the meter is *short*. The builder then drops what it has, and only measures the rest. Its caller
-/// waits for [`Self::peak_bytes`], and builds the answer again. The default has no limit.
+/// Once it cannot grow, the meter is *short*. The builder then drops what it has, and only measures
+/// the rest. Its caller waits for [`Self::peak_bytes`], and builds the answer again. The default
+/// has no limit.
 #[derive(Default)]
 pub struct Meter {
     account: Account,

@@ -1,7 +1,8 @@
 //! Hands the frames of a response to the transport.
 //!
-//! The transport takes a frame of any size at once. So a large frame goes in slices, and each slice that the transport asks
-//! for shows that the client still reads. All slices share the frame's memory, which is counted until the last is dropped.
+//! The transport takes a frame of any size at once. So a large frame goes in slices, and each slice
+//! that the transport asks for shows that the client still reads. All slices share the frame's
+//! memory, which is counted until the last is dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -39,7 +40,8 @@ impl Outflow {
         self.rest.len()
     }
 
-    /// Notes that the transport asks for more. Returns the next slice of the current frame, if there is one.
+    /// Notes that the transport asks for more. Returns the next slice of the current frame, if
+    /// there is one.
     pub fn next_slice(&mut self) -> Option<Bytes> {
         let call = self.account.0.as_ref()?;
         call.moves.fetch_add(1, Relaxed);
@@ -58,7 +60,8 @@ impl Outflow {
     /// Counts the next frame, and returns its first slice.
     ///
     /// # Errors
-    /// Only with `may_refuse`: if the frame has no reservation, and unread answers have used up the spare memory.
+    /// Only with `may_refuse`: if the frame has no reservation, and unread answers have used up the
+    /// spare memory.
     pub fn begin(&mut self, frame: Bytes, may_refuse: bool) -> Result<Bytes, Shortage> {
         let Some(call) = &self.account.0 else {
             return Ok(frame);
@@ -99,7 +102,8 @@ impl Outflow {
     }
 }
 
-/// Removes the queued answers that a frame of `bytes` completes, and returns the reservation of the last one.
+/// Removes the queued answers that a frame of `bytes` completes, and returns the reservation of the
+/// last one.
 fn take_reserved(call: &Arc<Call>, mut bytes: usize) -> Option<Reservation> {
     if call.backlog.load(SeqCst) == 0 {
         return None;

@@ -1,6 +1,7 @@
 //! How the budget is divided into lanes, and each lane into the shares of clients.
 
-/// The largest transaction needs about this much while it is decoded. Even a small budget tries to have it.
+/// The largest transaction needs about this much while it is decoded. Even a small budget tries to
+/// have it.
 const LARGEST_REQUEST_BYTES: usize = 80 << 20;
 /// No larger reservation uses [`Lane::Small`].
 const LARGEST_SMALL_BYTES: usize = 8 << 20;

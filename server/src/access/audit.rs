@@ -1,8 +1,9 @@
-//! The audit log: one JSON line for each sign-in, refusal and administrative call, and for writes if wanted.
+//! The audit log: one JSON line for each sign-in, refusal and administrative call, and for writes
+//! if wanted.
 //!
-//! A thread writes the file, so that a slow disk delays no call. If it cannot keep up or cannot write, lines are lost,
-//! and a later line counts them. Refusals and sign-ins need no right, so they have rate limits: a flood of them must
-//! not rotate other lines away.
+//! A thread writes the file, so that a slow disk delays no call. If it cannot keep up or cannot
+//! write, lines are lost, and a later line counts them. Refusals and sign-ins need no right, so
+//! they have rate limits: a flood of them must not rotate other lines away.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

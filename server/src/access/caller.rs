@@ -82,8 +82,8 @@ static UNKNOWN: LazyLock<(StoredUser, Rights)> =
 
 type Check = Box<dyn Fn(&Rights) -> Verdict + Send + Sync>;
 
-/// The caller of one gRPC call. Admission puts it into the request's extensions. The default passes every check: it
-/// stands for any caller of a node without TLS and without an audit log.
+/// The caller of one gRPC call. Admission puts it into the request's extensions. The default passes
+/// every check: it stands for any caller of a node without TLS and without an audit log.
 #[derive(Clone, Default)]
 pub struct Caller(Option<Arc<State>>);
 
@@ -195,7 +195,8 @@ impl Caller {
         }
     }
 
-    /// Calls `with` with the caller's user and rights by this node's policy, or with `None` if it may do anything.
+    /// Calls `with` with the caller's user and rights by this node's policy, or with `None` if it
+    /// may do anything.
     pub fn with_user<T>(
         &self,
         with: impl FnOnce(Option<(&StoredUser, &Rights)>) -> T,
@@ -224,7 +225,8 @@ impl Caller {
                     return etcd_is_hidden();
                 }
                 let text = format!(
-                    "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` shows the user's rights",
+                    "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` \
+                     shows the user's rights",
                     user.name
                 );
                 TxnError::invalid(reason::PERMISSION_DENIED, text)
@@ -262,7 +264,8 @@ impl Caller {
         self.require(check)
     }
 
-    /// As [`Self::require`], and again before each message of the answer. `check` is built only if it is needed.
+    /// As [`Self::require`], and again before each message of the answer. `check` is built only if
+    /// it is needed.
     pub fn require_throughout<C>(&self, check: impl FnOnce() -> C) -> Result<(), TxnError>
     where
         C: Fn(&Rights) -> Verdict + Send + Sync + 'static,
@@ -287,7 +290,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Checks an idle stream again whenever the policy changes. `changed` holds its place among the waiting ones.
+    /// Checks an idle stream again whenever the policy changes. `changed` holds its place among the
+    /// waiting ones.
     pub fn poll_again(
         &self,
         changed: &mut Option<Pin<Box<OwnedNotified>>>,
@@ -384,14 +388,24 @@ impl State {
             Who::Node(_) => return Ok(None),
             _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
             Who::Anonymous if self.is_client && !self.access.is_on(policy) => None,
-            Who::Anonymous if self.access.allow_plain && !policy.is_enabled() && !self.call.is_about_users() => None,
+            Who::Anonymous
+                if self.access.allow_plain
+                    && !policy.is_enabled()
+                    && !self.call.is_about_users() =>
+            {
+                None
+            }
             Who::Anonymous => {
-                let text = "this call needs a certificate or a token: pass --certs with a user's directory, or --user";
+                let text = "this call needs a certificate or a token: pass --certs with a user's \
+                     directory, or --user";
                 return Err(TxnError::invalid(reason::NOT_SIGNED_IN, text));
             }
             Who::Certificate(_) if !self.access.is_on(policy) => None,
             Who::Certificate(name) => Some(policy.user(name).ok_or_else(|| {
-                let text = format!("the certificate names {name:?}, who is not a user; `calamus user add` creates one");
+                let text = format!(
+                    "the certificate names {name:?}, who is not a user; `calamus user add` \
+                     creates one"
+                );
                 TxnError::invalid(reason::UNKNOWN_USER, text)
             })?),
             Who::Token(token) => Some(policy.holder_of(token).ok_or_else(bad_token)?),
@@ -423,8 +437,9 @@ impl State {
 }
 
 fn etcd_is_hidden() -> TxnError {
-    let text = "etcd's keys are served only at the addresses of --etcd-listen, because these have TLS and this port \
-                checks no caller; use such an address, or start the node with --peer-trusted-ca-file or with --etcd";
+    let text = "etcd's keys are served only at the addresses of --etcd-listen, because these have TLS \
+         and this port checks no caller; use such an address, or start the node with \
+         --peer-trusted-ca-file or with --etcd";
     TxnError::invalid(reason::PERMISSION_DENIED, text)
 }
 

@@ -1,4 +1,5 @@
-//! Every gRPC call, with what it needs. A node serves no call that is missing here, and a test finds such a call.
+//! Every gRPC call, with what it needs. A node serves no call that is missing here, and a test
+//! finds such a call.
 
 use calamus_proto::v1::Privilege::{self, Backup, Membership, Status, Users};
 

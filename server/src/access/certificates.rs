@@ -1,4 +1,5 @@
-//! This node's certificate files: the checks at the start, taking up changes, and warnings before they expire.
+//! This node's certificate files: the checks at the start, taking up changes, and warnings before
+//! they expire.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -50,7 +51,8 @@ fn check_fits(material: &Material, engine: &Engine) -> Result<(), FileError> {
     )
 }
 
-/// Checks the flags against the open database. Its peers' service would let any plain connection past access control.
+/// Checks the flags against the open database. Its peers' service would let any plain connection
+/// past access control.
 pub fn check(ports: &Ports, engine: &Engine, config: &ServeConfig) -> Result<(), Failure> {
     if let Door::Marked(tls) = &*ports.own {
         check_fits(&tls.current(), engine)?;
@@ -68,14 +70,15 @@ pub(super) fn must_require_tls() -> Failure {
     Failure::new(
         "this node must require TLS",
         "access control is on in its database",
-        "start it with --certs DIR and without --allow-plain; `calamus pki init` creates certificates, and a node's own \
-         can manage users",
+        "start it with --certs DIR and without --allow-plain; `calamus pki init` creates \
+         certificates, and a node's own can manage users",
     )
 }
 
 /// The background task that takes up changed files, and calls `changed` after each time.
 pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) -> Infallible {
-    // As etcd, the node takes any certificate of etcd's flags as its own. The other side's handshake says if it is wrong.
+    // As etcd, the node takes any certificate of etcd's flags as its own. The other side's
+    // handshake says if it is wrong.
     let must_fit = Some(engine).filter(|_| matches!(*ports.own, Door::Marked(_)));
     tokio::select! {
         never = follow(ports.own.tls(), must_fit, &changed) => never,
@@ -83,7 +86,8 @@ pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) ->
     }
 }
 
-/// Follows one set of files. With `must_fit`, it takes up only a certificate that names that node and its host.
+/// Follows one set of files. With `must_fit`, it takes up only a certificate that names that node
+/// and its host.
 async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn()) -> Infallible {
     let Some(tls) = tls else {
         return std::future::pending().await;

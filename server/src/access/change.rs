@@ -99,8 +99,8 @@ pub fn check_name(name: &str) -> Result<(), NodeError> {
         return Ok(());
     }
     Err(Invalid(format!(
-        "{} cannot be a name: a name has 1 to {MAX_NAME_BYTES} bytes, no control characters, no spaces around it, and is \
-         not {NODE_MARK}",
+        "{} cannot be a name: a name has 1 to {MAX_NAME_BYTES} bytes, no control characters, no \
+         spaces around it, and is not {NODE_MARK}",
         quote(name.as_bytes())
     )))
 }

@@ -1,10 +1,11 @@
 //! The caller of a call of etcd's API. Its permissions are grants on the tree `$etcd`.
 //!
-//! Users are checked if access control is on, or if etcd's own switch is. That one also works without TLS, as it does in
-//! etcd, and then guards only this API. A node with `--certs` serves no key to a caller without a certificate or a
-//! token, whatever the switches say.
+//! Users are checked if access control is on, or if etcd's own switch is. That one also works
+//! without TLS, as it does in etcd, and then guards only this API. A node with `--certs` serves no
+//! key to a caller without a certificate or a token, whatever the switches say.
 //!
-//! Admission refuses no such call for its token, because etcd's clients send old tokens with calls that need none.
+//! Admission refuses no such call for its token, because etcd's clients send old tokens with calls
+//! that need none.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ pub struct Visit {
     pub access: Arc<Access>,
     pub caller: Caller,
     pub from: IpAddr,
-    /// The call came with a token that is malformed or has expired. A stream outlives a token that was good.
+    /// The call came with a token that is malformed or has expired. A stream outlives a token that
+    /// was good.
     has_bad_token: bool,
 }
 

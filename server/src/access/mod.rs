@@ -1,4 +1,5 @@
-//! Access control: who calls, what they may do, and the audit log. `docs/operations/security.md` has the threat model.
+//! Access control: who calls, what they may do, and the audit log. `docs/operations/security.md`
+//! has the threat model.
 //!
 //! ```text
 //! calls          the table of all gRPC calls, with what each needs
@@ -20,20 +21,24 @@
 //!
 //! # Why a right that was taken away is not used afterwards
 //!
-//! The policy is one replicated value, and every check reads the version that this node has applied. A node may lag:
+//! The policy is one replicated value, and every check reads the version that this node has
+//! applied. A node may lag:
 //!
-//! - **Changes** (transactions, sessions, membership, users). A leader has applied every acknowledged commit, or else
-//!   cannot commit. Any other node first makes a linearizable read ([`Caller::require_current`]). So a call that begins
-//!   after a revocation was acknowledged is checked against it.
-//! - **Reads.** A call is checked again before each message of its answer, after that message was produced. Data that
-//!   was committed after a revocation is applied after it, so it never leaves the node.
-//! - **A node that is cut off** keeps serving its *old* data by the old policy. A change therefore waits for all members,
-//!   and names those that did not confirm.
-//! - **A new node** has no policy until it has caught up, which looks as if access control were off. Until it is first
-//!   ready, it tells users only its status, and takes a source for its seeding.
+//! - **Changes** (transactions, sessions, membership, users). A leader has applied every
+//!   acknowledged commit, or else cannot commit. Any other node first makes a linearizable read
+//!   ([`Caller::require_current`]). So a call that begins after a revocation was acknowledged is
+//!   checked against it.
+//! - **Reads.** A call is checked again before each message of its answer, after that message was
+//!   produced. Data that was committed after a revocation is applied after it, so it never leaves
+//!   the node.
+//! - **A node that is cut off** keeps serving its *old* data by the old policy. A change therefore
+//!   waits for all members, and names those that did not confirm.
+//! - **A new node** has no policy until it has caught up, which looks as if access control were
+//!   off. Until it is first ready, it tells users only its status, and takes a source for its
+//!   seeding.
 //!
-//! A node's certificate has every right, and is checked without the policy. So replication and repair work even if the
-//! policy is unreadable, which refuses all users.
+//! A node's certificate has every right, and is checked without the policy. So replication and
+//! repair work even if the policy is unreadable, which refuses all users.
 
 mod audit;
 pub mod caller;
@@ -140,7 +145,8 @@ impl Access {
         &self.audit
     }
 
-    /// Whether users are checked. With TLS required, etcd's switch guards this API too, or its users could use it to do anything.
+    /// Whether users are checked. With TLS required, etcd's switch guards this API too, or its
+    /// users could use it to do anything.
     pub fn is_on(&self, policy: &Policy) -> bool {
         policy.is_enabled() || !self.allow_plain && policy.guards_etcd()
     }
@@ -150,12 +156,14 @@ impl Access {
         !self.ports.has_tls() && !self.audit.is_on()
     }
 
-    /// Records that this node has caught up with its cluster, and so knows whether access control is on.
+    /// Records that this node has caught up with its cluster, and so knows whether access control
+    /// is on.
     pub fn set_ready(&self) {
         self.has_been_ready.store(true, Ordering::Release);
     }
 
-    /// Fails while this node may lack the policy only because it is new. Call it before [`Self::policy`].
+    /// Fails while this node may lack the policy only because it is new. Call it before
+    /// [`Self::policy`].
     fn check_caught_up(&self) -> Result<(), TxnError> {
         if self.allow_plain
             || self.has_been_ready.load(Ordering::Acquire)
@@ -163,7 +171,8 @@ impl Access {
         {
             return Ok(());
         }
-        let text = "this node has not caught up with its cluster, so it does not know the users yet; use another node";
+        let text = "this node has not caught up with its cluster, so it does not know the users yet; use \
+             another node";
         Err(TxnError::not_committed(reason::RECOVERING, text))
     }
 
@@ -182,8 +191,8 @@ impl Access {
         Ok(policy.clone())
     }
 
-    /// The background task that notices a new policy while no call does. Returns only if this node takes plain
-    /// connections, and has joined just as access control was turned on.
+    /// The background task that notices a new policy while no call does. Returns only if this node
+    /// takes plain connections, and has joined just as access control was turned on.
     pub async fn keep_current(&self) -> Failure {
         while self.tls.is_some() {
             if self.policy().is_ok_and(|policy| policy.is_enabled()) && self.allow_plain {

@@ -1,8 +1,9 @@
 //! Password verifiers and tokens. Decision 0019 has the alternatives.
 //!
-//! argon2id stretches a password into the seed of an Ed25519 key, and only the *public* key is stored. A sign-in
-//! derives the key again and signs a token with it. So every node can check a token without a quorum, the database and
-//! its backups hold nothing that could sign one, and a new password ends all of the user's tokens.
+//! argon2id stretches a password into the seed of an Ed25519 key, and only the *public* key is
+//! stored. A sign-in derives the key again and signs a token with it. So every node can check a
+//! token without a quorum, the database and its backups hold nothing that could sign one, and a new
+//! password ends all of the user's tokens.
 //!
 //! ```text
 //! token, in hex:   signature 64 | expiry 8, us since 1970, big endian | the user's name
@@ -46,7 +47,8 @@ impl Verifier {
         }
     }
 
-    /// Stands in for a user who has no password or does not exist, so that the answer takes as long.
+    /// Stands in for a user who has no password or does not exist, so that the answer takes as
+    /// long.
     pub fn matching_nothing() -> Verifier {
         let key = Ed25519KeyPair::from_seed_unchecked(&rand::random::<[u8; 32]>())
             .expect("a seed has 32 bytes");

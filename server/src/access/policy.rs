@@ -1,7 +1,9 @@
-//! Users and roles, as stored in the log: one protobuf value under the key `policy` of the tree `$auth`.
+//! Users and roles, as stored in the log: one protobuf value under the key `policy` of the tree
+//! `$auth`.
 //!
-//! With one value, a change can be guarded by the version that it was computed from. So two concurrent changes cannot
-//! each remove one of the last two managers. No client can read or watch the tree.
+//! With one value, a change can be guarded by the version that it was computed from. So two
+//! concurrent changes cannot each remove one of the last two managers. No client can read or watch
+//! the tree.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -48,7 +50,8 @@ pub struct StoredUser {
     pub roles: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub verifier: Option<Verifier>,
-    /// The password as etcd hashes it, if it came from an import or through etcd's API. It goes into snapshots for etcd.
+    /// The password as etcd hashes it, if it came from an import or through etcd's API. It goes
+    /// into snapshots for etcd.
     #[prost(bytes = "vec", tag = "4")]
     pub bcrypt: Vec<u8>,
 }

@@ -8,13 +8,15 @@
 //! | `--certs` | a certificate with the mark of a node | users, by certificate or token |
 //! | `--peer-cert-file`, `--peer-trusted-ca-file` | a certificate that etcd takes as a peer, unless it is plainly a client's | such a client's, as on the clients' port; all others are barred |
 //!
-//! etcd takes as a peer a certificate of the peers' authority that is not revoked, is on the list of allowed names if
-//! there is one, and names the address that it comes from if it names any. Such a caller can do anything through etcd's
-//! Raft. So no caller gets more here than there, and the port is closed to all to whom etcd closes it.
+//! etcd takes as a peer a certificate of the peers' authority that is not revoked, is on the list
+//! of allowed names if there is one, and names the address that it comes from if it names any. Such
+//! a caller can do anything through etcd's Raft. So no caller gets more here than there, and the
+//! port is closed to all to whom etcd closes it.
 //!
-//! kubeadm has one authority for peers and clients, so etcd would take the API server's certificate as a peer. Here a
-//! certificate is *plainly a client's* if the clients' port trusts it, and it could not serve a peer's port. It never
-//! makes a node, unless the flags say that peers call with such certificates, or name it in a list.
+//! kubeadm has one authority for peers and clients, so etcd would take the API server's certificate
+//! as a peer. Here a certificate is *plainly a client's* if the clients' port trusts it, and it
+//! could not serve a peer's port. It never makes a node, unless the flags say that peers call with
+//! such certificates, or name it in a list.
 //!
 //! # An address of `--etcd-listen`
 //!
@@ -26,14 +28,15 @@
 //! | and `--trusted-ca-file` | a certificate of that authority | a guest |
 //! | and `--client-cert-auth` | the same | the user with its common name |
 //!
-//! As in etcd, a *guest* may do everything until users are switched on, and then needs a token. No certificate makes a
-//! node at such an address, and it serves only etcd's API. With `--certs`, no address is open without TLS.
+//! As in etcd, a *guest* may do everything until users are switched on, and then needs a token. No
+//! certificate makes a node at such an address, and it serves only etcd's API. With `--certs`, no
+//! address is open without TLS.
 //!
 //! # TLS for clients, and an open port for peers
 //!
-//! Any caller of an open own port can join the cluster and be seeded, as on etcd; only the network can prevent that.
-//! But etcd answers no plain read there. So the own port then serves neither etcd's API nor its tree, unless `--etcd`
-//! asks for it.
+//! Any caller of an open own port can join the cluster and be seeded, as on etcd; only the network
+//! can prevent that. But etcd answers no plain read there. So the own port then serves neither
+//! etcd's API nor its tree, unless `--etcd` asks for it.
 
 use std::sync::Arc;
 
@@ -262,14 +265,16 @@ impl Ports {
         if matches!(*self.own, Door::Marked(_)) || !self.has_tls() {
             if asks_for_plain && self.own_scheme() == Scheme::Https {
                 warn!(
-                    "{url} requires TLS like every port of a node with --certs; write it with https://"
+                    "{url} requires TLS like every port of a node with --certs; write it with \
+                     https://"
                 );
             }
             return port(self.own.clone(), self.own_scheme());
         }
         if clients.tls.is_some() {
             warn!(
-                "{url} has no TLS, and asks for no certificate: --cert-file applies only to https://"
+                "{url} has no TLS, and asks for no certificate: --cert-file applies only to \
+                 https://"
             );
         }
         let plain = ClientDoor {

@@ -57,7 +57,8 @@ impl Checked {
         })
     }
 
-    /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then does not count.
+    /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then
+    /// does not count.
     pub fn check_again(&self) -> Result<(), String> {
         self.by
             .iter()
@@ -190,8 +191,8 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
     let certificate = &checked.certificate;
     if door.checks_address && !may_come_from(&certificate.hosts, from).await {
         let why = format!(
-            "the certificate of {} is valid for {}, and the connection comes from {from}; add that address to it, or \
-             start the node with --peer-skip-client-san-verification",
+            "the certificate of {} is valid for {}, and the connection comes from {from}; add \
+             that address to it, or start the node with --peer-skip-client-san-verification",
             certificate.holder,
             certificate.host_list()
         );
@@ -220,7 +221,8 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
     }
 }
 
-/// Whether a certificate for these hosts names the address. One that names no host may come from anywhere.
+/// Whether a certificate for these hosts names the address. One that names no host may come from
+/// anywhere.
 async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
     let from = from.to_canonical();
     let is_from = |address: IpAddr| address.to_canonical() == from;
@@ -256,7 +258,8 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
     false
 }
 
-/// Whether a name in a certificate covers the result of a reverse lookup. As in etcd, `*.` stands for any labels.
+/// Whether a name in a certificate covers the result of a reverse lookup. As in etcd, `*.` stands
+/// for any labels.
 fn covers(name: &str, found: &str) -> bool {
     let found = found.trim_end_matches('.');
     match name.strip_prefix('*') {

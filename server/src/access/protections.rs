@@ -1,11 +1,13 @@
-//! The file `DIR/protections`: what protected the node when it last ran, so that no restart drops any of it unasked.
+//! The file `DIR/protections`: what protected the node when it last ran, so that no restart drops
+//! any of it unasked.
 //!
-//! A node remembers its name and addresses, so `calamus serve --dir DIR` starts it. Without this file, that command
-//! would start it without TLS. A start or a reload that lacks a remembered protection fails, and changes nothing,
-//! unless `--drop-protection` names it.
+//! A node remembers its name and addresses, so `calamus serve --dir DIR` starts it. Without this
+//! file, that command would start it without TLS. A start or a reload that lacks a remembered
+//! protection fails, and changes nothing, unless `--drop-protection` names it.
 //!
-//! The file is checked before the directory is opened. It is written under the directory's lock, and before any port
-//! serves data. So after a crash at any point, the file names every protection under which the node has last served.
+//! The file is checked before the directory is opened. It is written under the directory's lock,
+//! and before any port serves data. So after a crash at any point, the file names every protection
+//! under which the node has last served.
 
 use std::collections::BTreeSet;
 
@@ -217,7 +219,8 @@ impl Protections {
         .with_targets(config, targets)
     }
 
-    /// A target that is absent writes nothing in the clear. Its key stays remembered, in case it returns without one.
+    /// A target that is absent writes nothing in the clear. Its key stays remembered, in case it
+    /// returns without one.
     fn with_targets(mut self, config: &ServeConfig, targets: &Targets) -> Result<Self, Failure> {
         for (target, place) in targets.iter() {
             let name = format!("{ENCRYPTION}{target}");
@@ -297,7 +300,8 @@ impl Protections {
             .filter(|name| !dropped.contains(&name.as_str()))
         {
             warn!(
-                "--drop-protection {name} has no effect now; remove it, or it will hide a later mistake"
+                "--drop-protection {name} has no effect now; remove it, or it will hide a later \
+                 mistake"
             );
         }
         if self.now == self.before {
@@ -333,7 +337,8 @@ fn read(disk: &dyn Disk, config: &ServeConfig) -> Result<BTreeSet<String>, Failu
         return Ok(BTreeSet::new());
     }
     let found = small_file::read_json(disk, &config.dir, FILE).map_err(|error| {
-        let next = "make sure that the flags give the node all its protections, remove that file, and start again";
+        let next = "make sure that the flags give the node all its protections, remove that file, and \
+             start again";
         Failure::new(format!("cannot read {}", config.dir.join(FILE).display()), error, next)
     })?;
     Ok(found.unwrap_or_default())

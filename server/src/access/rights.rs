@@ -1,4 +1,5 @@
-//! Whether a user's grants cover a key, a range or a transaction. An error completes the sentence "the user may not ...".
+//! Whether a user's grants cover a key, a range or a transaction. An error completes the sentence
+//! "the user may not ...".
 //!
 //! | operation | needs |
 //! | --- | --- |
@@ -8,7 +9,8 @@
 //! | create or drop a tree; keep its previous values | write on all its keys |
 //! | rename a tree | both on all keys of the old name, and write on all of the new one |
 //!
-//! The result of a write needs read on its keys. Without it, `services/withheld.rs` blanks the result.
+//! The result of a write needs read on its keys. Without it, `services/withheld.rs` blanks the
+//! result.
 
 use std::sync::Arc;
 
@@ -191,7 +193,8 @@ impl Rights {
         ))
     }
 
-    /// Both branches count, so that the outcome of the guards does not decide whether the transaction is allowed.
+    /// Both branches count, so that the outcome of the guards does not decide whether the
+    /// transaction is allowed.
     pub fn txn(&self, txn: &TxnRequest) -> Verdict {
         txn.guards
             .iter()
@@ -244,7 +247,8 @@ impl Rights {
         }
     }
 
-    /// Whether the result of an operation tells only what the user may read. Any grant shows whether its tree exists.
+    /// Whether the result of an operation tells only what the user may read. Any grant shows
+    /// whether its tree exists.
     pub fn sees_result(&self, operation: &Operation) -> bool {
         let reads = |tree: &str, key: &[u8]| self.key(Action::Read, tree, key).is_ok();
         match &operation.kind {
@@ -280,8 +284,8 @@ impl Rights {
         }
     }
 
-    /// System trees hold the results of other users' transactions, so a watcher of them needs what a backup needs.
-    /// The tree of etcd's keys holds only those.
+    /// System trees hold the results of other users' transactions, so a watcher of them needs what
+    /// a backup needs. The tree of etcd's keys holds only those.
     pub fn watch(&self, watch: &WatchRequest) -> Verdict {
         let is_system_tree = watch.tree.starts_with('$') && watch.tree != calamus_etcd::KEYS;
         if is_system_tree || watch.tree.is_empty() && watch.include_system {

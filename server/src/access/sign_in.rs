@@ -1,5 +1,5 @@
-//! Exchanges a password for a token, and checks tokens. An unknown name gets the answers of a known one, after the same
-//! work.
+//! Exchanges a password for a token, and checks tokens. An unknown name gets the answers of a known
+//! one, after the same work.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -136,7 +136,8 @@ impl Access {
         self.check_caught_up()?;
         self.sign_ins.check_throttle(&user, from)?;
         let access = self.clone();
-        // The failure is recorded here, so that it counts even if the caller has gone, and before the next guess begins.
+        // The failure is recorded here, so that it counts even if the caller has gone, and before
+        // the next guess begins.
         let check = move |turn: &Turn| {
             let sign_ins = &access.sign_ins;
             let policy = access.policy()?;
@@ -170,7 +171,8 @@ impl Access {
             .await
     }
 
-    /// Prepares a password that comes through etcd's API, which has no least length. Also returns its bcrypt hash.
+    /// Prepares a password that comes through etcd's API, which has no least length. Also returns
+    /// its bcrypt hash.
     pub async fn hashes_of(
         &self,
         password: String,
@@ -188,8 +190,8 @@ impl Access {
             .await
     }
 
-    /// Returns a verifier for the password of an imported user, if it matches etcd's hash. [`Self::sign_in`] must follow,
-    /// because it counts the failure.
+    /// Returns a verifier for the password of an imported user, if it matches etcd's hash.
+    /// [`Self::sign_in`] must follow, because it counts the failure.
     pub async fn adopt(
         &self,
         request: &SignInRequest,
@@ -204,10 +206,12 @@ impl Access {
         self.sign_ins.hashers.run(from, check).await
     }
 
-    /// Checks the signature in the value of an `authorization` header. The caller checks the expiry and the key.
+    /// Checks the signature in the value of an `authorization` header. The caller checks the expiry
+    /// and the key.
     pub(super) fn token(&self, header: &[u8]) -> Result<Arc<Token>, TxnError> {
         let malformed = || {
-            let text = "the metadata `authorization` is not `Bearer TOKEN`, with a token from `Auth.SignIn`";
+            let text = "the metadata `authorization` is not `Bearer TOKEN`, with a token from \
+                 `Auth.SignIn`";
             TxnError::invalid(reason::BAD_TOKEN, text)
         };
         let split = header

@@ -1,8 +1,8 @@
 //! Slows down wrong passwords, by name and by address.
 //!
-//! After a few free failures, each further one doubles the time in which sign-ins are refused unchecked. Unknown names
-//! count like known ones. The delay of a name does not apply at an address from which that name has signed in, so a
-//! guesser cannot shut a running application out.
+//! After a few free failures, each further one doubles the time in which sign-ins are refused
+//! unchecked. Unknown names count like known ones. The delay of a name does not apply at an address
+//! from which that name has signed in, so a guesser cannot shut a running application out.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,5 +1,5 @@
-//! Converts the engine's backup types to protocol messages. Both the service and the offline commands use these
-//! messages, so their output is the same.
+//! Converts the engine's backup types to protocol messages. Both the service and the offline
+//! commands use these messages, so their output is the same.
 
 use calamus_engine::backup::{BackupKind, BackupProgress, BackupReport, Catalog, Manifest, Stage};
 use calamus_engine::replica::LogId;

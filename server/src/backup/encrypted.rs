@@ -5,14 +5,14 @@
 //! chunk    up to 64 KiB, encrypted with AES-256-GCM | tag 16           only the last one is shorter, and it may be empty
 //! ```
 //!
-//! HKDF-SHA256 derives each object's key from the backup key, the salt and the object's name. A chunk's nonce is its
-//! number, with a flag for the last one (the STREAM construction of Hoang, Reyhanitabar, Rogaway and Vizár, 2015). So a
-//! chunk that is changed, moved, dropped or taken from another object fails, and so does an object that is cut short or
-//! renamed. The manifest, which is encrypted too, lists the parts. The header's checksum only tells damage from a wrong
-//! key.
+//! HKDF-SHA256 derives each object's key from the backup key, the salt and the object's name. A
+//! chunk's nonce is its number, with a flag for the last one (the STREAM construction of Hoang,
+//! Reyhanitabar, Rogaway and Vizár, 2015). So a chunk that is changed, moved, dropped or taken from
+//! another object fails, and so does an object that is cut short or renamed. The manifest, which is
+//! encrypted too, lists the parts. The header's checksum only tells damage from a wrong key.
 //!
-//! With a key, plain objects are refused: an attacker could have put them there. So a location is encrypted entirely or
-//! not at all. The names and sizes of objects stay visible.
+//! With a key, plain objects are refused: an attacker could have put them there. So a location is
+//! encrypted entirely or not at all. The names and sizes of objects stay visible.
 
 use std::sync::Arc;
 
@@ -63,7 +63,8 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// A store that encrypts with its first key. Without keys it passes objects through, and recognises encrypted ones.
+/// A store that encrypts with its first key. Without keys it passes objects through, and recognises
+/// encrypted ones.
 pub struct EncryptedStore {
     inner: Arc<dyn BackupStore>,
     keys: Vec<Key>,
@@ -78,8 +79,8 @@ impl EncryptedStore {
         let found = self.inner.read(name, 0, HEADER_BYTES)?;
         // The manifest and the progress are JSON, and one of them is read before any part.
         if found.starts_with(b"{") {
-            let text = "these backups are not encrypted; omit the key to read them, and give encrypted backups a \
-                        location of their own";
+            let text = "these backups are not encrypted; omit the key to read them, and give encrypted \
+                 backups a location of their own";
             return Err(StoreError::Key(text.to_owned()));
         }
         if found.len() < HEADER_BYTES || found != header(&found[8..16], &found[16..48]) {
@@ -93,8 +94,8 @@ impl EncryptedStore {
         let key = self.keys.iter().find(|key| key_id(key) == id).ok_or_else(|| {
             let given: Vec<String> = self.keys.iter().map(|key| hex::encode(key_id(key))).collect();
             StoreError::Key(format!(
-                "the key is wrong: {name} is encrypted with the key whose id is {}, not with {}; use that key, or add it \
-                 as a further line",
+                "the key is wrong: {name} is encrypted with the key whose id is {}, not with {}; \
+                 use that key, or add it as a further line",
                 hex::encode(id),
                 given.join(" or ")
             ))
@@ -105,8 +106,8 @@ impl EncryptedStore {
     fn read_plain(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
         let bytes = self.inner.read(name, offset, length)?;
         if offset == 0 && bytes.starts_with(MAGIC) {
-            let text = "these backups are encrypted; give their key with --key-file or --key-command, or with key_file or \
-                        key_command in a node's target";
+            let text = "these backups are encrypted; give their key with --key-file or --key-command, or \
+                 with key_file or key_command in a node's target";
             return Err(StoreError::Key(text.to_owned()));
         }
         Ok(bytes)
@@ -145,7 +146,8 @@ impl BackupStore for EncryptedStore {
         let key = self.key_of(name)?;
         let first = offset / CHUNK_BYTES as u64;
         let skipped = offset as usize % CHUNK_BYTES;
-        // A read that ends with a full chunk takes the next one too, so reading to the end always checks the end.
+        // A read that ends with a full chunk takes the next one too, so reading to the end always
+        // checks the end.
         let count = (skipped + length) / CHUNK_BYTES + 1;
         let mut bytes = self.inner.read(
             name,
@@ -339,7 +341,8 @@ mod tests {
         }
     }
 
-    /// Stored backups must keep opening. The object is from PyPI's cryptography and xxhash, by the description above.
+    /// Stored backups must keep opening. The object is from PyPI's cryptography and xxhash, by the
+    /// description above.
     #[test]
     fn the_format_is_as_described() {
         let dir = tempfile::tempdir().unwrap();

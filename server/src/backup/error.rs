@@ -11,7 +11,8 @@ pub enum RunError {
     #[error("{0}")]
     Invalid(String),
     /// The target is not in this node's configuration.
-    #[error("this node has no backup target `{name}`, it has {}; add it to the configuration: [backup.targets.{name}]", names(.known))]
+    #[error("this node has no backup target `{name}`, it has {}; add it to the configuration: \
+             [backup.targets.{name}]", names(.known))]
     NoTarget {
         /// The requested target.
         name: String,
@@ -20,7 +21,8 @@ pub enum RunError {
     },
     /// Another run to the same target or place is in progress.
     #[error(
-        "this node is already running a backup to `{target}`; to each place, only one runs at a time: wait for it or cancel it"
+        "this node is already running a backup to `{target}`; to each place, only one runs at a \
+         time: wait for it or cancel it"
     )]
     Busy {
         /// The target of that run.

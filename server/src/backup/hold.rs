@@ -1,10 +1,12 @@
-//! Pins the journal after the newest backup of each target, so that the next backup can continue without a gap.
+//! Pins the journal after the newest backup of each target, so that the next backup can continue
+//! without a gap.
 //!
-//! Any node may take the next backup, so every node that has the target configured holds a pin. A node finds the end of
-//! the newest backup by listing the target. It does so only after a checkpoint, because only then does the pin retain
-//! more.
+//! Any node may take the next backup, so every node that has the target configured holds a pin. A
+//! node finds the end of the newest backup by listing the target. It does so only after a
+//! checkpoint, because only then does the pin retain more.
 //!
-//! Writes have priority. The pin is released when it exceeds its limit or the free space, or when the disk runs low.
+//! Writes have priority. The pin is released when it exceeds its limit or the free space, or when
+//! the disk runs low.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -17,8 +19,8 @@ use super::targets::{CurrentTargets, Targets};
 
 /// How often the checkpoint and the free space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Buckets charge per request, so each listing is followed by a pause of this many times its duration, up to
-/// [`LONGEST_PAUSE`].
+/// Buckets charge per request, so each listing is followed by a pause of this many times its
+/// duration, up to [`LONGEST_PAUSE`].
 const PAUSE_FACTOR: u32 = 200;
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
@@ -31,7 +33,8 @@ pub(crate) struct JournalHold {
     pin: Option<Pin>,
 }
 
-/// Pins the whole journal for each target, up to `max_bytes`. Call it before starting Raft, which may purge at once.
+/// Pins the whole journal for each target, up to `max_bytes`. Call it before starting Raft, which
+/// may purge at once.
 pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<JournalHold> {
     let hold = |(target, _): (&String, _)| {
         let engine = engine.clone();
@@ -51,7 +54,8 @@ pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<J
     targets.iter().map(hold).collect()
 }
 
-/// Advances the pins as backups complete, and replaces them when the targets change. Runs until the node stops.
+/// Advances the pins as backups complete, and replaces them when the targets change. Runs until the
+/// node stops.
 pub(crate) async fn keep(
     mut holds: Vec<JournalHold>,
     engine: &Engine,

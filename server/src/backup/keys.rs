@@ -1,7 +1,7 @@
 //! The keys of encrypted backups, from a file or a command. No error quotes them.
 //!
-//! Either gives lines of 64 hex digits. The first key encrypts, and every key decrypts, so a key is replaced by putting
-//! a new one first. Empty lines and comments that begin with `#` are ignored.
+//! Either gives lines of 64 hex digits. The first key encrypts, and every key decrypts, so a key is
+//! replaced by putting a new one first. Empty lines and comments that begin with `#` are ignored.
 
 use std::fmt;
 use std::io::Read;

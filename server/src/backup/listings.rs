@@ -1,7 +1,7 @@
 //! Lists a node's targets for callers, so that a hung target holds up no other.
 //!
-//! A listing blocks a thread, and a thread that waits for a hung folder cannot be ended. So each target gets only a few
-//! threads. Further callers wait for one without occupying any.
+//! A listing blocks a thread, and a thread that waits for a hung folder cannot be ended. So each
+//! target gets only a few threads. Further callers wait for one without occupying any.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ impl Listings {
         self.list_notifying(targets, target, Arc::default()).await
     }
 
-    /// Lists a target. Returns `None` once it has been silent for `patience`; a long listing that advances continues.
+    /// Lists a target. Returns `None` once it has been silent for `patience`; a long listing that
+    /// advances continues.
     pub async fn list_unless_silent(
         &self,
         targets: &Targets,

@@ -1,14 +1,16 @@
-//! Executes backup runs, and keeps their status. A node runs one at a time for each target, so a hung target holds
-//! up no other.
+//! Executes backup runs, and keeps their status. A node runs one at a time for each target, so a
+//! hung target holds up no other.
 //!
-//! A *run* is a single backup or a continuous one. It blocks on disks and networks, so it needs its own thread.
-//! [`Runs::begin`] starts a run, [`work`] executes it, and dropping the [`Run`] ends it. At each progress report the
-//! run checks whether its client has disconnected or the node is shutting down ([`Runs::end`]). [`Runs::now`] and
-//! [`Runs::last`] return the status, which is kept only in memory.
+//! A *run* is a single backup or a continuous one. It blocks on disks and networks, so it needs its
+//! own thread. [`Runs::begin`] starts a run, [`work`] executes it, and dropping the [`Run`] ends
+//! it. At each progress report the run checks whether its client has disconnected or the node is
+//! shutting down ([`Runs::end`]). [`Runs::now`] and [`Runs::last`] return the status, which is kept
+//! only in memory.
 //!
-//! A continuous run takes a full backup whenever no increment can follow. It reports a transient error and retries
-//! after [`RETRY`], from the newest stored backup. A permanent error, such as another cluster's backups or a second
-//! writer, ends the run. When cancelled, it archives the commits so far and seals the increment.
+//! A continuous run takes a full backup whenever no increment can follow. It reports a transient
+//! error and retries after [`RETRY`], from the newest stored backup. A permanent error, such as
+//! another cluster's backups or a second writer, ends the run. When cancelled, it archives the
+//! commits so far and seals the increment.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -60,7 +62,8 @@ struct Running {
 }
 
 impl RunsState {
-    /// The run that a new one must wait for: it has the same target, or may write to the same place.
+    /// The run that a new one must wait for: it has the same target, or may write to the same
+    /// place.
     fn in_the_way(&self, target: &str, place: Option<&PlaceUrl>) -> Option<&Running> {
         self.now
             .iter()
@@ -82,7 +85,8 @@ pub struct Run {
 }
 
 impl Runs {
-    /// Starts a run that excludes all others, unless one is in progress. The run stops when `cancelled` returns `true`.
+    /// Starts a run that excludes all others, unless one is in progress. The run stops when
+    /// `cancelled` returns `true`.
     ///
     /// # Errors
     /// [`RunError::Busy`], [`RunError::Ending`].
@@ -95,7 +99,8 @@ impl Runs {
         self.start(target, None, kind, Box::new(cancelled))
     }
 
-    /// Like [`Self::begin`], for a run that writes to `place`. Runs to other targets and places may proceed beside it.
+    /// Like [`Self::begin`], for a run that writes to `place`. Runs to other targets and places may
+    /// proceed beside it.
     pub(crate) fn begin_in(
         &self,
         target: &str,
@@ -154,7 +159,8 @@ impl Runs {
         })
     }
 
-    /// The run in progress. Of several, the one that began last, so that a hung run does not hide the others.
+    /// The run in progress. Of several, the one that began last, so that a hung run does not hide
+    /// the others.
     #[must_use]
     pub fn now(&self) -> Option<BackupRun> {
         self.0
@@ -171,8 +177,8 @@ impl Runs {
         self.0.state.lock().last.clone()
     }
 
-    /// Cancels the current runs and rejects new ones. Waits at most `timeout` for them to end, because one may hang in
-    /// an unresponsive store.
+    /// Cancels the current runs and rejects new ones. Waits at most `timeout` for them to end,
+    /// because one may hang in an unresponsive store.
     pub fn end(&self, timeout: Duration) {
         let mut state = self.0.state.lock();
         state.ending = true;
@@ -268,7 +274,8 @@ fn seconds() -> u64 {
     crate::peer::clock::now_micros() / 1_000_000
 }
 
-/// Executes `run`, and passes its events to `notify`. A continuous run archives each commit within `every`.
+/// Executes `run`, and passes its events to `notify`. A continuous run archives each commit within
+/// `every`.
 ///
 /// # Errors
 /// [`BackupError::Stopped`] if a backup is cancelled. Also fails if the node or the store does.

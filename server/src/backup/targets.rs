@@ -5,8 +5,9 @@
 //! | `file:///var/backups/a`, `/var/backups/a`, `backups/a` | a local directory |
 //! | `s3://BUCKET`, `s3://BUCKET/PREFIX` | an S3-compatible bucket, see [`super::object`] |
 //!
-//! URLs are parsed when the node starts, so a malformed URL is rejected before the first backup is due. Parsing and
-//! [`PlaceUrl::open`] do not access the location; a missing location shows on first use.
+//! URLs are parsed when the node starts, so a malformed URL is rejected before the first backup is
+//! due. Parsing and [`PlaceUrl::open`] do not access the location; a missing location shows on
+//! first use.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

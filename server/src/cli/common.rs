@@ -78,7 +78,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 impl ClientArgs {
-    /// Connects to the cluster. Whenever the client has to wait, now or later, it prints the reason to stderr.
+    /// Connects to the cluster. Whenever the client has to wait, now or later, it prints the reason
+    /// to stderr.
     ///
     /// # Errors
     /// - No node responds in time.
@@ -95,7 +96,8 @@ impl ClientArgs {
         let Some(others) = client.other_clusters().filter(|_| !is_decided) else {
             return Ok(client);
         };
-        // Remove the topology file that was just created, or it would select a cluster on the next attempt.
+        // Remove the topology file that was just created, or it would select a cluster on the next
+        // attempt.
         let _ = new_file.map(std::fs::remove_file);
         let why = format!(
             "{others}, and the rest to cluster {}; nothing was sent",
@@ -108,7 +110,8 @@ impl ClientArgs {
         ))
     }
 
-    /// Prints `document` to stdout if `--json` is set. Commands use this to report failures as JSON.
+    /// Prints `document` to stdout if `--json` is set. Commands use this to report failures as
+    /// JSON.
     pub fn tell(&self, document: &Value) {
         if self.json {
             // If stdout fails, the exit code and stderr still report the failure.
@@ -123,7 +126,8 @@ fn not_connected(error: &ConnectError) -> Failure {
     }
     let next = match error {
         ConnectError::Topology(_) => {
-            "name another file with --topology, or the nodes of that cluster with --endpoints HOST:PORT"
+            "name another file with --topology, or the nodes of that cluster with --endpoints \
+             HOST:PORT"
         }
         _ => "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT",
     };
@@ -139,10 +143,12 @@ fn report_waiting(waiting: &Waiting) {
     let next = match waiting.reason {
         WaitingReason::Unreachable => super::unreachable::advice(
             &waiting.message,
-            "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT; this command keeps waiting",
+            "start a node (`calamus dev`), or name a running node with --endpoints HOST:PORT; \
+             this command keeps waiting",
         ),
         WaitingReason::NoQuorum => {
-            "start the missing nodes (with --join, if all have new addresses); this command continues when enough of them are back"
+            "start the missing nodes (with --join, if all have new addresses); this command \
+             continues when enough of them are back"
         }
         WaitingReason::NoLeader => {
             "`calamus cluster status` shows the nodes; this command continues after an election"
@@ -152,7 +158,8 @@ fn report_waiting(waiting: &Waiting) {
     waits_for(waiting, next);
 }
 
-/// Prints to stderr what a command is waiting for, followed by the advice `next` unless it is empty.
+/// Prints to stderr what a command is waiting for, followed by the advice `next` unless it is
+/// empty.
 pub(super) fn waits_for(what: impl std::fmt::Display, next: &str) {
     let next = if next.is_empty() {
         String::new()
@@ -163,7 +170,8 @@ pub(super) fn waits_for(what: impl std::fmt::Display, next: &str) {
     let _ = writeln!(io::stderr(), "calamus: waiting: {what}{next}");
 }
 
-/// Warns on stderr if `txn_id` is not committed yet. That is usually a typo or an id from another cluster.
+/// Warns on stderr if `txn_id` is not committed yet. That is usually a typo or an id from another
+/// cluster.
 pub(super) async fn say_if_not_there_yet(client: Client, txn_id: u64, advice: &'static str) {
     let newest = client
         .trees(ReadAs::default(), false)

@@ -30,13 +30,14 @@ pub struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Check a file, with the keys and certificates that it names. Exits with 1 and names the cause if a node would
-    /// refuse it.
+    /// Check a file, with the keys and certificates that it names. Exits with 1 and names the cause
+    /// if a node would refuse it.
     Check {
         /// The configuration file.
         file: PathBuf,
     },
-    /// Show each setting, and where its value comes from: of a running node, or as `calamus serve` would take it here.
+    /// Show each setting, and where its value comes from: of a running node, or as `calamus serve`
+    /// would take it here.
     Show {
         /// Ask this running node.
         #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["config", "flags"])]

@@ -1,4 +1,5 @@
-//! The flags with which a command secures its connections and signs in, and the ways to give a password.
+//! The flags with which a command secures its connections and signs in, and the ways to give a
+//! password.
 //!
 //! A password is never an argument, because other users of the machine can see those.
 
@@ -22,7 +23,8 @@ pub const CHECK_CREDENTIALS: &str =
 pub struct CredentialFlags {
     #[command(flatten)]
     certificates: CertificateFlags,
-    /// Sign in as this user. The password comes from --password-file, the variable CALAMUS_PASSWORD, or a prompt.
+    /// Sign in as this user. The password comes from --password-file, the variable
+    /// CALAMUS_PASSWORD, or a prompt.
     #[arg(
         long,
         env = "CALAMUS_USER",
@@ -105,7 +107,8 @@ impl CredentialFlags {
 /// How to give a user a password.
 #[derive(Clone, Debug, Args)]
 pub struct NewPasswordFlags {
-    /// Set a password, from the variable CALAMUS_NEW_PASSWORD or a prompt. Without one, the user needs a certificate.
+    /// Set a password, from the variable CALAMUS_NEW_PASSWORD or a prompt. Without one, the user
+    /// needs a certificate.
     #[arg(long)]
     set_password: bool,
     /// Set the password in the first line of this file.

@@ -8,7 +8,8 @@ use super::{Exit, Failure};
 use crate::config::DEFAULT_LOG;
 use crate::dev::{DEFAULT_FIRST_PORT, DevOptions, Extras};
 
-/// Starts a cluster on this machine and prints its events. Ctrl-C stops it. The same command restarts it with its data.
+/// Starts a cluster on this machine and prints its events. Ctrl-C stops it. The same command
+/// restarts it with its data.
 #[derive(Debug, Args)]
 pub struct DevArgs {
     /// The number of nodes. Default: as many as DIR already has, or 3.
@@ -17,13 +18,15 @@ pub struct DevArgs {
     /// The directory for the nodes' data and logs.
     #[arg(long, default_value = "calamus-dev", value_name = "DIR")]
     dir: PathBuf,
-    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0 picks any free ports.
+    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0
+    /// picks any free ports.
     #[arg(long, default_value_t = DEFAULT_FIRST_PORT, value_name = "PORT")]
     first_port: u16,
     /// The log filter of the nodes. Node nK logs to DIR/nK.log.
     #[arg(long, env = "CALAMUS_LOG", default_value = DEFAULT_LOG, value_name = "FILTER")]
     log: String,
-    /// Use TLS and access control, with certificates and two users in DIR/certs. Later starts keep them.
+    /// Use TLS and access control, with certificates and two users in DIR/certs. Later starts keep
+    /// them.
     #[arg(long)]
     tls: bool,
     /// Serve etcd's API too, on the same ports.

@@ -1,7 +1,8 @@
 //! `calamus etcd`: moves keys, leases, users and roles from etcd into a cluster, and out again.
 //!
-//! Both ways go through etcd's snapshot file. An import reads the whole file before it sends anything, so a damaged one
-//! changes nothing. An export gets its name only when it is complete, synced and verified.
+//! Both ways go through etcd's snapshot file. An import reads the whole file before it sends
+//! anything, so a damaged one changes nothing. An export gets its name only when it is complete,
+//! synced and verified.
 
 use std::error::Error;
 use std::fs::File;
@@ -50,32 +51,38 @@ const CLUSTER_PATIENCE: Duration = Duration::from_secs(60);
 const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 const CONNECT: Duration = Duration::from_secs(5);
-/// Calls have no time limit, because a snapshot can be of any size. Pings find a dead server. etcd allows one in 5 s.
+/// Calls have no time limit, because a snapshot can be of any size. Pings find a dead server. etcd
+/// allows one in 5 s.
 const PING: Duration = Duration::from_secs(10);
 
 /// Moves keys, leases, users and roles from etcd into a cluster, and out again.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Loads a snapshot of etcd 3.4 to 3.6 into a cluster that runs with --etcd and has no keys or leases of etcd yet.
+    /// Loads a snapshot of etcd 3.4 to 3.6 into a cluster that runs with --etcd and has no keys or
+    /// leases of etcd yet.
     ///
-    /// Stop etcd's clients first: what they write after the snapshot is not moved. Until the import has finished, the
-    /// cluster refuses requests for etcd's keys. If it is interrupted, run it again.
+    /// Stop etcd's clients first: what they write after the snapshot is not moved. Until the import
+    /// has finished, the cluster refuses requests for etcd's keys. If it is interrupted, run it
+    /// again.
     Import(Box<ImportArgs>),
-    /// Saves the cluster's keys, leases, users and roles of etcd in a file for `etcdutl snapshot restore`.
+    /// Saves the cluster's keys, leases, users and roles of etcd in a file for
+    /// `etcdutl snapshot restore`.
     Export(Box<ExportArgs>),
-    /// Runs one node by etcd's own flags, variables or configuration file. `calamus etcd serve --help` lists them.
+    /// Runs one node by etcd's own flags, variables or configuration file.
+    /// `calamus etcd serve --help` lists them.
     Serve,
 }
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// A file from `etcdctl snapshot save`, or member/snap/db in the data directory of a stopped member.
+    /// A file from `etcdctl snapshot save`, or member/snap/db in the data directory of a stopped
+    /// member.
     #[arg(required_unless_present = "from", conflicts_with = "SourceFlags")]
     file: Option<PathBuf>,
     /// Continue at the snapshot's revision, with its history, so that watchers can resume.
     ///
-    /// Use it only if etcd has taken no write since the snapshot. Without it, the revision jumps ahead and the history
-    /// is compacted, which makes every client read again.
+    /// Use it only if etcd has taken no write since the snapshot. Without it, the revision jumps
+    /// ahead and the history is compacted, which makes every client read again.
     #[arg(long)]
     keep_revision: bool,
     #[command(flatten)]
@@ -101,9 +108,11 @@ struct ClusterFlags {
     client: ClientArgs,
     #[command(flatten)]
     credentials: CredentialFlags,
-    /// Sign in to the cluster through etcd's API as this user, also without TLS. By default, --user.
+    /// Sign in to the cluster through etcd's API as this user, also without TLS. By default,
+    /// --user.
     ///
-    /// The password comes from --etcd-password-file, the variable CALAMUS_ETCD_PASSWORD, or a prompt.
+    /// The password comes from --etcd-password-file, the variable CALAMUS_ETCD_PASSWORD, or a
+    /// prompt.
     #[arg(long, help_heading = "Security", value_name = "NAME")]
     etcd_user: Option<String>,
     /// The file whose first line is the password of --etcd-user.
@@ -118,7 +127,8 @@ struct ClusterFlags {
 
 #[derive(Debug, Args)]
 struct SourceFlags {
-    /// Instead of FILE: take a snapshot from the etcd at http://HOST:PORT or https://HOST:PORT. It needs room in TMPDIR.
+    /// Instead of FILE: take a snapshot from the etcd at http://HOST:PORT or https://HOST:PORT. It
+    /// needs room in TMPDIR.
     #[arg(long, value_parser = source_url, help_heading = "A running etcd", value_name = "URL")]
     from: Option<SourceUrl>,
     /// Trust the authorities in this PEM file. An https URL needs it.
@@ -137,7 +147,8 @@ struct SourceFlags {
     from_key: Option<PathBuf>,
     /// Sign in to etcd as this user, who needs the role root.
     ///
-    /// The password comes from --from-password-file, the variable CALAMUS_FROM_PASSWORD, or a prompt.
+    /// The password comes from --from-password-file, the variable CALAMUS_FROM_PASSWORD, or a
+    /// prompt.
     #[arg(long, help_heading = "A running etcd", value_name = "NAME")]
     from_user: Option<String>,
     /// The file whose first line is the password of --from-user.
@@ -246,7 +257,8 @@ async fn import(args: &ImportArgs) -> Result<Report, Failure> {
         format!("The revision is {revision}, as in the snapshot: watchers can resume.")
     } else {
         format!(
-            "The revision has jumped from {old} to {revision}, and older ones are compacted: clients read again."
+            "The revision has jumped from {old} to {revision}, and older ones are compacted: \
+             clients read again."
         )
     };
     let auth = if accounts.enabled {
@@ -325,7 +337,8 @@ fn unfinished(failure: Failure) -> Failure {
         format!("{}; then ", failure.next)
     };
     let next = format!(
-        "{first}import again: until an import finishes, the cluster refuses requests for etcd's keys"
+        "{first}import again: until an import finishes, the cluster refuses requests for etcd's \
+         keys"
     );
     failure.with_next(next).with_exit(Exit::Unknown)
 }
@@ -386,14 +399,15 @@ async fn export(args: &ExportArgs) -> Result<Report, Failure> {
         .collect();
     if !without_password.is_empty() {
         warn(&format!(
-            "these users have no password in the file: {without_password:?}; only passwords that were set through \
-             etcd's API or imported can be exported"
+            "these users have no password in the file: {without_password:?}; only passwords that \
+             were set through etcd's API or imported can be exported"
         ));
     }
     if has_auth && !accounts.enabled {
         warn(
-            "authentication is on in the cluster but OFF in the file: an etcd restored from it lets everybody in; \
-             set root's password with `etcdctl user passwd root` and export again, or run `etcdctl auth enable` there",
+            "authentication is on in the cluster but OFF in the file: an etcd restored from it \
+             lets everybody in; set root's password with `etcdctl user passwd root` and export \
+             again, or run `etcdctl auth enable` there",
         );
     }
     let (what, mut document) = snapshot.describe();
@@ -413,7 +427,8 @@ async fn export(args: &ExportArgs) -> Result<Report, Failure> {
 }
 
 fn cannot_write(folder: &Path, error: &io::Error) -> Failure {
-    let next = "check that the directory exists, has room for the snapshot, and that this user may write to it";
+    let next = "check that the directory exists, has room for the snapshot, and that this user may write \
+         to it";
     Failure::new(
         format!("cannot write a file in {}", folder.display()),
         error,
@@ -456,8 +471,8 @@ impl Checked {
         if !has_hash(length) {
             crate::startup::etcd_directory::check_is_complete(path)?.inspect(|doubt| warn(doubt));
             warn(&format!(
-                "{name} has no SHA-256; a member's `db` file has all writes only if the member was up to date and \
-                 stopped cleanly"
+                "{name} has no SHA-256; a member's `db` file has all writes only if the member \
+                 was up to date and stopped cleanly"
             ));
         }
         Ok(checked)
@@ -508,8 +523,8 @@ impl Checked {
         let why =
             format!("the {part} at \"{start}...\" of revision {mod_revision} has {bytes} bytes");
         let next = format!(
-            "in etcd, delete all keys {which}, write any other key, run `etcdctl compact --physical` at the new \
-             revision, and take a new snapshot"
+            "in etcd, delete all keys {which}, write any other key, run `etcdctl compact \
+             --physical` at the new revision, and take a new snapshot"
         );
         Err(Failure::new(
             format!("the snapshot has a {part} that is too long"),
@@ -830,17 +845,20 @@ impl Link {
             Server::Source
                 if status.message().starts_with("etcdserver: ") && is_transient(status) =>
             {
-                "restore etcd's quorum; or import a file from `etcdctl snapshot save`, which may lack the last writes"
+                "restore etcd's quorum; or import a file from `etcdctl snapshot save`, which may \
+                 lack the last writes"
             }
             Server::Source => {
-                "check that --from is a client URL of etcd, and whether it needs https and --from-cert"
+                "check that --from is a client URL of etcd, and whether it needs https and \
+                 --from-cert"
             }
         };
         Failure::new(what, self.explain(status), next)
     }
 }
 
-/// Makes a linearizable read. A snapshot is a copy of one member, which has all acknowledged writes only after that.
+/// Makes a linearizable read. A snapshot is a copy of one member, which has all acknowledged writes
+/// only after that.
 async fn catch_up(server: Server, channel: Channel, metadata: &MetadataMap) -> Result<(), Status> {
     let request = Request::from_parts(metadata.clone(), Default::default(), ());
     match server {
@@ -863,7 +881,8 @@ async fn catch_up(server: Server, channel: Channel, metadata: &MetadataMap) -> R
     }
 }
 
-/// Writes a snapshot to `file` from its start, and returns its length. The inner error is the file's.
+/// Writes a snapshot to `file` from its start, and returns its length. The inner error is the
+/// file's.
 async fn save_snapshot(
     channel: Channel,
     request: Request<()>,
@@ -903,7 +922,8 @@ fn is_transient(status: &Status) -> bool {
     peer::may_pass(status) || status.source().is_some()
 }
 
-/// Whether a token was missing or is out of date. The code of these errors differs between versions of etcd.
+/// Whether a token was missing or is out of date. The code of these errors differs between versions
+/// of etcd.
 fn wants_token(status: &Status) -> bool {
     ["user name is empty", "invalid auth token", " is old"]
         .iter()

@@ -1,8 +1,9 @@
 //! Lets a command clean up when SIGINT, SIGTERM or SIGHUP ends it.
 //!
-//! After a signal, [`is_requested`] is true. A command that asks it stops in order, and reports that as a failure. If the
-//! process is still there after the command's grace, or a second signal arrives, the command's last resort runs. The
-//! process then exits with 128 plus the signal's number, which is what a shell reports for a signal.
+//! After a signal, [`is_requested`] is true. A command that asks it stops in order, and reports
+//! that as a failure. If the process is still there after the command's grace, or a second signal
+//! arrives, the command's last resort runs. The process then exits with 128 plus the signal's
+//! number, which is what a shell reports for a signal.
 //!
 //! A signal that the process was started to ignore, as by `nohup`, stays ignored.
 
@@ -15,7 +16,8 @@ use parking_lot::Mutex;
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The grace of a command that asks [`is_requested`]. It only runs out if a disk or a bucket is slow.
+/// The grace of a command that asks [`is_requested`]. It only runs out if a disk or a bucket is
+/// slow.
 pub(super) const GRACE: Duration = Duration::from_secs(3);
 
 static IS_REQUESTED: AtomicBool = AtomicBool::new(false);

@@ -1,7 +1,8 @@
 //! The command line of `calamus`.
 //!
-//! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress, logs and errors go to
-//! stderr. An error says what happened, why, and what to do next. [`Exit`] lists the exit codes.
+//! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress,
+//! logs and errors go to stderr. An error says what happened, why, and what to do next. [`Exit`]
+//! lists the exit codes.
 
 mod about;
 mod access;
@@ -45,9 +46,9 @@ pub struct Cli {
     command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 success; 1 failed without changing anything; 2 invalid command line; \
-                          3 outcome unknown; 4 negative result (key not found, guards failed, damage found, \
-                          drill failed, condition not met).";
+const EXIT_CODES: &str = "Exit codes: 0 success; 1 failed without changing anything; 2 invalid \
+                          command line; 3 outcome unknown; 4 negative result (key not found, \
+                          guards failed, damage found, drill failed, condition not met).";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -105,7 +106,8 @@ pub fn main() -> ExitCode {
     // clap exits the process itself for `--help` (0) and for an invalid command line (2).
     let matches = Cli::command()
         .mut_subcommands(|command| match command.get_name() {
-            // Only for `serve`: a client with an empty list of endpoints must not fall back to the default cluster.
+            // Only for `serve`: a client with an empty list of endpoints must not fall back to the
+            // default cluster.
             "serve" => crate::config::without_empty_variables(command),
             _ => command,
         })

@@ -14,7 +14,8 @@ use crate::config::node_name;
 
 const AUTHORITY_DAYS: u32 = 3650;
 
-/// Creates, renews and describes certificates. Each node and user gets a directory to pass to --certs.
+/// Creates, renews and describes certificates. Each node and user gets a directory to pass to
+/// --certs.
 #[derive(Debug, Args)]
 pub struct PkiArgs {
     #[command(subcommand)]
@@ -43,7 +44,8 @@ enum PkiCommand {
         #[arg(long = "user", default_value = "admin", value_parser = check_name, value_name = "NAME")]
         users: Vec<String>,
     },
-    /// Issues a node's certificate, or replaces it. The name `calamus-node` gives one that all nodes can share.
+    /// Issues a node's certificate, or replaces it. The name `calamus-node` gives one that all
+    /// nodes can share.
     Node {
         #[command(flatten)]
         issue: Issue,
@@ -80,7 +82,8 @@ enum PkiCommand {
         /// The authority's directory.
         dir: PathBuf,
     },
-    /// Describes certificates. Exit code 4: one expires within 30 days, or a directory's files do not work.
+    /// Describes certificates. Exit code 4: one expires within 30 days, or a directory's files do
+    /// not work.
     Show {
         /// A PEM file, or a directory with its subdirectories.
         #[arg(required = true, value_name = "PATH")]
@@ -271,7 +274,8 @@ impl Report {
             .map(|entry| entry.path())
             .chain([path.to_owned()])
             .collect();
-        // A mounted Kubernetes secret repeats its files in directories whose names begin with two dots.
+        // A mounted Kubernetes secret repeats its files in directories whose names begin with two
+        // dots.
         dirs.retain(|dir| {
             dir.join(files::CERTIFICATE).exists()
                 && !dir

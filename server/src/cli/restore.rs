@@ -1,9 +1,10 @@
 //! `calamus restore`: creates a new single-node cluster from a backup.
 //!
-//! The engine builds the directory, which leaves only the server's own files. The first start writes `home`, as it does
-//! for a directory of an earlier release. A replaced directory may contain `first-start`, which would make the node
-//! join the wrong cluster, so it is removed after the switch. After a crash in between, the node reports the problem at
-//! startup, and the restore can be repeated.
+//! The engine builds the directory, which leaves only the server's own files. The first start
+//! writes `home`, as it does for a directory of an earlier release. A replaced directory may
+//! contain `first-start`, which would make the node join the wrong cluster, so it is removed after
+//! the switch. After a crash in between, the node reports the problem at startup, and the restore
+//! can be repeated.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,9 +26,9 @@ use crate::backup::targets::PlaceUrl;
 use crate::config::node_name;
 use crate::startup::refill;
 
-/// Restores a backup into a directory, as the first node of a new cluster. Start it with `calamus serve --dir DIR`;
-/// other nodes can then join. Existing data is untouched until the restored state is verified. Exit code 4: the backups
-/// are damaged.
+/// Restores a backup into a directory, as the first node of a new cluster. Start it with
+/// `calamus serve --dir DIR`; other nodes can then join. Existing data is untouched until the
+/// restored state is verified. Exit code 4: the backups are damaged.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
@@ -39,20 +40,23 @@ pub struct RestoreArgs {
     /// Restore only up to this transaction.
     #[arg(long, value_name = "N", conflicts_with = "to_time")]
     to_txn: Option<u64>,
-    /// Restore only the commits up to this time, by the leaders' clocks. Example: 2026-11-26T22:22:54Z.
+    /// Restore only the commits up to this time, by the leaders' clocks. Example:
+    /// 2026-11-26T22:22:54Z.
     #[arg(long, value_name = "RFC3339", value_parser = parse_moment)]
     to_time: Option<u64>,
-    /// Use only this backup and those that it depends on. By default, the newest chain that covers the point is used.
+    /// Use only this backup and those that it depends on. By default, the newest chain that covers
+    /// the point is used.
     #[arg(long, value_name = "BACKUP", value_parser = backup_id)]
     backup: Option<BackupId>,
-    /// Replace the database in the directory, after the restored one is verified. This cannot be undone.
+    /// Replace the database in the directory, after the restored one is verified. This cannot be
+    /// undone.
     #[arg(long)]
     replace: bool,
     /// The new node's name.
     #[arg(long, default_value = "n1", value_parser = node_name, value_name = "NAME")]
     name: String,
-    /// The listen address. Port 0 picks a free port at the first start and keeps it. `calamus serve --listen` changes
-    /// the address.
+    /// The listen address. Port 0 picks a free port at the first start and keeps it.
+    /// `calamus serve --listen` changes the address.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     listen: Endpoint,
     /// The address for other nodes and clients, if it differs from the listen address.
@@ -154,13 +158,14 @@ fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
         .map_or_else(|| "-".to_owned(), |at| at.to_string());
     let uncertain = |txn| {
         format!(
-            "note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is exact\n"
+            "note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is \
+             exact\n"
         )
     };
     let notes: String = report.clock_set_back_after.iter().map(uncertain).collect();
     format!(
-        "restored {} backups: txn {} at {at}, of {}, digest {:032x}\nnode {}, cluster {}, timeline {} (forked from {})\n\
-         {notes}start it: calamus serve --dir {}\n",
+        "restored {} backups: txn {} at {at}, of {}, digest {:032x}\nnode {}, cluster {}, \
+         timeline {} (forked from {})\n{notes}start it: calamus serve --dir {}\n",
         report.backups.len(),
         report.restored.txn_id,
         moment(report.restored.wall_time_micros),

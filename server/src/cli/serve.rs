@@ -11,8 +11,8 @@ use crate::process::output;
 
 /// Runs one node.
 ///
-/// On SIGTERM or SIGINT the node transfers leadership, writes a checkpoint and exits with code 0. SIGUSR1 does the same
-/// without the transfer. SIGHUP reloads the file of --config.
+/// On SIGTERM or SIGINT the node transfers leadership, writes a checkpoint and exits with code 0.
+/// SIGUSR1 does the same without the transfer. SIGHUP reloads the file of --config.
 #[derive(Debug, Args)]
 #[command(mut_arg("dir", |dir| dir.required(false).required_unless_present("config")))]
 pub struct ServeArgs {

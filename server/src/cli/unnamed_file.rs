@@ -1,9 +1,10 @@
-//! A private file that gets its name only when it is complete, so that an interrupted command leaves nothing.
+//! A private file that gets its name only when it is complete, so that an interrupted command
+//! leaves nothing.
 //!
-//! The file is created without a name (`O_TMPFILE`), and the kernel frees it however the process ends. A link cannot
-//! replace a file, so the complete file is first linked as `PREFIXrandom.part` and then renamed. A file system that cannot
-//! link it, such as NFS, gets a copy under that name instead. The `.part` file is locked, and the next command removes
-//! those that are not.
+//! The file is created without a name (`O_TMPFILE`), and the kernel frees it however the process
+//! ends. A link cannot replace a file, so the complete file is first linked as `PREFIXrandom.part`
+//! and then renamed. A file system that cannot link it, such as NFS, gets a copy under that name
+//! instead. The `.part` file is locked, and the next command removes those that are not.
 
 use std::fs::{self, File};
 use std::io::{self, Seek};
@@ -17,7 +18,8 @@ use tempfile::{Builder, NamedTempFile};
 use crate::scratch::{is_of_this_user, lock_unused};
 
 const SUFFIX: &str = ".part";
-/// The letters and digits in the random part of a name. They are so many that no file of the user's has such a name.
+/// The letters and digits in the random part of a name. They are so many that no file of the user's
+/// has such a name.
 const RANDOM_BYTES: usize = 24;
 
 pub(super) struct UnnamedFile {
@@ -27,7 +29,8 @@ pub(super) struct UnnamedFile {
 }
 
 impl UnnamedFile {
-    /// Creates the file on the file system of `folder`, and removes the abandoned `.part` files with this prefix there.
+    /// Creates the file on the file system of `folder`, and removes the abandoned `.part` files
+    /// with this prefix there.
     pub fn create(folder: &Path, prefix: &'static str) -> io::Result<UnnamedFile> {
         remove_abandoned(folder, prefix);
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -51,7 +54,8 @@ impl UnnamedFile {
     /// Syncs the file and gives it a name in its folder. Does not sync the folder.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`] if `path` exists and `overwrite` is off. Also fails if the disk does.
+    /// [`io::ErrorKind::AlreadyExists`] if `path` exists and `overwrite` is off. Also fails if the
+    /// disk does.
     pub fn publish(self, path: &Path, overwrite: bool) -> io::Result<()> {
         self.file.sync_all()?;
         let part = self.link().or_else(|_| self.copy())?;

@@ -3,7 +3,8 @@
 /// The advice if `why` shows that a node runs but turns the command away. Otherwise it is `usual`.
 pub(super) fn advice<'a>(why: &str, usual: &'a str) -> &'a str {
     if why.contains("--client-connections") {
-        "close connections from this machine that are not needed, or raise the node's --client-connections"
+        "close connections from this machine that are not needed, or raise the node's \
+         --client-connections"
     } else if why.contains("--client-calls")
         || why.contains("--client-streams")
         || why.contains("--client-mib")
@@ -19,8 +20,9 @@ pub(super) fn advice<'a>(why: &str, usual: &'a str) -> &'a str {
     .iter()
     .any(|words| why.contains(words))
     {
-        "a program there accepts connections and closes them; if it is a node, it is stopping, or has too many: \
-         close connections that are not needed, or raise its --client-connections and its limit of open files"
+        "a program there accepts connections and closes them; if it is a node, it is stopping, or \
+         has too many: close connections that are not needed, or raise its --client-connections \
+         and its limit of open files"
     } else {
         usual
     }

@@ -38,7 +38,8 @@ impl AsEtcd {
             .filter(|member| member.name != self.own.name)
     }
 
-    /// Equal on all nodes with the same token and members. Cluster ids hold it, so its computation must never change.
+    /// Equal on all nodes with the same token and members. Cluster ids hold it, so its computation
+    /// must never change.
     pub fn fingerprint(&self) -> u64 {
         let mut text = self.token.clone();
         for Listed { name, address } in &self.members {

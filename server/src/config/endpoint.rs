@@ -3,11 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A well-formed HOST:PORT. It accepts the same text as [`calamus_client::Endpoint`], and reports errors as strings.
+/// A well-formed HOST:PORT. It accepts the same text as [`calamus_client::Endpoint`], and reports
+/// errors as strings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Endpoint(calamus_client::Endpoint);
 
-/// The addresses in one flag value. The alias is needed because clap treats a literal `Vec<Vec<_>>` specially.
+/// The addresses in one flag value. The alias is needed because clap treats a literal `Vec<Vec<_>>`
+/// specially.
 pub(crate) type EndpointList = Vec<Endpoint>;
 
 impl Endpoint {

@@ -19,23 +19,23 @@ pub(crate) struct EtcdConfig {
     /// Serve etcd's v3 API, by gRPC and JSON, on the node's own port. See docs/operations/etcd.md.
     #[arg(long, env = "CALAMUS_ETCD", value_parser = FalseyValueParser::new())]
     pub etcd: bool,
-    /// As --etcd, and also at these addresses, which serve nothing else of Calamus' API. They are separated by commas,
-    /// and each may begin with http:// or https://.
+    /// As --etcd, and also at these addresses, which serve nothing else of Calamus' API. They are
+    /// separated by commas, and each may begin with http:// or https://.
     #[arg(long, env = "CALAMUS_ETCD_LISTEN", value_name = "HOST:PORT")]
     pub etcd_listen: Option<Urls>,
-    /// The addresses that the member list gives to etcd's clients, written as for --etcd-listen. Default: those of
-    /// --etcd-listen if there are any, or else the advertised address.
+    /// The addresses that the member list gives to etcd's clients, written as for --etcd-listen.
+    /// Default: those of --etcd-listen if there are any, or else the advertised address.
     #[arg(long, env = "CALAMUS_ETCD_ADVERTISE", value_name = "HOST:PORT")]
     pub etcd_advertise: Option<Urls>,
     /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
     #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
     pub etcd_v2: bool,
-    /// With etcd's API, answer a plain /livez and /readyz as etcd does: with "ok", and a node that does not vote is not
-    /// ready.
+    /// With etcd's API, answer a plain /livez and /readyz as etcd does: with "ok", and a node that
+    /// does not vote is not ready.
     #[arg(long, env = "CALAMUS_ETCD_PROBES", value_parser = FalseyValueParser::new())]
     pub etcd_probes: bool,
-    /// While this node leads, compact the history to this age or length, such as 1h or 10000revisions. Default: only
-    /// when a client asks.
+    /// While this node leads, compact the history to this age or length, such as 1h or
+    /// 10000revisions. Default: only when a client asks.
     #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
     pub etcd_retention: Option<Retention>,
     /// The interval of progress notifications for idle watchers that ask for them, in milliseconds.

@@ -37,16 +37,19 @@ pub struct ClientPortFlags {
 /// TLS for the node's own port and for its calls to peers.
 #[derive(Clone, Debug, Args)]
 pub struct PeerFlags {
-    /// Instead of --certs: the certificate for --listen and for calling peers. It needs no mark of a node.
+    /// Instead of --certs: the certificate for --listen and for calling peers. It needs no mark of
+    /// a node.
     #[arg(long, env = "CALAMUS_PEER_CERT_FILE", help_heading = HEADING, value_name = "FILE")]
     pub peer_cert_file: Option<PathBuf>,
     /// The key of --peer-cert-file.
     #[arg(long, env = "CALAMUS_PEER_KEY_FILE", help_heading = HEADING, value_name = "FILE")]
     pub peer_key_file: Option<PathBuf>,
-    /// The authorities of the peers. Every caller of --listen then needs a certificate from one of them.
+    /// The authorities of the peers. Every caller of --listen then needs a certificate from one of
+    /// them.
     #[arg(long, env = "CALAMUS_PEER_TRUSTED_CA_FILE", help_heading = HEADING, value_name = "FILE")]
     pub peer_trusted_ca_file: Option<PathBuf>,
-    /// Require a certificate of every caller of --listen. Needs --peer-trusted-ca-file, which implies it.
+    /// Require a certificate of every caller of --listen. Needs --peer-trusted-ca-file, which
+    /// implies it.
     #[arg(long, env = "CALAMUS_PEER_CLIENT_CERT_AUTH", help_heading = HEADING, value_name = "BOOL",
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = BoolishValueParser::new())]
@@ -68,7 +71,8 @@ pub struct PeerFlags {
     #[arg(long, env = "CALAMUS_PEER_CERT_ALLOWED_HOSTNAME", help_heading = HEADING, value_name = "HOSTS",
         value_delimiter = ',')]
     pub peer_cert_allowed_hostname: Vec<String>,
-    /// Take a peer that connects from an address that its certificate does not name, as it does through NAT.
+    /// Take a peer that connects from an address that its certificate does not name, as it does
+    /// through NAT.
     #[arg(long, env = "CALAMUS_PEER_SKIP_CLIENT_SAN_VERIFICATION", help_heading = HEADING, value_name = "BOOL",
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = BoolishValueParser::new())]
@@ -86,7 +90,8 @@ pub struct ProtocolFlags {
     #[arg(long, env = "CALAMUS_TLS_MAX_VERSION", help_heading = HEADING, value_name = "VERSION",
         default_value = "TLS1.3")]
     tls_max_version: VersionName,
-    /// The cipher suites of TLS 1.2, separated by commas. Those with CBC, RC4 or RSA key exchange are never used.
+    /// The cipher suites of TLS 1.2, separated by commas. Those with CBC, RC4 or RSA key exchange
+    /// are never used.
     #[arg(long, env = "CALAMUS_CIPHER_SUITES", help_heading = HEADING, value_name = "NAMES", value_delimiter = ',')]
     pub cipher_suites: Vec<String>,
 }
@@ -174,7 +179,8 @@ impl ClientPortFlags {
         )))
     }
 
-    /// etcd would fall back on the authorities of the system, and so admit the owner of any public web site.
+    /// etcd would fall back on the authorities of the system, and so admit the owner of any public
+    /// web site.
     fn check_authority(&self) -> Result<(), Failure> {
         if self.trusted_ca_file.is_some() {
             return Ok(());
@@ -254,8 +260,8 @@ impl ProtocolFlags {
         let min = version(self.tls_min_version);
         let max = version(self.tls_max_version);
         Protocols::new(min, max, &items(&self.cipher_suites)).map_err(|why| {
-            let next = "check --tls-min-version, --tls-max-version and --cipher-suites; a suite is named like \
-                        TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+            let next = "check --tls-min-version, --tls-max-version and --cipher-suites; a suite is named \
+                 like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
             misfit(why, next)
         })
     }

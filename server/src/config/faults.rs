@@ -1,7 +1,8 @@
 //! Fault injection for drills and tests, controlled by environment variables.
 //!
-//! `calamus serve` in a normal build ignores all of these variables. Disk faults are enabled in builds with the feature
-//! `fault-door`, and for the nodes that `calamus drill` starts with the hidden command `drill-node`.
+//! `calamus serve` in a normal build ignores all of these variables. Disk faults are enabled in
+//! builds with the feature `fault-door`, and for the nodes that `calamus drill` starts with the
+//! hidden command `drill-node`.
 //!
 //! | variable | disk fault |
 //! | --- | --- |
@@ -10,7 +11,8 @@
 //! | `CALAMUS_DISK_SPACE_LIMIT` | all files together can grow by this many bytes |
 //! | `CALAMUS_DISK_CONTROL` | a file that sets the faults at run time, one per line: `sync_delay_ms N`, `space_limit N`, `hang_syncs`, `fail_syncs`; unlisted faults are off |
 //!
-//! Node faults always need the feature. `CALAMUS_MUTANTS` selects further faults in `calamus_replication`.
+//! Node faults always need the feature. `CALAMUS_MUTANTS` selects further faults in
+//! `calamus_replication`.
 //!
 //! | variable | node fault |
 //! | --- | --- |
@@ -158,8 +160,8 @@ fn parse(name: &str, text: &str) -> Result<u64, String> {
         .map_err(|_| format!("{name}: `{text}` is not a whole number"))
 }
 
-/// Polls the control file until the process exits. Faults are applied only when they change, because setting the space
-/// limit resets its countdown.
+/// Polls the control file until the process exits. Faults are applied only when they change,
+/// because setting the space limit resets its countdown.
 fn follow(disk: &LosingDisk, file: &str, mut now: DiskFaults) {
     loop {
         std::thread::sleep(POLL_INTERVAL);

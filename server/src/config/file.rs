@@ -1,4 +1,5 @@
-//! The configuration file of a node (`calamus serve --config FILE`): any of its flags, and then the backup targets.
+//! The configuration file of a node (`calamus serve --config FILE`): any of its flags, and then the
+//! backup targets.
 //!
 //! ```toml
 //! dir = "/var/lib/calamus"
@@ -18,9 +19,9 @@
 //! url = "file:///var/backups/calamus"
 //! ```
 //!
-//! A target is a named location for this node's backups. Clients can only name targets, so they cannot make a node
-//! write to an arbitrary location. An invalid file is rejected before the node's directory is touched. There is no
-//! default file.
+//! A target is a named location for this node's backups. Clients can only name targets, so they
+//! cannot make a node write to an arbitrary location. An invalid file is rejected before the node's
+//! directory is touched. There is no default file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -115,7 +116,8 @@ impl CareSettings {
     }
 }
 
-/// All settings of a target. Programs build [`TargetSettings`] with struct literals, so it cannot gain fields.
+/// All settings of a target. Programs build [`TargetSettings`] with struct literals, so it cannot
+/// gain fields.
 #[derive(Deserialize)]
 #[serde(try_from = "WrittenTarget")]
 struct WholeTarget(TargetSettings, CareSettings);
@@ -281,8 +283,9 @@ impl ConfigFile {
             decode_text(&bytes)
         };
         text.and_then(|text| ConfigFile::parse(&text)).map_err(|why| {
-            let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, as in the lines \
-                        `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; see docs/operations/configuration.md";
+            let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, as in \
+                 the lines `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; see \
+                 docs/operations/configuration.md";
             Failure::new(format!("the configuration {} is invalid", file.display()), why, next)
         })
     }
@@ -332,7 +335,8 @@ impl ConfigFile {
         Ok(file)
     }
 
-    /// Reads the key files. A command runs only on use: a key service that is down must not keep the node from starting.
+    /// Reads the key files. A command runs only on use: a key service that is down must not keep
+    /// the node from starting.
     pub fn check_keys(&self) -> Result<(), Failure> {
         let keys = self
             .settings
@@ -422,8 +426,8 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     )
 }
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character, so the position of a
-/// zero byte reveals the UTF-16 byte order.
+/// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character,
+/// so the position of a zero byte reveals the UTF-16 byte order.
 pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let units = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes
@@ -481,7 +485,8 @@ mod tests {
 
     #[test]
     fn targets_have_names_and_places() {
-        let text = "[backup.targets.cold]\nurl = \"s3://cold/a\"\n[backup.targets.near]\nurl = \"/var/backups\"\n";
+        let text = "[backup.targets.cold]\nurl = \"s3://cold/a\"\n[backup.targets.near]\nurl = \
+             \"/var/backups\"\n";
         let targets = parse(text).unwrap().backup.targets;
         let urls: Vec<_> = targets
             .iter()
@@ -500,8 +505,8 @@ mod tests {
 
     #[test]
     fn a_schedule_accepts_durations_with_units() {
-        let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \"1h 30m\"\n\
-                    limit_mib_s = 3";
+        let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \"1h \
+             30m\"\nlimit_mib_s = 3";
         let schedule = parse(text).unwrap().backup.targets["a"].schedule();
         let seconds = |seconds: u64| Some(Duration::from_secs(seconds));
         let wanted = ScheduleSettings {

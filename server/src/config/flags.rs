@@ -1,7 +1,9 @@
-//! The flags of `calamus serve` in the configuration file, and where each value in force comes from.
+//! The flags of `calamus serve` in the configuration file, and where each value in force comes
+//! from.
 //!
-//! clap's declarations are the only list of flags. The file's values are checked by clap's own parsers, and then become
-//! its defaults. So a new flag works in the file at once, and a flag overrides its variable, which overrides the file.
+//! clap's declarations are the only list of flags. The file's values are checked by clap's own
+//! parsers, and then become its defaults. So a new flag works in the file at once, and a flag
+//! overrides its variable, which overrides the file.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -138,8 +140,8 @@ pub enum Variables {
     Ignore,
 }
 
-/// Combines the arguments of `calamus serve`, the environment and the file that they name. `dir` is empty if none of
-/// them sets it.
+/// Combines the arguments of `calamus serve`, the environment and the file that they name. `dir` is
+/// empty if none of them sets it.
 pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConfig, Failure> {
     let wrong = |error: clap::Error| {
         let why = error
@@ -235,7 +237,8 @@ mod tests {
 
     #[test]
     fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
-        let text = "dir = '/d'\nworkers = 3\nretention-mib = 7\nbootstrap = true\njoin = ['a:1', 'b:2']\ncerts = '/c'";
+        let text = "dir = '/d'\nworkers = 3\nretention-mib = 7\nbootstrap = true\njoin = ['a:1', \
+             'b:2']\ncerts = '/c'";
         let config = resolved(text, &["--workers", "5"]);
         assert_eq!(
             (config.dir.to_str(), config.workers, config.retention_mib),

@@ -10,7 +10,8 @@ use super::ServeConfig;
 const LEAST_MIB: u32 = 64;
 /// The budget where neither the machine's memory nor a limit is known.
 const FALLBACK_MIB: u32 = 2048;
-/// The most that is set aside for the program itself, its batches, its journal's queue and its connections.
+/// The most that is set aside for the program itself, its batches, its journal's queue and its
+/// connections.
 const OWN_MIB: u32 = 256;
 /// `--client-mib` always allows the largest message.
 const LEAST_CLIENT_MIB: u32 = 17;
@@ -20,8 +21,9 @@ const LEAST_CLIENT_MIB: u32 = 17;
 pub(crate) struct MemoryConfig {
     /// The memory that this node may take, in MiB, besides the kernel's cache of its files.
     ///
-    /// The default is three quarters of the cgroup's limit, and at most half of the machine's memory. Below 2048,
-    /// --versions-mib and the limits on one client shrink with it, unless they are set. See docs/operations/memory.md.
+    /// The default is three quarters of the cgroup's limit, and at most half of the machine's
+    /// memory. Below 2048, --versions-mib and the limits on one client shrink with it, unless they
+    /// are set. See docs/operations/memory.md.
     #[arg(long, env = "CALAMUS_MEMORY_MIB", default_value_t = default_mib(), value_parser = value_parser!(u32).range(i64::from(LEAST_MIB)..), value_name = "MIB")]
     pub memory_mib: u32,
 }
@@ -77,7 +79,8 @@ impl ServeConfig {
         }
     }
 
-    /// The part of the budget for the calls of clients, in bytes. Warns if the settings leave too little for it.
+    /// The part of the budget for the calls of clients, in bytes. Warns if the settings leave too
+    /// little for it.
     pub(crate) fn call_memory_bytes(&self) -> usize {
         let budget = self.memory.memory_mib;
         // Page versions grow to 1.5 times their limit before the readers that hold them expire.
@@ -89,7 +92,8 @@ impl ServeConfig {
             tracing::warn!(
                 memory_mib = budget,
                 versions_mib = self.versions_mib,
-                "page versions leave too little for calls, so this node may exceed --memory-mib; lower --versions-mib"
+                "page versions leave too little for calls, so this node may exceed --memory-mib; \
+                 lower --versions-mib"
             );
         }
         (left.max(least) as usize) << 20
@@ -102,7 +106,8 @@ fn default_mib() -> u32 {
 
 /// `root` is the directory that holds `proc` and `sys`.
 fn default_mib_under(root: &Path) -> u32 {
-    // The cgroup also counts socket buffers and the cache of the data file, and other programs use the machine.
+    // The cgroup also counts socket buffers and the cache of the data file, and other programs use
+    // the machine.
     let of_cgroup = cgroup_limit_bytes(root).map(|bytes| bytes / 4 * 3);
     let of_machine = machine_bytes(root).map(|bytes| bytes / 2);
     let Some(bytes) = of_cgroup.into_iter().chain(of_machine).min() else {

@@ -1,7 +1,9 @@
-//! The configuration of a node. Flags override the environment, then the file, then the values stored in the directory.
+//! The configuration of a node. Flags override the environment, then the file, then the values
+//! stored in the directory.
 //!
-//! `node.meta` stores the name, the listen address and the advertised address, so only the first start needs more than
-//! `--dir`. On later starts, flags can change the addresses, but a different name is rejected.
+//! `node.meta` stores the name, the listen address and the advertised address, so only the first
+//! start needs more than `--dir`. On later starts, flags can change the addresses, but a different
+//! name is rejected.
 
 pub(crate) mod as_etcd;
 mod endpoint;
@@ -36,7 +38,8 @@ pub(crate) use endpoint::EndpointList;
 use file::ConfigFile;
 use security::SecurityConfig;
 
-/// The default log filter. It silences openraft, which logs every retry; Calamus logs the important events itself.
+/// The default log filter. It silences openraft, which logs every retry; Calamus logs the important
+/// events itself.
 pub const DEFAULT_LOG: &str = "info,openraft=error";
 
 /// The intended role of a joining node.
@@ -70,7 +73,8 @@ pub struct NodeConfig {
     /// The name of this node. Required on the first start only.
     #[arg(long, env = "CALAMUS_NAME", value_parser = node_name, value_name = "NAME")]
     pub name: Option<String>,
-    /// The address to listen on. Required on the first start only. Port 0 picks a free port, which later starts reuse.
+    /// The address to listen on. Required on the first start only. Port 0 picks a free port, which
+    /// later starts reuse.
     #[arg(long, env = "CALAMUS_LISTEN", value_name = "HOST:PORT")]
     pub listen: Option<Endpoint>,
     /// The address at which other nodes and clients reach this node, if it differs from --listen.
@@ -79,22 +83,26 @@ pub struct NodeConfig {
     /// On the first start, create a new cluster with this node as its only voter.
     #[arg(long, env = "CALAMUS_BOOTSTRAP", value_parser = FalseyValueParser::new())]
     pub bootstrap: bool,
-    /// The address of a cluster member. `calamus serve` accepts several, separated by commas or as repeated flags.
+    /// The address of a cluster member. `calamus serve` accepts several, separated by commas or as
+    /// repeated flags.
     ///
-    /// On the first start, the node joins that cluster. A node that lost its directory rejoins this way under its old
-    /// name. On later starts, the node also looks for its peers there; this is needed once after all addresses change.
+    /// On the first start, the node joins that cluster. A node that lost its directory rejoins this
+    /// way under its old name. On later starts, the node also looks for its peers there; this is
+    /// needed once after all addresses change.
     #[arg(long, env = "CALAMUS_JOIN", value_name = "HOST:PORT")]
     pub join: Option<Endpoint>,
     /// The role of this node when it first joins.
     ///
-    /// A voter starts as a learner until it has caught up. A learner waits for `calamus cluster promote`. An observer
-    /// never votes. The default is the role of the replaced member with the same name, or otherwise voter.
+    /// A voter starts as a learner until it has caught up. A learner waits for
+    /// `calamus cluster promote`. An observer never votes. The default is the role of the replaced
+    /// member with the same name, or otherwise voter.
     #[arg(long = "as", env = "CALAMUS_AS", value_name = "ROLE")]
     pub join_as: Option<JoinAs>,
     /// The source to seed this node from when it is new or lags too far.
     ///
-    /// One of `any` (the follower that lags least), `leader`, `node:NAME`, `backup:TARGET` (the newest backups in a
-    /// target from --config) or `backup:PLACE` (a directory or bucket). If the source fails, another node is used.
+    /// One of `any` (the follower that lags least), `leader`, `node:NAME`, `backup:TARGET` (the
+    /// newest backups in a target from --config) or `backup:PLACE` (a directory or bucket). If the
+    /// source fails, another node is used.
     #[arg(long, env = "CALAMUS_SEED_FROM", value_name = "WHAT")]
     pub seed_from: Option<PreferredSource>,
     /// The total rate at which this node seeds other nodes, in MiB per second; 0 means no limit.
@@ -105,21 +113,24 @@ pub struct NodeConfig {
         value_name = "MIB"
     )]
     pub seed_mib_s: u32,
-    /// The maximum journal size that this node retains for a seeding, as its source or as the leader, in MiB.
+    /// The maximum journal size that this node retains for a seeding, as its source or as the
+    /// leader, in MiB.
     ///
-    /// Choose more than the cluster writes during one seeding, or the seeding repeats. The same limit applies to the
-    /// journal retained for the next backup.
+    /// Choose more than the cluster writes during one seeding, or the seeding repeats. The same
+    /// limit applies to the journal retained for the next backup.
     #[arg(long, env = "CALAMUS_SEED_HOLD_MIB", default_value_t = 8192, value_parser = clap::value_parser!(u32).range(64..), value_name = "MIB")]
     pub seed_hold_mib: u32,
-    /// Confirm that this directory was moved to another disk on purpose, and that the original has not run since.
+    /// Confirm that this directory was moved to another disk on purpose, and that the original has
+    /// not run since.
     ///
-    /// Needed once. Not needed after a rename within one file system. Without this flag a copied directory is rejected,
-    /// because two directories must never vote as one node. NFS and XFS version 4 may need it after every remount. In
-    /// that case, set the variable permanently and never start a copy.
+    /// Needed once. Not needed after a rename within one file system. Without this flag a copied
+    /// directory is rejected, because two directories must never vote as one node. NFS and XFS
+    /// version 4 may need it after every remount. In that case, set the variable permanently and
+    /// never start a copy.
     #[arg(long, env = "CALAMUS_DIRECTORY_WAS_MOVED", value_parser = FalseyValueParser::new())]
     pub directory_was_moved: bool,
-    /// How long the first start waits for a --join address to respond, in seconds. The other node may still be
-    /// starting.
+    /// How long the first start waits for a --join address to respond, in seconds. The other node
+    /// may still be starting.
     #[arg(
         long,
         env = "CALAMUS_JOIN_WAIT_S",
@@ -127,26 +138,27 @@ pub struct NodeConfig {
         value_name = "S"
     )]
     pub join_wait_s: u32,
-    /// For tests only: connect to the node NAME at this address instead of its advertised address. Can be repeated.
-    /// Tests use it to insert a relay that breaks or slows one link.
+    /// For tests only: connect to the node NAME at this address instead of its advertised address.
+    /// Can be repeated. Tests use it to insert a relay that breaks or slows one link.
     #[arg(long, hide = true, value_parser = reach_entry, value_name = "NAME=HOST:PORT")]
     pub reach: Vec<(String, Endpoint)>,
     /// The number of threads that run requests and the consensus.
     ///
-    /// The default is half of the processors. The journal, checkpoints and long jobs have their own threads, and for a
-    /// single client, cross-thread wake-ups cost more than a second thread gains.
+    /// The default is half of the processors. The journal, checkpoints and long jobs have their own
+    /// threads, and for a single client, cross-thread wake-ups cost more than a second thread
+    /// gains.
     #[arg(long, env = "CALAMUS_WORKERS", default_value_t = default_workers(), value_parser = clap::value_parser!(u8).range(1..=64), value_name = "N")]
     pub workers: u8,
-    /// Start a checkpoint when the journal has grown by this much since the last checkpoint, in MiB. Unless it is
-    /// given, it is less on a small disk.
+    /// Start a checkpoint when the journal has grown by this much since the last checkpoint,
+    /// in MiB. Unless it is given, it is less on a small disk.
     #[arg(long, env = "CALAMUS_CHECKPOINT_MIB", default_value_t = sizes::CHECKPOINT_MIB, value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
     pub checkpoint_mib: u32,
-    /// Retain at least this much checkpointed journal for lagging nodes, in MiB. Unless it is given, it is less on a
-    /// small disk.
+    /// Retain at least this much checkpointed journal for lagging nodes, in MiB. Unless it is
+    /// given, it is less on a small disk.
     #[arg(long, env = "CALAMUS_RETENTION_MIB", default_value_t = sizes::RETENTION_MIB, value_name = "MIB")]
     pub retention_mib: u32,
-    /// Memory for page versions, in MiB. It holds committed pages that are not in the data file yet, and pages that old
-    /// snapshots still read.
+    /// Memory for page versions, in MiB. It holds committed pages that are not in the data file
+    /// yet, and pages that old snapshots still read.
     #[arg(long, env = "CALAMUS_VERSIONS_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(4..), value_name = "MIB")]
     pub versions_mib: u32,
     /// The maximum read rate of the scrub, in MiB per second; 0 disables the scrub.
@@ -157,26 +169,29 @@ pub struct NodeConfig {
         value_name = "MIB"
     )]
     pub scrub_mib_s: u32,
-    /// The duration of one full scrub pass, in seconds, unless --scrub-mib-s slows it further. Damage is found within
-    /// one pass.
+    /// The duration of one full scrub pass, in seconds, unless --scrub-mib-s slows it further.
+    /// Damage is found within one pass.
     #[arg(long, env = "CALAMUS_SCRUB_PASS_S", default_value_t = 86_400, value_parser = clap::value_parser!(u32).range(1..), value_name = "S")]
     pub scrub_pass_s: u32,
-    /// Disk space to preallocate so that this node can finish accepted writes on a full disk, in MiB. Unless it is
-    /// given, it grows with the node's files, up to the default or a sixteenth of the disk.
+    /// Disk space to preallocate so that this node can finish accepted writes on a full disk,
+    /// in MiB. Unless it is given, it grows with the node's files, up to the default or a sixteenth
+    /// of the disk.
     #[arg(long, env = "CALAMUS_RESERVE_MIB", default_value_t = sizes::RESERVE_MIB, value_name = "MIB")]
     pub reserve_mib: u32,
-    /// The low mark: accept only deletes and drops when free space, excluding the reserve, falls below this, in MiB.
-    /// Unless it is given, it is less on a small disk.
+    /// The low mark: accept only deletes and drops when free space, excluding the reserve, falls
+    /// below this, in MiB. Unless it is given, it is less on a small disk.
     #[arg(long, env = "CALAMUS_SPACE_LOW_MIB", default_value_t = sizes::SPACE_LOW_MIB, value_name = "MIB")]
     pub space_low_mib: u32,
-    /// The high mark: reject writes that grow the database when free space, excluding the reserve, falls below this, in
-    /// MiB. Must be at least the low mark. Unless it is given, it is less on a small disk.
+    /// The high mark: reject writes that grow the database when free space, excluding the reserve,
+    /// falls below this, in MiB. Must be at least the low mark. Unless it is given, it is less on a
+    /// small disk.
     #[arg(long, env = "CALAMUS_SPACE_HIGH_MIB", default_value_t = sizes::SPACE_HIGH_MIB, value_name = "MIB")]
     pub space_high_mib: u32,
     /// The minimum election timeout, in milliseconds. The maximum is twice this value.
     #[arg(long, env = "CALAMUS_ELECTION_TIMEOUT_MS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(50..=60_000), value_name = "MS")]
     pub election_timeout_ms: u32,
-    /// A TOML file with any of these flags, and with backup targets. See docs/operations/configuration.md.
+    /// A TOML file with any of these flags, and with backup targets. See
+    /// docs/operations/configuration.md.
     #[arg(long, env = "CALAMUS_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The filter for the log on stderr, such as `info` or `warn,calamus_replication=debug`.
@@ -184,7 +199,8 @@ pub struct NodeConfig {
     pub log: String,
 }
 
-/// Makes `command` treat empty environment variables as unset, as from `CALAMUS_NAME=${NAME:-}` in a Compose file.
+/// Makes `command` treat empty environment variables as unset, as from `CALAMUS_NAME=${NAME:-}` in
+/// a Compose file.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
     let is_empty = |arg: &Arg| {
         arg.get_env()
@@ -210,8 +226,8 @@ fn default_workers() -> u8 {
 #[derive(Clone, Debug, Args)]
 #[command(mut_arg("join", |join| join.action(ArgAction::Append).value_parser(Endpoint::list)))]
 pub(crate) struct ServeConfig {
-    /// `from_global` reads the flag without declaring it again. This field must come first: it consumes the lists, which
-    /// `node.join` could not hold.
+    /// `from_global` reads the flag without declaring it again. This field must come first: it
+    /// consumes the lists, which `node.join` could not hold.
     #[arg(id = "join", from_global)]
     join_lists: Vec<EndpointList>,
     #[command(flatten)]
@@ -244,11 +260,12 @@ pub(crate) struct MonitoringConfig {
     /// The form of the log's lines.
     #[arg(long, env = "CALAMUS_LOG_FORMAT", value_enum, default_value_t = LogFormat::Plain, value_name = "FORMAT")]
     pub log_format: LogFormat,
-    /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a second for each kind.
+    /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a
+    /// second for each kind.
     #[arg(long, env = "CALAMUS_SLOW_MS", default_value_t = DEFAULT_SLOW_MS, value_name = "MS")]
     pub slow_ms: u32,
-    /// Also serve /metrics, /livez and /readyz at these addresses, separated by commas: without TLS and to any caller,
-    /// or after https:// with the certificates of --cert-file.
+    /// Also serve /metrics, /livez and /readyz at these addresses, separated by commas: without TLS
+    /// and to any caller, or after https:// with the certificates of --cert-file.
     #[arg(long, env = "CALAMUS_METRICS_LISTEN", value_name = "HOST:PORT")]
     pub metrics_listen: Option<urls::Urls>,
     /// Do not time calls and frames, and do not serve /metrics.
@@ -319,7 +336,8 @@ impl NodeConfig {
                     "the high mark is {} MiB, the low mark {} MiB",
                     self.space_high_mib, self.space_low_mib
                 ),
-                "set --space-high-mib (rejects growth) to at least --space-low-mib (rejects all but deletes)",
+                "set --space-high-mib (rejects growth) to at least --space-low-mib (rejects all \
+                 but deletes)",
             ));
         }
         let bytes = |mib: u32| u64::from(mib) << 20;
@@ -358,7 +376,8 @@ impl NodeConfig {
         least..2 * least
     }
 
-    /// The heartbeat interval: a fifth of the minimum election timeout, so that four heartbeats can be lost.
+    /// The heartbeat interval: a fifth of the minimum election timeout, so that four heartbeats can
+    /// be lost.
     #[must_use]
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(u64::from(self.election_timeout_ms / 5))

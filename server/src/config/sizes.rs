@@ -1,5 +1,5 @@
-//! The defaults of the sizes on disk. A default is an upper limit, which the engine fits to the disk. A size that was
-//! given is used as it is.
+//! The defaults of the sizes on disk. A default is an upper limit, which the engine fits to the
+//! disk. A size that was given is used as it is.
 
 use calamus_engine::replica::Fitted;
 
@@ -12,8 +12,8 @@ pub(super) const SPACE_LOW_MIB: u32 = 128;
 pub(super) const SPACE_HIGH_MIB: u32 = 512;
 
 impl ServeConfig {
-    /// The sizes that no flag, variable or file has set. A program that fills in the configuration itself sets a size by
-    /// giving it another value than the default.
+    /// The sizes that no flag, variable or file has set. A program that fills in the configuration
+    /// itself sets a size by giving it another value than the default.
     pub fn fitted(&self) -> Fitted {
         let is_given = |name| {
             self.settings

@@ -49,7 +49,8 @@ impl Children {
         })
     }
 
-    /// Starts a node. If it has no database yet, it joins the cluster at `join`, or else bootstraps one.
+    /// Starts a node. If it has no database yet, it joins the cluster at `join`, or else bootstraps
+    /// one.
     pub fn start(&mut self, node: &DevNode, join: Option<&str>) -> Result<(), Failure> {
         let DevNode { name, address } = node;
         let cannot = |error| {

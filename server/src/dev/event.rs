@@ -138,7 +138,8 @@ fn hints(layout: &Layout) -> String {
         let tls = tls.unwrap_or_default();
         let endpoints = layout.endpoints();
         text += &format!(
-            "Or with any client of etcd:\n  etcdctl{tls} --endpoints {endpoints} put hello 'good morning'\n"
+            "Or with any client of etcd:\n  etcdctl{tls} --endpoints {endpoints} put hello 'good \
+             morning'\n"
         );
     }
     if let Some(first) = layout.nodes.first() {
@@ -159,7 +160,8 @@ fn hints(layout: &Layout) -> String {
     }
     let dir = short(&layout.dir);
     format!(
-        "{text}\nLogs are in {dir}/*.log. Ctrl-C stops the cluster and keeps its data for the next start.\n"
+        "{text}\nLogs are in {dir}/*.log. Ctrl-C stops the cluster and keeps its data for the \
+         next start.\n"
     )
 }
 

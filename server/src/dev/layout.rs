@@ -92,7 +92,8 @@ impl Layout {
     }
 }
 
-/// The shell word that runs this program from any directory. `cargo run` starts it by a relative path.
+/// The shell word that runs this program from any directory. `cargo run` starts it by a relative
+/// path.
 pub fn program() -> String {
     let program = std::env::args()
         .next()
@@ -219,7 +220,8 @@ fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, F
             format!("{} has {had} nodes, not {wanted}", options.dir.display()),
             "a node remains a member even if it is not started",
             format!(
-                "start all with --nodes {had} and use `calamus cluster remove NAME`, or give another --dir"
+                "start all with --nodes {had} and use `calamus cluster remove NAME`, or give \
+                 another --dir"
             ),
         ));
     }
@@ -237,7 +239,8 @@ fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, F
     Ok(nodes)
 }
 
-/// Finds a free address for each of `nodes`. Node k prefers port `first + k`, then the same offset in a later block.
+/// Finds a free address for each of `nodes`. Node k prefers port `first + k`, then the same offset
+/// in a later block.
 fn free_addresses(first: u16, nodes: std::ops::Range<usize>) -> std::io::Result<Vec<String>> {
     let try_port = |port: usize| {
         TcpListener::bind(("127.0.0.1", u16::try_from(port).ok()?))

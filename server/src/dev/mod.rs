@@ -9,12 +9,12 @@
 //! DIR/certs/      with --tls: the authority, and the files of nodes and users
 //! ```
 //!
-//! No child outlives this process. A shutdown stops the children in order, and an error or a panic kills them. If this
-//! process is killed, the kernel kills them.
+//! No child outlives this process. A shutdown stops the children in order, and an error or a panic
+//! kills them. If this process is killed, the kernel kills them.
 //!
-//! When a node exits, `dev` prints the command that restarts it. It does not restart the node, because that would hide
-//! a crash. A node that the user restarts by hand is monitored and shut down like the others. Any other process on one
-//! of the cluster's ports is left alone.
+//! When a node exits, `dev` prints the command that restarts it. It does not restart the node,
+//! because that would hide a crash. A node that the user restarts by hand is monitored and shut
+//! down like the others. Any other process on one of the cluster's ports is left alone.
 
 mod child;
 mod event;
@@ -44,11 +44,13 @@ const TICK: Duration = Duration::from_millis(250);
 /// The options of `calamus dev`.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
-    /// The number of nodes. `None` keeps the size of an existing cluster, and means 3 for a new one.
+    /// The number of nodes. `None` keeps the size of an existing cluster, and means 3 for a new
+    /// one.
     pub nodes: Option<u8>,
     /// The cluster's directory.
     pub dir: PathBuf,
-    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0 picks any free ports.
+    /// The preferred port of a new cluster's first node. The other nodes use the next ports. 0
+    /// picks any free ports.
     pub first_port: u16,
     /// The log filter of the nodes.
     pub log: String,

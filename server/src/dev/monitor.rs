@@ -1,8 +1,9 @@
 //! Polls the nodes and turns changes into events.
 //!
-//! An address does not identify a node: another `dev` may use the same ports and names. A response therefore counts
-//! only if it comes from a child, or carries the cluster id that the children have reported. In the second case the
-//! node was started by hand. `dev` never signals or freezes any other process.
+//! An address does not identify a node: another `dev` may use the same ports and names. A response
+//! therefore counts only if it comes from a child, or carries the cluster id that the children have
+//! reported. In the second case the node was started by hand. `dev` never signals or freezes any
+//! other process.
 
 use std::time::Duration;
 
@@ -181,7 +182,8 @@ impl Monitor {
         events
     }
 
-    /// The leader with the highest term counts. A partitioned leader may not know yet that it was replaced.
+    /// The leader with the highest term counts. A partitioned leader may not know yet that it was
+    /// replaced.
     fn leader_event(&mut self, probes: &[NodeProbe]) -> Option<Event> {
         let leaders = probes
             .iter()

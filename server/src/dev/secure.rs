@@ -1,5 +1,5 @@
-//! `calamus dev --tls`: certificates, and two users. `admin` has a certificate. `ann` has a password, and may only read
-//! and write the tree `greetings`.
+//! `calamus dev --tls`: certificates, and two users. `admin` has a certificate. `ann` has a
+//! password, and may only read and write the tree `greetings`.
 
 use calamus_client::{Client, Credentials, Options};
 use calamus_proto::v1::change_access_request::Change;
@@ -15,7 +15,8 @@ use crate::peer;
 pub const PASSWORD_FILE: &str = "ann.password";
 const DAYS: u32 = 3650;
 
-/// Creates the certificates that are missing. `dev` itself then acts as the first node, whose rights no user can remove.
+/// Creates the certificates that are missing. `dev` itself then acts as the first node, whose
+/// rights no user can remove.
 pub fn issue_certificates(layout: &Layout) -> Result<(), Failure> {
     let dir = layout.dir.join(CERTS);
     let authority = if dir.exists() {

@@ -1,8 +1,8 @@
-//! Shuts the cluster down: stops writes, waits until the nodes have the same state, then stops followers before the
-//! leader.
+//! Shuts the cluster down: stops writes, waits until the nodes have the same state, then stops
+//! followers before the leader.
 //!
-//! SIGUSR1 disables the leadership transfer, and the leader stops last, so there is no election. The shutdown therefore
-//! appends no entry, and all data files end up identical.
+//! SIGUSR1 disables the leadership transfer, and the leader stops last, so there is no election.
+//! The shutdown therefore appends no entry, and all data files end up identical.
 
 use std::time::Duration;
 
@@ -150,8 +150,8 @@ async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
         && wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
 }
 
-/// The process that holds the lock of a node's directory. This finds a node that was started by hand even if it hangs,
-/// and never names a process outside the cluster.
+/// The process that holds the lock of a node's directory. This finds a node that was started by
+/// hand even if it hangs, and never names a process outside the cluster.
 fn lock_holder(layout: &Layout, name: &str) -> Option<Pid> {
     let disk = RealDisk::new();
     let directory = layout.node_dir(name);

@@ -1,7 +1,8 @@
 //! etcd's users, roles and permissions as those of Calamus.
 //!
-//! A permission is a grant on the tree `$etcd`. etcd's role `root` is an ordinary role here, which is created with all
-//! privileges and all of etcd's keys. So a role of that name from before gains nothing by its name.
+//! A permission is a grant on the tree `$etcd`. etcd's role `root` is an ordinary role here, which
+//! is created with all privileges and all of etcd's keys. So a role of that name from before gains
+//! nothing by its name.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +129,8 @@ fn span_of(grant: &Grant) -> Option<Span> {
     .filter(|span| !span.is_empty())
 }
 
-/// The keys that a permission covers in etcd. Older versions have stored permissions that cover none.
+/// The keys that a permission covers in etcd. Older versions have stored permissions that cover
+/// none.
 fn covered_by(permission: &Permission) -> Option<Span> {
     Some(Span::new(&permission.key, &permission.range_end))
         .filter(|span| !span.start.is_empty() && !span.is_empty())
@@ -186,13 +188,14 @@ pub fn permissions(role: &AccessRole) -> Vec<Permission> {
     all
 }
 
-/// Adds users and roles. A name that exists must mean the same, as it does when an import is run again. Otherwise the
-/// users of one side would gain the rights of the other.
+/// Adds users and roles. A name that exists must mean the same, as it does when an import is run
+/// again. Otherwise the users of one side would gain the rights of the other.
 pub fn import(stored: &mut Stored, imported: &Accounts) -> Result<(), Status> {
     let Stored { roles, users, .. } = translate(imported)?;
     let taken = |kind: &str, name: &str, what: &str| {
         Status::failed_precondition(format!(
-            "the cluster has a {kind} {name:?} with {what} than etcd's; remove or rename it on one side"
+            "the cluster has a {kind} {name:?} with {what} than etcd's; remove or rename it on \
+             one side"
         ))
     };
     for new in roles {
@@ -224,7 +227,8 @@ fn has_same_rights(a: &AccessRole, b: &AccessRole) -> bool {
     has_all(a, b) && has_all(b, a)
 }
 
-/// An imported user gets a verifier at its first sign-in. Without a bcrypt hash, a verifier is another password.
+/// An imported user gets a verifier at its first sign-in. Without a bcrypt hash, a verifier is
+/// another password.
 fn is_same_user(old: &StoredUser, imported: &StoredUser) -> bool {
     old.roles == imported.roles
         && old.bcrypt == imported.bcrypt

@@ -41,7 +41,8 @@ async fn newest_policy(users: &AuthService) -> Result<Arc<Policy>, Status> {
     users.access.policy().map_err(status_of)
 }
 
-/// Edits the newest policy, again if another change comes in between. Waits for the members, as `Auth.Change` does.
+/// Edits the newest policy, again if another change comes in between. Waits for the members, as
+/// `Auth.Change` does.
 pub async fn change(
     users: &AuthService,
     edit: impl Fn(&Policy, &mut Stored) -> Result<(), Status>,
@@ -157,7 +158,8 @@ impl Auth for EtcdAuth {
             .await?;
         if self.users.access.allows_plain() {
             tracing::warn!(
-                "etcd's auth is on, but without TLS it does not guard this node's own API; see docs/operations/etcd.md"
+                "etcd's auth is on, but without TLS it does not guard this node's own API; see \
+                 docs/operations/etcd.md"
             );
         }
         Ok(Response::new(AuthEnableResponse { header }))
@@ -217,7 +219,8 @@ impl Auth for EtcdAuth {
             user: name,
             password,
         };
-        // An imported user has only etcd's hash. The first sign-in derives the key that signs tokens.
+        // An imported user has only etcd's hash. The first sign-in derives the key that signs
+        // tokens.
         if let Some((user, _)) = policy
             .user(&request.user)
             .filter(|(user, _)| user.verifier.is_none() && !user.bcrypt.is_empty())

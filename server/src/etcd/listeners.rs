@@ -42,7 +42,8 @@ pub fn listen(ports: &Ports) -> Result<Vec<Listener>, Failure> {
     ports.etcd.iter().map(bind).collect()
 }
 
-/// This node's URLs for etcd's clients. It has none if they use its own port, whose address is `own`.
+/// This node's URLs for etcd's clients. It has none if they use its own port, whose address is
+/// `own`.
 pub fn advertised(
     config: &ServeConfig,
     listeners: &[Listener],

@@ -11,7 +11,8 @@ use tonic::{Code, Request, Response, Status};
 use crate::peer;
 use crate::services::cluster::ClusterService;
 
-/// How long a change waits for another one to end, for a leader, or for the promotion that it has asked for.
+/// How long a change waits for another one to end, for a leader, or for the promotion that it has
+/// asked for.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a learner may take to show that it has caught up. kubeadm gives a call 2 s.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
@@ -46,8 +47,8 @@ pub async fn remove(cluster: &ClusterService, name: String) -> Result<(), Status
         .map(drop)
 }
 
-/// Calamus remembers a promotion until the learner has caught up. etcd's tools repeat a refused one, and fail if it has
-/// happened in between. So this asks for it only once the learner is ready.
+/// Calamus remembers a promotion until the learner has caught up. etcd's tools repeat a refused
+/// one, and fail if it has happened in between. So this asks for it only once the learner is ready.
 pub async fn promote(cluster: &ClusterService, name: String) -> Result<(), Status> {
     let caught_up = async {
         while !has_caught_up(cluster, &name).await {

@@ -1,4 +1,5 @@
-//! Hosts etcd's API: starts `calamus_etcd` by the flags, and gives it this node's users and membership.
+//! Hosts etcd's API: starts `calamus_etcd` by the flags, and gives it this node's users and
+//! membership.
 //!
 //! ```text
 //! mod        the layer, the services, HTTP
@@ -47,7 +48,8 @@ use crate::services::status::of_node_error;
 
 pub const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
 
-/// Every node has the layer, so that leases expire and other nodes' clients are served whichever node leads.
+/// Every node has the layer, so that leases expire and other nodes' clients are served whichever
+/// node leads.
 pub fn layers(config: &ServeConfig) -> Layers {
     Layers::default().with(EtcdLayer::new(
         config.etcd.etcd_retention,
@@ -97,7 +99,8 @@ pub fn add_services(
         .any(|socket| socket.port.allows_plain && !socket.is_loopback())
     {
         tracing::warn!(
-            "etcd's port is beyond loopback and takes connections without TLS; see docs/operations/etcd.md"
+            "etcd's port is beyond loopback and takes connections without TLS; see \
+             docs/operations/etcd.md"
         );
     }
 

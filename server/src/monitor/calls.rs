@@ -1,4 +1,5 @@
-//! Counts and times all gRPC calls by method and result, logs the slow ones, and knows those that are running.
+//! Counts and times all gRPC calls by method and result, logs the slow ones, and knows those that
+//! are running.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -50,7 +51,8 @@ impl Ending {
     }
 }
 
-/// What an ending means for an operator. These are fewer than gRPC's codes, and so need fewer series.
+/// What an ending means for an operator. These are fewer than gRPC's codes, and so need fewer
+/// series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallResult {
     Ok,

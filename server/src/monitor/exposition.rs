@@ -1,6 +1,7 @@
 //! Writes metrics as text: the Prometheus format 0.0.4, or OpenMetrics 1.0.
 //!
-//! The two differ in little. OpenMetrics names a counter's family without `_total`, states units, and ends with `# EOF`.
+//! The two differ in little. OpenMetrics names a counter's family without `_total`, states units,
+//! and ends with `# EOF`.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;
@@ -15,7 +16,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// The format for a request with this `Accept` header: the one with the higher weight, or else Prometheus's.
+    /// The format for a request with this `Accept` header: the one with the higher weight, or else
+    /// Prometheus's.
     pub fn accepted_by(accept: &str) -> Format {
         let weight_of = |wanted: &str| {
             let ranges = accept
@@ -93,7 +95,8 @@ pub fn labels(pairs: &[(&str, &str)]) -> String {
         .join(",")
 }
 
-/// The answer to one scrape. A metric whose name ends with `_total` is a counter; any other number is a gauge.
+/// The answer to one scrape. A metric whose name ends with `_total` is a counter; any other number
+/// is a gauge.
 pub struct Page {
     format: Format,
     text: String,

@@ -1,6 +1,7 @@
 //! The catalogue of metrics. Their names are released like flags: add, but never rename.
 //!
-//! - Every series exists from the start, on leaders and followers alike, so that no rate or alert loses its input.
+//! - Every series exists from the start, on leaders and followers alike, so that no rate or alert
+//!   loses its input.
 //! - Labels hold only members, backup targets and fixed words. None comes from users' data.
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -131,7 +132,8 @@ impl Monitor {
             help,
             peers().map(|(peer, lag)| (peer, lag.bytes)),
         );
-        let help = "The age of the oldest entry that the peer has not acknowledged, up to an hour of writes.";
+        let help = "The age of the oldest entry that the peer has not acknowledged, up to an hour of \
+             writes.";
         page.each(
             "calamus_peer_lag_seconds",
             help,
@@ -194,7 +196,8 @@ impl Monitor {
             ("replicated", &batches.replicated),
         ];
         let parts = parts.map(|(part, times)| (labels(&[("part", part)]), times.read()));
-        let help = "How long a batch's oldest transaction waited, the batch ran, and a quorum took to commit it.";
+        let help = "How long a batch's oldest transaction waited, the batch ran, and a quorum took to \
+             commit it.";
         page.histograms("calamus_batch_duration_seconds", help, SECONDS, parts);
     }
 

@@ -113,7 +113,8 @@ impl Monitor {
             .ok()
     }
 
-    /// The background task that counts leaders, takes the samples for the rates, and pings the peers for etcd's metrics.
+    /// The background task that counts leaders, takes the samples for the rates, and pings the
+    /// peers for etcd's metrics.
     pub async fn keep_current(self: &Arc<Self>) -> Infallible {
         let sample = async {
             loop {

@@ -1,4 +1,5 @@
-//! What the kernel knows of this process, from `/proc` (see proc(5)). Without `/proc`, the figures are 0.
+//! What the kernel knows of this process, from `/proc` (see proc(5)). Without `/proc`, the figures
+//! are 0.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +12,8 @@ const TICK: Duration = Duration::from_millis(10);
 
 pub fn cpu_time() -> Duration {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name in parentheses may hold spaces. The user and system times are the 12th and 13th fields after it.
+    // The name in parentheses may hold spaces. The user and system times are the 12th and 13th
+    // fields after it.
     let fields = stat
         .rsplit(')')
         .next()

@@ -1,19 +1,22 @@
 //! Keeps this node's address in the cluster membership up to date.
 //!
-//! Peers send to the address in the membership. A node that has moved (`--listen`, `--advertise`) therefore receives
-//! nothing until the membership is updated. So the announcement cannot wait for readiness or for a known leader: both
-//! need incoming messages. The node compares its address with the membership for as long as it runs. If it stops before
-//! the announcement succeeds, it announces on the next start.
+//! Peers send to the address in the membership. A node that has moved (`--listen`, `--advertise`)
+//! therefore receives nothing until the membership is updated. So the announcement cannot wait for
+//! readiness or for a known leader: both need incoming messages. The node compares its address with
+//! the membership for as long as it runs. If it stops before the announcement succeeds, it
+//! announces on the next start.
 //!
-//! The node first submits the change locally, since it may be the leader or know the leader. It then tries the leader
-//! and every other member in turn; members forward the request to the leader. A hung or dead member costs a few
-//! seconds. The request is idempotent, and the node repeats it until the change is committed locally.
+//! The node first submits the change locally, since it may be the leader or know the leader. It
+//! then tries the leader and every other member in turn; members forward the request to the leader.
+//! A hung or dead member costs a few seconds. The request is idempotent, and the node repeats it
+//! until the change is committed locally.
 //!
-//! Once the node has caught up and has found its own address listed, only an operator changes that entry, with `etcdctl
-//! member update`. The node then stores the new address instead of announcing the old one.
+//! Once the node has caught up and has found its own address listed, only an operator changes that
+//! entry, with `etcdctl member update`. The node then stores the new address instead of announcing
+//! the old one.
 //!
-//! If so many nodes have moved that there is no leader, the network layer of `calamus_replication` first lets them find
-//! each other.
+//! If so many nodes have moved that there is no leader, the network layer of `calamus_replication`
+//! first lets them find each other.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +32,8 @@ use crate::peer;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout per member. A membership change waits for a quorum.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Failed rounds before the first warning, and between warnings. Nodes that start together need a few rounds.
+/// Failed rounds before the first warning, and between warnings. Nodes that start together need a
+/// few rounds.
 const WARN_FIRST: u32 = 8;
 const WARN_EVERY: u32 = 40;
 
@@ -44,12 +48,13 @@ pub async fn keep_known(node: &Node) -> Infallible {
     .0
 }
 
-/// Warns once if this node cannot reach itself at its advertised address, since its peers may fail too. This detects a
-/// stale address in the flags or the environment.
+/// Warns once if this node cannot reach itself at its advertised address, since its peers may fail
+/// too. This detects a stale address in the flags or the environment.
 async fn check_own_address(node: &Node) {
     let identity = node.engine().identity();
     let address = identity.advertise;
-    let next = "if its peers cannot reach it either, start it with --advertise HOST:PORT (or CALAMUS_ADVERTISE)";
+    let next = "if its peers cannot reach it either, start it with --advertise HOST:PORT (or \
+         CALAMUS_ADVERTISE)";
     match peer::status(&address, false, CALL_TIMEOUT)
         .await
         .map(|answer| answer.node.unwrap_or_default())

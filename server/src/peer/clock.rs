@@ -1,13 +1,16 @@
-//! The wall clock of a node: its machine's clock, unless a majority of the members agree on a different time.
+//! The wall clock of a node: its machine's clock, unless a majority of the members agree on a
+//! different time.
 //!
-//! Records, backups and schedules use this clock, so one wrong clock among three causes no wrong timestamps. Data
-//! safety never depends on it. A node polls the clocks of the other members and advances each reading with its own
-//! monotonic clock. A member that is down therefore still counts with its last reading.
+//! Records, backups and schedules use this clock, so one wrong clock among three causes no wrong
+//! timestamps. Data safety never depends on it. A node polls the clocks of the other members and
+//! advances each reading with its own monotonic clock. A member that is down therefore still counts
+//! with its last reading.
 //!
-//! Without a correct majority (a single node, or mostly wrong clocks), records get wrong timestamps. When the clock is
-//! then set back, the leader immediately commits an entry to the tree `$clock`. It deletes the entry when the clock
-//! reaches the old time again. One of these two transactions marks the correction. A restore to a time between the
-//! correction and the next write needs that mark to decide whether the misdated records came before or after that time.
+//! Without a correct majority (a single node, or mostly wrong clocks), records get wrong
+//! timestamps. When the clock is then set back, the leader immediately commits an entry to the tree
+//! `$clock`. It deletes the entry when the clock reaches the old time again. One of these two
+//! transactions marks the correction. A restore to a time between the correction and the next write
+//! needs that mark to decide whether the misdated records came before or after that time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -32,7 +35,8 @@ const SETTLED_INTERVAL: Duration = Duration::from_secs(10);
 /// How often they are polled otherwise.
 const UNSETTLED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The entry that holds the time from which a clock was set back, as decimal microseconds since 1970.
+/// The entry that holds the time from which a clock was set back, as decimal microseconds
+/// since 1970.
 const TREE: &str = "$clock";
 const KEY: &str = "set back from";
 
@@ -175,9 +179,11 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
     members.len()
 }
 
-/// On the leader, commits one transaction when the clock steps back and another when it reaches the old time again.
+/// On the leader, commits one transaction when the clock steps back and another when it reaches the
+/// old time again.
 ///
-/// `seen` is the time of the last record at the previous check. The next check retries a failed commit.
+/// `seen` is the time of the last record at the previous check. The next check retries a failed
+/// commit.
 async fn mark_steps(node: &Node, seen: &mut u64) {
     let last = node.engine().applied().wall_time_micros;
     let now = now_micros();

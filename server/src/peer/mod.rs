@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-/// The metadata key that marks a forwarded call. The receiver handles or rejects it, and never forwards it again.
+/// The metadata key that marks a forwarded call. The receiver handles or rejects it, and never
+/// forwards it again.
 pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 
 /// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
@@ -132,7 +133,8 @@ where
     .await
 }
 
-/// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that answers it.
+/// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that
+/// answers it.
 pub(crate) async fn activity(
     address: &str,
     all_nodes: bool,

@@ -1,7 +1,7 @@
 //! Turns transparent huge pages off for a node with little memory.
 //!
-//! The allocator asks for pages of 2 MiB, which makes a busy node faster. Their unused parts take 60 MiB or more,
-//! and a small budget has no room for that.
+//! The allocator asks for pages of 2 MiB, which makes a busy node faster. Their unused parts take
+//! 60 MiB or more, and a small budget has no room for that.
 
 /// The smallest memory budget with which a node keeps huge pages, in MiB.
 const LEAST_BUDGET_MIB: u32 = 1024;

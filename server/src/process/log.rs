@@ -25,8 +25,8 @@ pub enum LogFormat {
     Json,
 }
 
-/// Parses a filter. The audit log stays on: that is for `--audit off`. openraft, which logs every retry, stays quiet
-/// unless the filter names it.
+/// Parses a filter. The audit log stays on: that is for `--audit off`. openraft, which logs every
+/// retry, stays quiet unless the filter names it.
 pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     let filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
     let quiet = !text.contains("openraft") && filter.max_level_hint() > Some(LevelFilter::ERROR);
@@ -38,8 +38,8 @@ pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     }))
 }
 
-/// As [`parse_filter`], for levels and `MODULE=LEVEL` only. A mistyped level would pass as a module and silence the log,
-/// and a condition on fields would outrank the audit log's directive.
+/// As [`parse_filter`], for levels and `MODULE=LEVEL` only. A mistyped level would pass as a module
+/// and silence the log, and a condition on fields would outrank the audit log's directive.
 pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
     let is_level = |level: &str| !level.is_empty() && level.parse::<LevelFilter>().is_ok();
     let is_module = |module: &str| {
@@ -102,7 +102,8 @@ pub fn expect_shutdown() {
     let _ = FILTER.get().map(|handle| handle.modify(silence));
 }
 
-/// Whether stderr is connected to journald. Children inherit the variable, so it names the stream: see systemd.exec(5).
+/// Whether stderr is connected to journald. Children inherit the variable, so it names the stream:
+/// see systemd.exec(5).
 fn goes_to_journal() -> bool {
     let stream =
         rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));

@@ -1,8 +1,8 @@
 //! Non-blocking stdout and stderr for long-running commands.
 //!
-//! A closed terminal, an unread pipe or a full disk must not stop a node. Tasks therefore only queue lines, and one
-//! writer thread per stream writes them. Lines are lost if the queue is full or a write fails. The next line that gets
-//! through reports how many were lost and why.
+//! A closed terminal, an unread pipe or a full disk must not stop a node. Tasks therefore only
+//! queue lines, and one writer thread per stream writes them. Lines are lost if the queue is full
+//! or a write fails. The next line that gets through reports how many were lost and why.
 //!
 //! Short-lived commands do not call [`start`]. They write directly and report write errors.
 
@@ -22,11 +22,13 @@ use crate::failure::Failure;
 
 /// The capacity of each queue.
 const QUEUE_BYTES: usize = 1 << 20;
-/// The maximum size of one write. A pipe writes this much atomically, so the lines of two writers do not interleave.
+/// The maximum size of one write. A pipe writes this much atomically, so the lines of two writers
+/// do not interleave.
 const PIECE_BYTES: usize = 4096;
 /// How often the writer retries the notice about lost lines.
 const NOTICE_RETRY: Duration = Duration::from_secs(1);
-/// The pause before retrying a write that would block. Another program can make the pipe or terminal non-blocking.
+/// The pause before retrying a write that would block. Another program can make the pipe or
+/// terminal non-blocking.
 const WOULD_BLOCK: Duration = Duration::from_millis(20);
 /// At exit, a reader that makes no progress for this long counts as stuck.
 const STUCK: Duration = Duration::from_millis(300);
@@ -40,8 +42,8 @@ static IS_JSON: AtomicBool = AtomicBool::new(false);
 /// Formats the notice about lost lines from their count and the reason, without a trailing newline.
 pub type Notice = fn(u64, &str) -> String;
 
-/// Starts the writer threads. From then on, output through this module never blocks or fails. Panic messages use it
-/// too.
+/// Starts the writer threads. From then on, output through this module never blocks or fails. Panic
+/// messages use it too.
 ///
 /// `notice` applies to stdout. On stderr the notice has the format of a log line.
 ///
@@ -134,7 +136,8 @@ fn log_line(level: &str, message: &str) -> String {
     }
 }
 
-/// A standard stream that bypasses the standard library's lock, which a blocked write would hold indefinitely.
+/// A standard stream that bypasses the standard library's lock, which a blocked write would hold
+/// indefinitely.
 struct Unlocked<T>(T);
 
 impl<T: AsFd> Write for Unlocked<T> {
@@ -205,7 +208,8 @@ impl LineWriter {
     /// Queues whole lines. Never waits for the reader.
     fn push(&self, text: &[u8]) {
         let mut queue = self.queue.lock();
-        // After one line is lost, drop all lines until the writer reaches the gap. This keeps the output in order.
+        // After one line is lost, drop all lines until the writer reaches the gap. This keeps the
+        // output in order.
         if queue.dropped > 0 || queue.text.len() + text.len() > QUEUE_BYTES {
             queue.dropped += count(text);
         } else {
@@ -214,7 +218,8 @@ impl LineWriter {
         self.filled.notify_one();
     }
 
-    /// Waits up to `limit` for the queue to drain. Returns early if there is no progress for `stuck`.
+    /// Waits up to `limit` for the queue to drain. Returns early if there is no progress for
+    /// `stuck`.
     fn finish(&self, stuck: Duration, limit: Duration) {
         let until = Instant::now() + limit;
         let mut queue = self.queue.lock();
@@ -267,8 +272,8 @@ impl LineWriter {
         }
     }
 
-    /// Waits for queued text, and returns it with the number of lines dropped after it. If `notice_due` is set, the
-    /// wait times out and the text may be empty.
+    /// Waits for queued text, and returns it with the number of lines dropped after it. If
+    /// `notice_due` is set, the wait times out and the text may be empty.
     fn take(&self, notice_due: bool) -> (Vec<u8>, u64) {
         let mut queue = self.queue.lock();
         while queue.text.is_empty() && queue.dropped == 0 {
@@ -306,7 +311,8 @@ impl LineWriter {
     }
 }
 
-/// The prefix of `text` for the next write: whole lines, or part of a line longer than [`PIECE_BYTES`].
+/// The prefix of `text` for the next write: whole lines, or part of a line longer than
+/// [`PIECE_BYTES`].
 fn piece(text: &[u8]) -> &[u8] {
     let most = &text[..text.len().min(PIECE_BYTES)];
     let end = most

@@ -1,7 +1,8 @@
 //! Ensures that a child of `calamus dev` or `calamus lock` never outlives its parent.
 //!
-//! The parent puts its process id in [`VARIABLE`]. On Linux, the child asks the kernel to kill it when the parent dies.
-//! On other systems it polls twice a second. Killing is safe, because a node must survive power loss at any time.
+//! The parent puts its process id in [`VARIABLE`]. On Linux, the child asks the kernel to kill it
+//! when the parent dies. On other systems it polls twice a second. Killing is safe, because a node
+//! must survive power loss at any time.
 
 use rustix::process::{Pid, getppid};
 
@@ -10,7 +11,8 @@ use crate::process::output;
 /// Holds the process id of the parent that this process must not outlive.
 pub const VARIABLE: &str = "CALAMUS_PARENT";
 
-/// Ties this process to the parent named in the environment, if any. Exits if that parent is already dead.
+/// Ties this process to the parent named in the environment, if any. Exits if that parent is
+/// already dead.
 pub fn tie() {
     let Some(parent) = std::env::var(VARIABLE)
         .ok()

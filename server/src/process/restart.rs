@@ -1,8 +1,9 @@
 //! Automatic restart of a node whose consensus has stopped.
 //!
-//! A storage failure stops the consensus permanently, because only recovery can determine what a failed write left on
-//! disk. The process therefore replaces itself with `exec`. It keeps its process id, so neither a supervisor nor
-//! `calamus dev` sees it exit. For the directory this is an ordinary crash and restart.
+//! A storage failure stops the consensus permanently, because only recovery can determine what a
+//! failed write left on disk. The process therefore replaces itself with `exec`. It keeps its
+//! process id, so neither a supervisor nor `calamus dev` sees it exit. For the directory this is an
+//! ordinary crash and restart.
 //!
 //! | event | action |
 //! | --- | --- |
@@ -93,13 +94,15 @@ pub(crate) fn is_called_etcd() -> bool {
         .is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
 }
 
-/// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus stopped.
+/// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus
+/// stopped.
 #[must_use]
 pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
     if names_damage(why) || why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
         return Some(why.to_owned());
     }
-    // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that would repair it.
+    // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that
+    // would repair it.
     let damage = engine
         .damaged()
         .into_iter()
@@ -129,7 +132,8 @@ pub fn keep_name() {
     );
 }
 
-/// Clears the flags that apply to a single start. The directory records the listen address, which port 0 would change.
+/// Clears the flags that apply to a single start. The directory records the listen address, which
+/// port 0 would change.
 pub fn clear_one_time_flags(config: &mut NodeConfig) {
     (config.name, config.listen, config.advertise, config.join_as) = (None, None, None, None);
     config.bootstrap = false;
@@ -189,7 +193,8 @@ pub async fn when_possible(
     }
 }
 
-/// The backoff after a failed start. `None` if that start was manual, or if the retries are used up.
+/// The backoff after a failed start. `None` if that start was manual, or if the retries are used
+/// up.
 #[must_use]
 pub fn pause_after_failure() -> Option<Duration> {
     let before = Restarts::of_this_process();
@@ -244,7 +249,8 @@ fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError
     probed.and(removed)
 }
 
-/// Executes the same program with the same arguments in place of this process. Returns only on failure.
+/// Executes the same program with the same arguments in place of this process. Returns only on
+/// failure.
 fn start(before: Restarts, damage: Option<&str>) -> Failure {
     info!(times = before.times, "this node restarts automatically");
     let history = format!("{} {}", before.times, before.failed);
@@ -277,7 +283,8 @@ fn replace_process(variables: &[(&str, &str)]) -> Failure {
     )
 }
 
-/// The running executable, even if its file was replaced or removed: only an operator may change the version.
+/// The running executable, even if its file was replaced or removed: only an operator may change
+/// the version.
 fn program() -> PathBuf {
     // The process name comes from this path, so prefer the real path while it is valid.
     std::env::current_exe()

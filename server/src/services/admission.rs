@@ -1,11 +1,12 @@
 //! The admission of requests: everything between a connection and a service.
 //!
-//! A request must be in the table of calls, and its caller must meet the need there ([`crate::access`]). It must then
-//! fit the node's descriptors and its client's limits. A refusal reaches no service.
+//! A request must be in the table of calls, and its caller must meet the need there
+//! ([`crate::access`]). It must then fit the node's descriptors and its client's limits. A refusal
+//! reaches no service.
 //!
-//! Addresses get reused, so a client may reach a different cluster than it intends. It can name the expected cluster id
-//! in the metadata of each call. On a mismatch, the call is rejected with the reason `other_cluster`. Calls without an
-//! id are accepted.
+//! Addresses get reused, so a client may reach a different cluster than it intends. It can name the
+//! expected cluster id in the metadata of each call. On a mismatch, the call is rejected with the
+//! reason `other_cluster`. Calls without an id are accepted.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -216,8 +217,9 @@ fn check_cluster(ours: &[u8], headers: &HeaderMap) -> Option<Status> {
         .map(HeaderValue::as_bytes);
     let other = named.find(|id| !id.is_empty() && !id.eq_ignore_ascii_case(ours))?;
     let message = format!(
-        "this node belongs to cluster {}, and the call is for cluster {}: another cluster has taken over this \
-         address; nothing was changed; use the addresses of your cluster, or restart your program to use this one",
+        "this node belongs to cluster {}, and the call is for cluster {}: another cluster has \
+         taken over this address; nothing was changed; use the addresses of your cluster, or \
+         restart your program to use this one",
         String::from_utf8_lossy(ours),
         String::from_utf8_lossy(other)
             .escape_debug()
@@ -233,8 +235,8 @@ fn check_cluster(ours: &[u8], headers: &HeaderMap) -> Option<Status> {
 fn overloaded() -> Status {
     of_txn_error(&TxnError::not_committed(
         reason::OVERLOADED,
-        "this node has too many connections for its limit of open files; nothing was changed, send it to another node, or \
-         close connections that are not needed",
+        "this node has too many connections for its limit of open files; nothing was changed, \
+         send it to another node, or close connections that are not needed",
     ))
 }
 

@@ -157,7 +157,8 @@ impl Auth for AuthService {
 }
 
 impl AuthService {
-    /// The policy after a linearizable read. The caller is checked after it was read, so by it or by a later one.
+    /// The policy after a linearizable read. The caller is checked after it was read, so by it or
+    /// by a later one.
     async fn newest_policy(&self, caller: &Caller) -> Result<Arc<Policy>, Status> {
         self.node
             .read(Consistency::Linearizable)
@@ -175,7 +176,8 @@ impl AuthService {
             .filter(|status| status.raft_id == member.raft_id)
     }
 
-    /// A member that takes plain connections would be cut off, or would let them past access control.
+    /// A member that takes plain connections would be cut off, or would let them past access
+    /// control.
     async fn check_all_require_tls(&self) -> Result<(), NodeError> {
         for member in self.node.members() {
             let why = match self
@@ -185,7 +187,8 @@ impl AuthService {
             {
                 Some(security::Tls::Required) => continue,
                 Some(_) => {
-                    "takes connections without TLS; restart it with --certs and without --allow-plain"
+                    "takes connections without TLS; restart it with --certs and without \
+                     --allow-plain"
                 }
                 None => "does not answer; start it with --certs, or remove it",
             };

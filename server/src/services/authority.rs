@@ -1,9 +1,10 @@
 //! Serves a request whatever its `:authority` is.
 //!
-//! gRPC makes no use of that header, and Go's server takes any value. So clients send URLs, lists of addresses and
-//! other texts there. The crate `h2` resets the stream of such a request before a service sees it, and has no setting
-//! against that. This module therefore reads a connection's frames before `h2` does, and lets [`super::hpack`] leave
-//! the header out. All other frames pass unchanged, and so does HTTP/1.
+//! gRPC makes no use of that header, and Go's server takes any value. So clients send URLs, lists
+//! of addresses and other texts there. The crate `h2` resets the stream of such a request before a
+//! service sees it, and has no setting against that. This module therefore reads a connection's
+//! frames before `h2` does, and lets [`super::hpack`] leave the header out. All other frames pass
+//! unchanged, and so does HTTP/1.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -40,8 +41,9 @@ pub struct Mender {
 }
 
 impl Mender {
-    /// Takes the bytes of each read, in order. Returns how many of them the server may read where they are. The rest
-    /// follows through [`Self::take_ready`], which must have nothing left before the next call.
+    /// Takes the bytes of each read, in order. Returns how many of them the server may read where
+    /// they are. The rest follows through [`Self::take_ready`], which must have nothing left before
+    /// the next call.
     pub fn mend(&mut self, received: &[u8]) -> io::Result<usize> {
         let continues_held = !self.held.is_empty();
         if continues_held {

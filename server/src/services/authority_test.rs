@@ -82,7 +82,8 @@ fn filtered(bytes: &[u8], read_bytes: usize) -> io::Result<Vec<u8>> {
     Ok(output)
 }
 
-/// The authority and the header `mark` of the first `count` requests that `h2` accepts, however the bytes arrive.
+/// The authority and the header `mark` of the first `count` requests that `h2` accepts, however the
+/// bytes arrive.
 async fn accepted(bytes: &[u8], count: usize) -> Vec<String> {
     let output = filtered(bytes, bytes.len()).unwrap();
     for read_bytes in [1, 7, 40] {
@@ -116,7 +117,8 @@ async fn accepted(bytes: &[u8], count: usize) -> Vec<String> {
 async fn an_unusable_authority_is_left_out_in_every_encoding() {
     for value in UNUSABLE {
         for is_coded in [false, true] {
-            // Stored, not stored and never stored, each with the name from the static table and spelled out.
+            // Stored, not stored and never stored, each with the name from the static table and
+            // spelled out.
             let names = [0x40, 0x00, 0x10].into_iter().flat_map(|kind| {
                 [
                     vec![kind | 1],

@@ -1,8 +1,9 @@
 //! `calamus.v1.Backup`: backs up this node, whatever its role in the cluster.
 //!
-//! Runs and listings block, so they use blocking threads. A run sends its events through a bounded channel. If the
-//! client is slow, progress events are dropped, while results wait. A run ends when its client disconnects, so no
-//! forgotten run keeps going. An interrupted full backup resumes with the next run.
+//! Runs and listings block, so they use blocking threads. A run sends its events through a bounded
+//! channel. If the client is slow, progress events are dropped, while results wait. A run ends when
+//! its client disconnects, so no forgotten run keeps going. An interrupted full backup resumes with
+//! the next run.
 
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,8 @@ impl BackupService {
             Some(Err(error)) => target.error = error.to_string(),
             None => {
                 target.error = format!(
-                    "it has not answered for {} s; `calamus backup list --node HOST:PORT --target {name}` waits longer",
+                    "it has not answered for {} s; `calamus backup list --node HOST:PORT --target \
+                     {name}` waits longer",
                     STATUS_PATIENCE.as_secs()
                 );
             }

@@ -1,4 +1,5 @@
-//! The bodies of an admitted call. They count its bytes for the limits and the memory budget, and end a read whose right is taken away.
+//! The bodies of an admitted call. They count its bytes for the limits and the memory budget, and
+//! end a read whose right is taken away.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -106,7 +107,8 @@ impl Admitted {
     }
 }
 
-/// The status for a call that gets no memory. `call` is `None` for a request of etcd's API over HTTP.
+/// The status for a call that gets no memory. `call` is `None` for a request of etcd's API over
+/// HTTP.
 fn refusal(shortage: Shortage, call: Option<&Call>, caller: &Caller) -> Status {
     match call {
         Some(call) if call.need != Need::Etcd => {
@@ -136,8 +138,8 @@ fn error_of(status: Status) -> TxnError {
     )
 }
 
-/// Fails as soon as its client has too many bytes waiting, if the node has no memory for it, or if the caller has held it
-/// back until its right was gone.
+/// Fails as soon as its client has too many bytes waiting, if the node has no memory for it, or if
+/// the caller has held it back until its right was gone.
 pub struct RequestBody {
     body: Body,
     /// `None` for a request of etcd's API over HTTP.
@@ -266,7 +268,8 @@ impl HttpBody for ResponseBody {
             let count = |data| outflow.begin(data, false).expect("it may not be refused");
             return Poll::Ready(ready!(polled).map(|frame| Ok(frame.map_data(count))));
         };
-        // Trailers may follow any data frame. Only those of etcd's watches hold parts of messages, and its clients resume.
+        // Trailers may follow any data frame. Only those of etcd's watches hold parts of messages,
+        // and its clients resume.
         let passed = match polled {
             Poll::Ready(Some(frame)) => match frame.into_data() {
                 Ok(message) => admitted

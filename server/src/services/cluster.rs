@@ -1,7 +1,8 @@
 //! `calamus.v1.Cluster`: status and membership.
 //!
-//! A follower forwards leader-only calls to the leader. A node that receives a forwarded call and is not the leader
-//! rejects it, so calls never loop. The leader sees the follower as the caller, so the follower checks the user.
+//! A follower forwards leader-only calls to the leader. A node that receives a forwarded call and
+//! is not the leader rejects it, so calls never loop. The leader sees the follower as the caller,
+//! so the follower checks the user.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +29,16 @@ use crate::peer::{self, FORWARDED_METADATA, mark_forwarded};
 use crate::seeding::{PreferredSource, SeedPreference};
 use crate::services::status::{of_node_error, of_txn_error, with_detail};
 
-/// The timeout for another node's status. A hung node must not block the status of the whole cluster.
+/// The timeout for another node's status. A hung node must not block the status of the whole
+/// cluster.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each status of all members opens a connection to every one of them, and any user may ask for it.
 pub(super) static SURVEYS: Semaphore = Semaphore::const_new(32);
 
-/// The timeout for a forwarded call, slightly longer than the leader's own timeout for a membership change.
+/// The timeout for a forwarded call, slightly longer than the leader's own timeout for a membership
+/// change.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub struct ClusterService {
@@ -158,7 +161,8 @@ fn leader_unreachable(leader: &str, error: &Status) -> Status {
     )
 }
 
-/// Passes on the leader's own error. Any other error means that the response was lost and the outcome is unknown.
+/// Passes on the leader's own error. Any other error means that the response was lost and the
+/// outcome is unknown.
 fn forward_failed(leader: &str, error: Status) -> Status {
     if error.metadata().get_bin(ERROR_DETAIL_METADATA).is_some() {
         return error;
@@ -282,8 +286,8 @@ impl Cluster for ClusterService {
             .map_err(Status::invalid_argument)?;
         if let PreferredSource::Place(place) = &wish {
             return Err(Status::invalid_argument(format!(
-                "{place} is a location: use backup:TARGET with a target from this node's configuration, or pass it to \
-                 `calamus serve --seed-from`"
+                "{place} is a location: use backup:TARGET with a target from this node's \
+                 configuration, or pass it to `calamus serve --seed-from`"
             )));
         }
         let node = self.node.clone();
@@ -298,8 +302,8 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// Fetches the members from the `--join` addresses. A new node knows no members until it is seeded, but its clients
-    /// need them to find a working node.
+    /// Fetches the members from the `--join` addresses. A new node knows no members until it is
+    /// seeded, but its clients need them to find a working node.
     async fn members_from_join_hosts(&self, own: &NodeStatus) -> Vec<NodeStatus> {
         let ask = |host: &String| {
             let host = host.clone();
@@ -355,8 +359,8 @@ fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
     })
 }
 
-/// Whether a member counts towards a quorum. If the cluster has a leader (`led`), a node that knows none is
-/// partitioned.
+/// Whether a member counts towards a quorum. If the cluster has a leader (`led`), a node that knows
+/// none is partitioned.
 fn works(node: &NodeStatus, led: bool) -> bool {
     const IDLE: [&str; 3] = ["stopped", "seeding", "waits"];
     // Version 0.1.0 reports this only in the state text.
@@ -367,7 +371,8 @@ fn works(node: &NodeStatus, led: bool) -> bool {
     able && !node.unreachable && !cut_off
 }
 
-/// Fetches a member's status. The member is unreachable if it does not respond or another node responds at its address.
+/// Fetches a member's status. The member is unreachable if it does not respond or another node
+/// responds at its address.
 async fn ask(node: &Node, member: Member) -> NodeStatus {
     let answer = if is_unstarted(&member) {
         Err(Status::unavailable("it was added, and has not started yet"))

@@ -1,9 +1,9 @@
 //! The open connections of a node, and what happens when file descriptors run out.
 //!
-//! A process without free file descriptors can neither create a journal
-//! segment nor reach its peers, so its consensus stalls. The highest descriptors are therefore reserved for the node.
-//! The kernel always assigns the lowest free descriptor, so that of a new connection is a lower bound for the open
-//! files.
+//! A process without free file descriptors can neither create a journal segment nor reach its
+//! peers, so its consensus stalls. The highest descriptors are therefore reserved for the node. The
+//! kernel always assigns the lowest free descriptor, so that of a new connection is a lower bound
+//! for the open files.
 //!
 //! | descriptor of a new connection | action |
 //! | --- | --- |
@@ -12,8 +12,8 @@
 //! | the same, but no connection is idle | accept it for peers and operators; reject data requests on it |
 //! | close to the limit | close it |
 //!
-//! The node never closes a connection from a peer or one with a request in flight, including a watch. A client whose
-//! idle connection was closed reconnects on its next request.
+//! The node never closes a connection from a peer or one with a request in flight, including a
+//! watch. A client whose idle connection was closed reconnects on its next request.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
@@ -67,8 +67,8 @@ pub fn raise_limit() -> u64 {
     if limit < LOW_LIMIT {
         tracing::warn!(
             limit,
-            "this process may open few files, and each connection needs one: raise the hard limit (`LimitNOFILE=65536` of \
-             systemd, `ulimit -Hn`)"
+            "this process may open few files, and each connection needs one: raise the hard limit \
+             (`LimitNOFILE=65536` of systemd, `ulimit -Hn`)"
         );
     }
     limit
@@ -166,7 +166,8 @@ impl Connections {
         })
     }
 
-    /// Returns once accepts have failed for half a second: the machine is out of descriptors, or the limit was lowered.
+    /// Returns once accepts have failed for half a second: the machine is out of descriptors, or
+    /// the limit was lowered.
     pub(crate) async fn unable_to_accept(&self) {
         loop {
             self.failed_accepts.store(0, Ordering::Relaxed);
@@ -196,10 +197,11 @@ impl Connections {
         })
     }
 
-    /// Duplicates `stream` onto a descriptor that a closing connection releases, waiting a few milliseconds at most.
+    /// Duplicates `stream` onto a descriptor that a closing connection releases, waiting a few
+    /// milliseconds at most.
     ///
-    /// If the stream kept its reserved descriptor, later connections would take the released ones, and a flood would
-    /// fill the reserved range.
+    /// If the stream kept its reserved descriptor, later connections would take the released ones,
+    /// and a flood would fill the reserved range.
     async fn unreserved_copy(&self, stream: &TcpStream) -> Option<TcpStream> {
         tokio::task::yield_now().await;
         for _ in 0..5 {
@@ -216,7 +218,8 @@ impl Connections {
         None
     }
 
-    /// Closes the longest-idle connection, plus one per hundred open connections. Returns whether any was idle.
+    /// Closes the longest-idle connection, plus one per hundred open connections. Returns whether
+    /// any was idle.
     fn close_idle(&self, why: &dyn std::fmt::Display) -> bool {
         let mut open = self.open.lock();
         open.capacity = open.by_id.len();
@@ -235,8 +238,9 @@ impl Connections {
             tracing::warn!(
                 connections = open.capacity,
                 %why,
-                "too many connections: the node closes those that are idle; raise the limit of open files (`LimitNOFILE=` of \
-                 systemd, `ulimit -Hn`), or look for a program that opens connections and does not close them"
+                "too many connections: the node closes those that are idle; raise the limit of \
+                 open files (`LimitNOFILE=` of systemd, `ulimit -Hn`), or look for a program that \
+                 opens connections and does not close them"
             );
         }
         found
@@ -298,7 +302,8 @@ impl Connection {
         self.close();
     }
 
-    /// Writes check this too, because a connection whose client does not read may never read again itself.
+    /// Writes check this too, because a connection whose client does not read may never read again
+    /// itself.
     fn check_not_cut(&self) -> io::Result<()> {
         if self.is_cut.load(Ordering::Acquire) {
             Err(ErrorKind::ConnectionAborted.into())
@@ -307,7 +312,8 @@ impl Connection {
         }
     }
 
-    /// Whether this connection still exceeds the capacity, because too few others have closed since it arrived.
+    /// Whether this connection still exceeds the capacity, because too few others have closed since
+    /// it arrived.
     pub fn is_over_capacity(&self) -> bool {
         self.over_capacity
             && self.all.upgrade().is_some_and(|all| {

@@ -1,8 +1,8 @@
 //! Serves the connections of a port, and lets clients leave before the node stops.
 //!
-//! A client must move to another node while this one still works, or the calls that it makes on its way fail. Peers
-//! share the port, and the node needs them until it stops. So each connection has a server of its own, which can be
-//! ended alone.
+//! A client must move to another node while this one still works, or the calls that it makes on its
+//! way fail. Peers share the port, and the node needs them until it stops. So each connection has a
+//! server of its own, which can be ended alone.
 //!
 //! | phase | listener | a client's connection | a peer's connection |
 //! | --- | --- | --- | --- |
@@ -34,9 +34,11 @@ use super::bodies::ResponseBody;
 use super::connections::{Connection, Connections};
 use super::handshake::Greeted;
 
-/// How long the calls of clients may take to finish. An idle `Kv.TxnStream` of the Rust client ends within 2 s.
+/// How long the calls of clients may take to finish. An idle `Kv.TxnStream` of the Rust client ends
+/// within 2 s.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
-/// How long an idle connection may still bring a call that was sent before the client saw the GOAWAY.
+/// How long an idle connection may still bring a call that was sent before the client saw the
+/// GOAWAY.
 const LATE_CALLS: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -1,4 +1,5 @@
-//! The log's lines about handshakes that failed. Any caller can cause them, so their rate is bounded.
+//! The log's lines about handshakes that failed. Any caller can cause them, so their rate is
+//! bounded.
 
 use std::collections::HashSet;
 use std::io;
@@ -39,17 +40,20 @@ pub fn explain(error: &io::Error) -> String {
         }
         Some(Error::AlertReceived(alert)) => {
             format!(
-                "the caller has sent the alert {alert:?}; check that it trusts this node's certificate for this host"
+                "the caller has sent the alert {alert:?}; check that it trusts this node's \
+                 certificate for this host"
             )
         }
         Some(Error::PeerIncompatible(why)) => {
             format!(
-                "the caller shares no version, cipher suite or signature scheme with this node: {why:?}"
+                "the caller shares no version, cipher suite or signature scheme with this node: \
+                 {why:?}"
             )
         }
         Some(other) => other.to_string(),
         None => format!(
-            "the caller has left ({error}); check that it trusts this node's certificate for this host"
+            "the caller has left ({error}); check that it trusts this node's certificate for this \
+             host"
         ),
     }
 }

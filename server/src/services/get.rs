@@ -12,11 +12,13 @@ use super::kv::consistency;
 use super::memory::{error_of, memory_of};
 use super::{read_pool, scan};
 
-/// The largest value that is copied on the worker thread of the call. Larger values may need disk reads and go to the
-/// read pool, because the workers also run the consensus, whose heartbeats must not wait for the disk.
+/// The largest value that is copied on the worker thread of the call. Larger values may need disk
+/// reads and go to the read pool, because the workers also run the consensus, whose heartbeats must
+/// not wait for the disk.
 pub const INLINE_BYTES: usize = 64 << 10;
 
-/// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the memory, without a snapshot.
+/// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the
+/// memory, without a snapshot.
 pub async fn run(
     node: &Node,
     account: &Account,

@@ -1,7 +1,8 @@
-//! From an accepted socket to a connection that HTTP can serve: the limit of its address, TLS, and the time for both.
+//! From an accepted socket to a connection that HTTP can serve: the limit of its address, TLS, and
+//! the time for both.
 //!
-//! The first byte tells TLS from plain HTTP. A node that requires TLS serves plain connections too, but only to
-//! say why it refuses them and, with `--certs`, to answer health checks.
+//! The first byte tells TLS from plain HTTP. A node that requires TLS serves plain connections too,
+//! but only to say why it refuses them and, with `--certs`, to answer health checks.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
@@ -65,7 +66,8 @@ impl Handshakes {
         })
     }
 
-    /// Runs the handshakes of all sockets concurrently, and yields the connections that complete theirs in time.
+    /// Runs the handshakes of all sockets concurrently, and yields the connections that complete
+    /// theirs in time.
     pub fn run(
         self: Arc<Self>,
         sockets: impl Stream<Item = io::Result<Socket>>,
@@ -221,7 +223,8 @@ pub enum Http {
     OneAndTwo,
 }
 
-/// Runs the server's side of a TLS handshake, and logs why if it fails. The pair is the caller's address and this port's.
+/// Runs the server's side of a TLS handshake, and logs why if it fails. The pair is the caller's
+/// address and this port's.
 pub async fn accept_tls<S: Transport>(
     tls: &Tls,
     socket: S,
@@ -257,7 +260,8 @@ async fn read_greeting(transport: &mut Box<dyn Transport>) -> io::Result<Vec<u8>
     Ok(greeting)
 }
 
-/// Ends the connections whose certificate is revoked, or whose authority is no longer trusted. Renewal and expiry end none.
+/// Ends the connections whose certificate is revoked, or whose authority is no longer trusted.
+/// Renewal and expiry end none.
 pub fn cut_distrusted(connections: &Connections) {
     connections
         .all()

@@ -1,11 +1,13 @@
 //! The health of a node, as `grpc.health.v1` and `/readyz` report it.
 //!
-//! SERVING means that this node can get a write committed and serve a linearizable read: it is a member and reaches a
-//! leader that has a quorum. The node probes this continuously, because neither a leader nor its followers would
-//! otherwise notice a lost quorum. An election ends before clients could move elsewhere, so NOT_SERVING is reported
-//! only after several election timeouts without a leader.
+//! SERVING means that this node can get a write committed and serve a linearizable read: it is a
+//! member and reaches a leader that has a quorum. The node probes this continuously, because
+//! neither a leader nor its followers would otherwise notice a lost quorum. An election ends before
+//! clients could move elsewhere, so NOT_SERVING is reported only after several election timeouts
+//! without a leader.
 //!
-//! Supervisors that kill unhealthy processes should check [`LIVENESS`] instead: a restart does not restore a quorum.
+//! Supervisors that kill unhealthy processes should check [`LIVENESS`] instead: a restart does not
+//! restore a quorum.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,7 +39,8 @@ const LIVENESS: &str = "liveness";
 const CUT_OFF: &str =
     "this node reaches no leader with a quorum, so it cannot take writes; local reads work";
 
-/// The time without a leader that still counts as an ordinary election, in maximum election timeouts.
+/// The time without a leader that still counts as an ordinary election, in maximum election
+/// timeouts.
 const GRACE: u32 = 3;
 
 /// Sets the status that `grpc.health.v1` reports.
@@ -68,7 +71,8 @@ impl Health {
         health
     }
 
-    /// Sets whether the node is ready to serve. Every call notifies the clients that watch the health.
+    /// Sets whether the node is ready to serve. Every call notifies the clients that watch the
+    /// health.
     pub async fn set(&self, ready: bool) {
         self.report((!ready).then_some("this node is not serving"))
             .await;
@@ -87,7 +91,8 @@ impl Health {
         }
     }
 
-    /// The background task that keeps the status of a ready node current. `election` is the maximum election timeout.
+    /// The background task that keeps the status of a ready node current. `election` is the maximum
+    /// election timeout.
     pub(crate) async fn monitor(&self, node: &Node, election: Duration) -> Infallible {
         let mut outage = Outage::default();
         loop {
@@ -98,7 +103,8 @@ impl Health {
                     tracing::info!("a leader with a quorum is reachable again: health is SERVING");
                 } else {
                     tracing::warn!(
-                        "no leader with a quorum is reachable: health is NOT_SERVING; local reads work"
+                        "no leader with a quorum is reachable: health is NOT_SERVING; local reads \
+                         work"
                     );
                 }
                 self.report((!serves).then_some(CUT_OFF)).await;

@@ -1,8 +1,10 @@
-//! Reads the header blocks of one connection (HPACK, RFC 7541), and leaves out each `:authority` that `h2` would refuse.
+//! Reads the header blocks of one connection (HPACK, RFC 7541), and leaves out each `:authority`
+//! that `h2` would refuse.
 //!
-//! A block may refer to the fields of earlier ones, which the client and `h2` keep in equal tables. Leaving a field out
-//! would make those tables differ. So this module keeps the table too. From the first unusable authority on, it writes
-//! every block again without such references, and `h2` no longer needs its table. Until then, no block is changed.
+//! A block may refer to the fields of earlier ones, which the client and `h2` keep in equal tables.
+//! Leaving a field out would make those tables differ. So this module keeps the table too. From the
+//! first unusable authority on, it writes every block again without such references, and `h2` no
+//! longer needs its table. Until then, no block is changed.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -12,7 +14,8 @@ use bytes::Bytes;
 use httlib_huffman::DecoderSpeed;
 use hyper::http::uri::Authority;
 
-/// The largest header block, as it arrives and as it is written again. `h2` takes a quarter of that.
+/// The largest header block, as it arrives and as it is written again. `h2` takes a quarter of
+/// that.
 pub const MAX_BLOCK_BYTES: usize = 64 << 10;
 /// The default of SETTINGS_HEADER_TABLE_SIZE, which the server does not change.
 const MAX_TABLE_BYTES: usize = 4096;

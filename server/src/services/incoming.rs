@@ -1,7 +1,8 @@
 //! Reserves the memory of a request before the decoder takes it.
 //!
-//! A message says its length first. But a small operation takes many times its encoded size once it is decoded, so the
-//! entries of a transaction are counted as its bytes pass. Nothing is copied or kept here.
+//! A message says its length first. But a small operation takes many times its encoded size once it
+//! is decoded, so the entries of a transaction are counted as its bytes pass. Nothing is copied or
+//! kept here.
 
 use std::task::{Context, Poll, ready};
 
@@ -149,7 +150,8 @@ impl Walk {
         };
     }
 
-    /// The memory of the message with so many entries: as it is received, as it is sent on, and decoded.
+    /// The memory of the message with so many entries: as it is received, as it is sent on, and
+    /// decoded.
     fn memory_with(&self, entries: usize) -> usize {
         // The decoder refuses a longer one without reading it.
         if self.length > MAX_MESSAGE_BYTES {
@@ -220,7 +222,8 @@ impl Incoming {
         }
     }
 
-    /// The next data for the decoder. A single call is refused if its memory is not there. A stream of calls waits.
+    /// The next data for the decoder. A single call is refused if its memory is not there. A stream
+    /// of calls waits.
     pub fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Shortage>> {
         let Some(shape) = self.shape else {
             self.received_bytes += self.unread.len();
@@ -261,8 +264,9 @@ impl Incoming {
         self.received_bytes == 0
     }
 
-    /// Counts and returns the unread data, up to the end of the first message that needs a reservation. So a stream never
-    /// waits for a later message's memory while it holds that of an earlier one.
+    /// Counts and returns the unread data, up to the end of the first message that needs a
+    /// reservation. So a stream never waits for a later message's memory while it holds that of an
+    /// earlier one.
     fn count(&mut self, shape: Shape) -> Bytes {
         let mut rest = &self.unread[..];
         while !rest.is_empty() {

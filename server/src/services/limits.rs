@@ -1,7 +1,8 @@
-//! The limits on one client. Connections count by address; calls, streams and bytes by user, or else by address.
+//! The limits on one client. Connections count by address; calls, streams and bytes by user, or
+//! else by address.
 //!
-//! A refusal changes nothing and may be retried. The memory of answers is counted by `calamus_memory`, for each client and
-//! for the whole node.
+//! A refusal changes nothing and may be retried. The memory of answers is counted by
+//! `calamus_memory`, for each client and for the whole node.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -24,7 +25,8 @@ use crate::config::security::ClientLimits;
 use crate::monitor::Monitor;
 use crate::monitor::memory::Memory;
 
-/// This many connections beyond the limit are still told why they are refused, or may turn out to be a peer's.
+/// This many connections beyond the limit are still told why they are refused, or may turn out to
+/// be a peer's.
 const SURPLUS_CONNECTIONS: usize = 64;
 /// The answers of a client may take this many times `--client-mib`.
 const ANSWER_FACTOR: usize = 4;
@@ -122,7 +124,8 @@ impl Drop for Place {
 
 fn reached(what: std::fmt::Arguments<'_>, flag: &str) -> TxnError {
     let text = format!(
-        "{what}, which is the node's limit ({flag}); this call did nothing; try again with fewer at once"
+        "{what}, which is the node's limit ({flag}); this call did nothing; try again with fewer \
+         at once"
     );
     TxnError::not_committed(reason::CLIENT_LIMIT, text)
 }
@@ -155,7 +158,8 @@ impl Limits {
         })
     }
 
-    /// The client whose share of the memory a call uses. A call without a ticket counts for its address.
+    /// The client whose share of the memory a call uses. A call without a ticket counts for its
+    /// address.
     pub fn memory_client(&self, origin: &Origin, ticket: Option<&Ticket>) -> Arc<Client> {
         let usage = ticket.map_or(&origin.usage, |ticket| &ticket.usage);
         usage.memory.get_or_init(|| self.budget.client()).clone()
@@ -236,7 +240,8 @@ impl Ticket {
         }
     }
 
-    /// Counts a piece of a request. A stream may go on to twice the limit, so that it can refuse single calls instead.
+    /// Counts a piece of a request. A stream may go on to twice the limit, so that it can refuse
+    /// single calls instead.
     pub fn receive(&self, bytes: usize) -> Result<(), TxnError> {
         self.bytes.fetch_add(bytes, Relaxed);
         self.usage.request_bytes.fetch_add(bytes, Relaxed);
@@ -256,8 +261,8 @@ impl Ticket {
         ))
     }
 
-    /// For a stream of requests, which has just completed a message: only this many of its bytes still wait. Fails if
-    /// the calls of that message must be refused.
+    /// For a stream of requests, which has just completed a message: only this many of its bytes
+    /// still wait. Fails if the calls of that message must be refused.
     pub fn keep(&self, bytes: usize) -> Result<(), TxnError> {
         self.usage.request_bytes.fetch_add(bytes, Relaxed);
         self.usage
@@ -272,7 +277,8 @@ impl Ticket {
         self.usage.request_bytes.fetch_sub(bytes, Relaxed);
     }
 
-    /// Large answers wait for their memory instead. So this fails only for a client that leaves many small ones unread.
+    /// Large answers wait for their memory instead. So this fails only for a client that leaves
+    /// many small ones unread.
     fn check_answers(&self) -> Result<(), TxnError> {
         if !self
             .usage

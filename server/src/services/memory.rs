@@ -1,4 +1,5 @@
-//! What Calamus' own calls need of the memory budget: errors, the bodies of streams, and the size of a transaction's answer.
+//! What Calamus' own calls need of the memory budget: errors, the bodies of streams, and the size
+//! of a transaction's answer.
 
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
@@ -64,8 +65,8 @@ pub fn respond<M: Message + 'static>(
     OwnBody::of_messages(messages).respond(ReceiverStream::new(closed))
 }
 
-/// Waits for the memory of a transaction's answer. That answer must not be lost, so it is estimated beforehand, from this
-/// node's copy of the data. A transaction that reads nothing needs none.
+/// Waits for the memory of a transaction's answer. That answer must not be lost, so it is estimated
+/// beforehand, from this node's copy of the data. A transaction that reads nothing needs none.
 pub async fn reserve_for_txn(
     node: &Node,
     account: &Account,

@@ -1,28 +1,35 @@
 //! The gRPC services of a node, all served on one port.
 //!
-//! A connection passes `connections.rs`, `handshake.rs` and `drain.rs`. A request passes `crate::web`, `resume.rs` and `admission.rs`, then `shortcut.rs` (for `Kv`)
-//! or the router, and then the file of its service, which calls [`Node`]. [`status`] converts errors.
+//! A connection passes `connections.rs`, `handshake.rs` and `drain.rs`. A request passes
+//! `crate::web`, `resume.rs` and `admission.rs`, then `shortcut.rs` (for `Kv`) or the router, and
+//! then the file of its service, which calls [`Node`]. [`status`] converts errors.
 //!
-//! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Values`, `Leases`, `Watch` and `Backup` to 4 MiB. The transport
-//!   rejects a longer message before reading it.
-//! - A call reserves the memory of a large answer before it builds it: see `memory.rs` and the crate `calamus_memory`.
+//! - Messages are limited to [`MAX_MESSAGE_BYTES`]; requests to `Ranges`, `Values`, `Leases`,
+//!   `Watch` and `Backup` to 4 MiB. The transport rejects a longer message before reading it.
+//! - A call reserves the memory of a large answer before it builds it: see `memory.rs` and the
+//!   crate `calamus_memory`.
 //! - Health is SERVING only while the node is ready and reaches a quorum.
 //! - No reference to a mapped page is held across an await: responses are copied first.
 //!
 //! # Adding a gRPC call
 //!
-//! 1. Declare the call and its messages in a `.proto` file of the `proto` crate. The build generates the trait method.
-//!    List a new file in `proto/build.rs`. Other programs may implement a released service's trait, so a call that is
-//!    added to one needs a default body: list it in `ADDED_CALLS` in that script.
-//! 2. Implement the method in the file of its service, such as `kv.rs` or `cluster.rs`. Logic that involves the log or
-//!    the membership belongs in a method of [`Node`]. Use `on_leader!` in `cluster.rs` for a call that only the leader
-//!    can run, and `read_pool::run` for a read that may wait for the disk.
+//! 1. Declare the call and its messages in a `.proto` file of the `proto` crate. The build
+//!    generates the trait method. List a new file in `proto/build.rs`. Other programs may implement
+//!    a released service's trait, so a call that is added to one needs a default body: list it in
+//!    `ADDED_CALLS` in that script.
+//! 2. Implement the method in the file of its service, such as `kv.rs` or `cluster.rs`. Logic that
+//!    involves the log or the membership belongs in a method of [`Node`]. Use `on_leader!` in
+//!    `cluster.rs` for a call that only the leader can run, and `read_pool::run` for a read that
+//!    may wait for the disk.
 //! 3. Convert errors with [`status`], so that the client learns whether anything was committed.
-//! 4. Add a line with the right that it needs to `access/calls.rs`. A call on data checks its keys with its `Caller`, as
-//!    in `kv.rs`. Also add a new service to `routes_with` and to `HEALTH_NAMES` in `health.rs`.
-//! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to `server/tests/`.
+//! 4. Add a line with the right that it needs to `access/calls.rs`. A call on data checks its keys
+//!    with its `Caller`, as in `kv.rs`. Also add a new service to `routes_with` and to
+//!    `HEALTH_NAMES` in `health.rs`.
+//! 5. Add a method to the `client` crate, a command to `cli/` if operators need one, and a test to
+//!    `server/tests/`.
 //!
-//! A call between nodes goes into `raft.proto` instead, needs that line too, and is served by `replication/src/node/service.rs`.
+//! A call between nodes goes into `raft.proto` instead, needs that line too, and is served by
+//! `replication/src/node/service.rs`.
 
 pub(crate) mod admission;
 pub(crate) mod auth;
@@ -78,8 +85,8 @@ use crate::monitor::Monitor;
 use crate::seeding::SeedPreference;
 pub use health::Health;
 
-/// Builds all services of `node`, and the handle that sets their health. Health starts as NOT_SERVING. The
-/// services admit every caller: TLS and access control belong to `calamus serve`.
+/// Builds all services of `node`, and the handle that sets their health. Health starts as
+/// NOT_SERVING. The services admit every caller: TLS and access control belong to `calamus serve`.
 pub async fn routes(
     node: &Node,
     targets: Targets,

@@ -1,4 +1,5 @@
-//! Transactions and session calls, with their checks. Single calls and those of a stream share them.
+//! Transactions and session calls, with their checks. Single calls and those of a stream share
+//! them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,8 +48,9 @@ async fn checked_txn(
         }
         for owned in used {
             match check_owner(node, caller, owned).await {
-                // The leader decides: the lease may be in the branch that does not run, or the session may hold the
-                // answer already. Ids are random, so no other user gets this id meanwhile.
+                // The leader decides: the lease may be in the branch that does not run, or the
+                // session may hold the answer already. Ids are random, so no other user gets this
+                // id meanwhile.
                 Err(error) if error.reason == reason::NO_SUCH_LEASE => {}
                 checked => checked?,
             }
@@ -83,7 +85,8 @@ async fn checked_txn(
         Some(masks) => masks.run(node, request).await,
         None => node.txn(request).await,
     };
-    // A session may repeat a response that has a mask, although the user has gained the right since.
+    // A session may repeat a response that has a mask, although the user has gained the right
+    // since.
     result.iter_mut().for_each(withheld::apply);
     if let Some(what) = record.what.take() {
         let note = |done: &TxnResponse| {
@@ -204,7 +207,8 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
     })
 }
 
-/// The caller as the owner of a session or lease: 64 bits of the SHA-256 of its name, or 0 unless it is a user.
+/// The caller as the owner of a session or lease: 64 bits of the SHA-256 of its name, or 0 unless
+/// it is a user.
 pub fn owner_id(caller: &Caller) -> u64 {
     if !matches!(caller.who(), Who::Certificate(_) | Who::Token(_)) {
         return 0;
@@ -220,9 +224,9 @@ pub enum Owned {
     Lease(u64),
 }
 
-/// Session ids can be guessed, and a session holds the results of its transactions. A lock's key shows its lease. So only
-/// the owner may use either. One from before TLS has no owner, and is left to users who may read and write everything
-/// anyway.
+/// Session ids can be guessed, and a session holds the results of its transactions. A lock's key
+/// shows its lease. So only the owner may use either. One from before TLS has no owner, and is left
+/// to users who may read and write everything anyway.
 pub async fn check_owner(node: &Node, caller: &Caller, owned: Owned) -> Result<(), TxnError> {
     if caller.with_user(|user| user.is_none())? {
         return Ok(());
@@ -265,7 +269,8 @@ pub async fn close_session(
     }
 }
 
-/// Needs no grant: a user who has lost a right must still be able to learn what became of earlier transactions.
+/// Needs no grant: a user who has lost a right must still be able to learn what became of earlier
+/// transactions.
 pub async fn resolve(
     node: &Node,
     caller: &Caller,

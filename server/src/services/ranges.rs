@@ -1,4 +1,5 @@
-//! `calamus.v1.Ranges`: counts a range, or splits it into parts that one transaction each can delete.
+//! `calamus.v1.Ranges`: counts a range, or splits it into parts that one transaction each can
+//! delete.
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
@@ -104,7 +105,8 @@ fn split(
     })
 }
 
-/// The last key from `start` to before `end`, and whether it is the only one. `None` unless the tree is multi-value.
+/// The last key from `start` to before `end`, and whether it is the only one. `None` unless the
+/// tree is multi-value.
 fn last_key(
     txn: &ReadTxn,
     tree: &str,

@@ -1,7 +1,7 @@
 //! Runs large reads on tokio's blocking threads, a limited number at a time.
 //!
-//! Large transactions share those threads. The limit ensures that a transaction always finds a thread, however many
-//! reads are waiting and however slow the disk is.
+//! Large transactions share those threads. The limit ensures that a transaction always finds a
+//! thread, however many reads are waiting and however slow the disk is.
 
 use calamus_replication::error::{TxnError, reason};
 use tokio::sync::Semaphore;
@@ -20,7 +20,8 @@ pub async fn run<T: Send + 'static>(
         .await
         .expect("the semaphore is never closed");
     let read = move || {
-        // Hold the permit until the read ends, even if the caller is cancelled: the thread stays busy.
+        // Hold the permit until the read ends, even if the caller is cancelled: the thread stays
+        // busy.
         let _permit = permit;
         read()
     };

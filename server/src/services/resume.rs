@@ -2,8 +2,10 @@
 //!
 //! This layer surrounds the admission, so it sees every error, also of calls from the JSON gateway.
 //!
-//! - Watches, keep-alives and waits for a lock never finish. They end when the node [drains](super::drain).
-//! - `Kv.TxnStream` is not ended, because its calls in flight would get no outcome. It refuses new calls instead.
+//! - Watches, keep-alives and waits for a lock never finish. They end when the node
+//!   [drains](super::drain).
+//! - `Kv.TxnStream` is not ended, because its calls in flight would get no outcome. It refuses new
+//!   calls instead.
 //! - A node without a leader [dismisses](Etcd::dismissal) the streams of etcd's Go client.
 //! - Errors of etcd's API get the [`Wording`] after which that client continues.
 
@@ -178,7 +180,8 @@ impl HttpBody for EndingBody {
                 Ok(trailers) => trailers,
                 Err(messages) => return Poll::Ready(Some(Ok(messages))),
             },
-            // This may cut a message that is sent in pieces. After gRPC's INTERNAL, etcd's client resumes too.
+            // This may cut a message that is sent in pieces. After gRPC's INTERNAL, etcd's client
+            // resumes too.
             Poll::Pending => {
                 let status = std::task::ready!(end.poll_unpin(cx));
                 let mut trailers = HeaderMap::new();

@@ -1,11 +1,11 @@
 //! `Kv.Scan`: a range as a stream of chunks.
 //!
-//! A task in the read pool takes the snapshot, copies one chunk and returns the snapshot. Only the last key is kept
-//! between chunks, so no reference to a mapped page is held across an await.
+//! A task in the read pool takes the snapshot, copies one chunk and returns the snapshot. Only the
+//! last key is kept between chunks, so no reference to a mapped page is held across an await.
 //!
-//! A chunk is copied only when the transport has taken the one before, and the node has memory for it. So a slow client
-//! occupies its snapshot and one or two chunks, but no thread. If it holds the snapshot too long, the engine expires it and
-//! the stream ends with an error.
+//! A chunk is copied only when the transport has taken the one before, and the node has memory for
+//! it. So a slow client occupies its snapshot and one or two chunks, but no thread. If it holds the
+//! snapshot too long, the engine expires it and the stream ends with an error.
 
 use std::time::Duration;
 
@@ -32,12 +32,14 @@ use crate::services::status::of_txn_error;
 
 /// The approximate size of the keys and values in one message. A larger entry is sent alone.
 const CHUNK_BYTES: usize = 1 << 20;
-/// A scan limited to this many entries copies its first [`INLINE_BYTES`] directly on the worker thread of the call.
+/// A scan limited to this many entries copies its first [`INLINE_BYTES`] directly on the worker
+/// thread of the call.
 const INLINE_ENTRIES: u64 = 32;
-/// How often a scan with a stalled client checks whether its snapshot has expired. The engine waits until an expired
-/// snapshot is dropped.
+/// How often a scan with a stalled client checks whether its snapshot has expired. The engine waits
+/// until an expired snapshot is dropped.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The size charged per entry in addition to its key and value. Twice a chunk's size is then its memory.
+/// The size charged per entry in addition to its key and value. Twice a chunk's size is then its
+/// memory.
 pub(super) const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The response stream of a scan.
@@ -64,7 +66,8 @@ pub async fn start(
     let mut read_point = Some(read_point);
     if scan.left.is_some_and(|left| left <= INLINE_ENTRIES) {
         let entries = scan.next_chunk(&txn, INLINE_BYTES).map_err(read_failed)?;
-        // An empty chunk in an unfinished scan means that the first entry is too large to copy here.
+        // An empty chunk in an unfinished scan means that the first entry is too large to copy
+        // here.
         if scan.done || !entries.is_empty() {
             let first = ScanResponse {
                 entries,
@@ -112,7 +115,8 @@ async fn produce(
                 entries
             }
             Ok((Err(error), ..)) => return place.send(Err(of_txn_error(&read_failed(error)))),
-            // The copy panicked. Send an error, so that the client does not mistake the range for complete.
+            // The copy panicked. Send an error, so that the client does not mistake the range for
+            // complete.
             Err(error) => return place.send(Err(of_txn_error(&error))),
         };
         if entries.is_empty() && !scan.done {
@@ -135,8 +139,8 @@ async fn produce(
     let _ = sender.send(Err(of_txn_error(&error))).await;
 }
 
-/// Returns the memory of the next chunk, and the chunk's size in bytes. A short scan need not wait: its first chunk is
-/// small if the memory is not there.
+/// Returns the memory of the next chunk, and the chunk's size in bytes. A short scan need not wait:
+/// its first chunk is small if the memory is not there.
 async fn chunk_memory(
     account: &Account,
     next_bytes: usize,
@@ -199,7 +203,8 @@ impl Scan {
         })
     }
 
-    /// Copies the next chunk, and sets `done` if it is the last. It is empty if the next entry exceeds `max_bytes`.
+    /// Copies the next chunk, and sets `done` if it is the last. It is empty if the next entry
+    /// exceeds `max_bytes`.
     fn next_chunk(&mut self, txn: &ReadTxn, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         if let Some(values) = &mut self.values {
             let room = Room {
@@ -254,7 +259,8 @@ impl Scan {
         Ok(entries)
     }
 
-    /// Positions the cursor on the first entry of the next chunk. Returns `false` if no entry remains.
+    /// Positions the cursor on the first entry of the next chunk. Returns `false` if no entry
+    /// remains.
     fn seek(&self, cursor: &mut Cursor<'_, ReadTxn>) -> Result<bool, ReadError> {
         let given = self.last.as_deref();
         if !self.reverse {
@@ -330,12 +336,14 @@ pub fn read_failed(error: ReadError) -> TxnError {
         ),
         ReadError::OtherKind(_) => TxnError::invalid(
             reason::TREE_KIND,
-            "this is a multi-value tree; read it with `calamus values list`, or Values.List; nothing was read",
+            "this is a multi-value tree; read it with `calamus values list`, or Values.List; \
+             nothing was read",
         ),
         other => TxnError::not_committed(
             reason::STORAGE,
             format!(
-                "this node cannot read its pages: {other}; use another node, and run `calamus check` here"
+                "this node cannot read its pages: {other}; use another node, and run `calamus \
+                 check` here"
             ),
         ),
     }

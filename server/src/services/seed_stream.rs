@@ -1,9 +1,9 @@
 //! `Backup.Stream`: streams this node's data to an external program.
 //!
-//! Without `from_index`, this is a seed stream ([`calamus_engine::replica::seed`]): pages of mixed versions, then the
-//! frames that make them consistent. With `from_index`, it is the frames from that index to the last applied one, and
-//! optionally all future frames. The journal is pinned up to a limit, so a slow client gets an error instead of filling
-//! the node's disk.
+//! Without `from_index`, this is a seed stream ([`calamus_engine::replica::seed`]): pages of mixed
+//! versions, then the frames that make them consistent. With `from_index`, it is the frames from
+//! that index to the last applied one, and optionally all future frames. The journal is pinned up
+//! to a limit, so a slow client gets an error instead of filling the node's disk.
 //!
 //! A blocking thread reads one message ahead, and the channel holds one more.
 

@@ -1,4 +1,5 @@
-//! Hands `Kv` calls, and those of etcd's `KV`, straight to their service. The router would allocate about ten times for each.
+//! Hands `Kv` calls, and those of etcd's `KV`, straight to their service. The router would allocate
+//! about ten times for each.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

@@ -8,8 +8,8 @@
 //! | the outcome is unknown | DEADLINE_EXCEEDED on a timeout, NOT_FOUND when its session is gone, else UNKNOWN |
 //! | a storage failure | INTERNAL |
 //!
-//! The code gives only the class. The exact outcome is in the [`ErrorDetail`], which accompanies every error as binary
-//! metadata under `calamus-error-bin`.
+//! The code gives only the class. The exact outcome is in the [`ErrorDetail`], which accompanies
+//! every error as binary metadata under `calamus-error-bin`.
 
 use calamus_engine::backup::{BackupError, ChainError, StoreError};
 use calamus_proto::v1::error_detail::OutcomeClass;

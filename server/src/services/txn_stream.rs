@@ -1,13 +1,15 @@
 //! `Kv.TxnStream`: many calls on one stream.
 //!
-//! - **Outcomes.** Each call runs through the same code as a single call, so it is answered only after its commit, and
-//!   sessions apply. If the stream breaks, its calls are dropped like cancelled single calls. Their outcome is unknown.
-//! - **A client that does not read** stops only its own stream. A task drives the started calls to their end, so none
-//!   keeps a snapshot or a place in a shared queue.
-//! - **Memory.** A call keeps its slots until the transport takes its answer. Without a free slot no call starts, and
-//!   the node reads no further message. HTTP/2 flow control then stops the client. Large requests and answers also wait
-//!   for the node's budget.
-//! - **Rights** and the client's limits are checked for each call. A refusal leaves the stream open.
+//! - **Outcomes.** Each call runs through the same code as a single call, so it is answered only
+//!   after its commit, and sessions apply. If the stream breaks, its calls are dropped like
+//!   cancelled single calls. Their outcome is unknown.
+//! - **A client that does not read** stops only its own stream. A task drives the started calls to
+//!   their end, so none keeps a snapshot or a place in a shared queue.
+//! - **Memory.** A call keeps its slots until the transport takes its answer. Without a free slot
+//!   no call starts, and the node reads no further message. HTTP/2 flow control then stops the
+//!   client. Large requests and answers also wait for the node's budget.
+//! - **Rights** and the client's limits are checked for each call. A refusal leaves the stream
+//!   open.
 //! - **A bad message** ends the stream, but only after all earlier calls are answered.
 
 use std::collections::VecDeque;
@@ -39,7 +41,8 @@ use crate::monitor::calls::{Ending, StreamMeter};
 
 /// The size limit of a message that has several answers.
 const MESSAGE_BYTES: usize = 256 << 10;
-/// How many gets of one stream may hold a large value. Their slots do not cover it, because its size is known too late.
+/// How many gets of one stream may hold a large value. Their slots do not cover it, because its
+/// size is known too late.
 const LARGE_VALUES: usize = 8;
 
 /// The task yields after this many answers, because heartbeats share its thread.
@@ -222,7 +225,8 @@ async fn run<'a>(
         }
         Ok(None) => Err(TxnError::invalid(
             reason::BAD_OPERATION,
-            "the call has no request, or one that this version does not know; give txn or get; nothing was changed",
+            "the call has no request, or one that this version does not know; give txn or get; \
+             nothing was changed",
         )),
     };
     let result =
@@ -252,7 +256,8 @@ async fn run<'a>(
     }
 }
 
-/// Checks a get before and after it runs: this node may apply a revocation, and newer data, while the get waits.
+/// Checks a get before and after it runs: this node may apply a revocation, and newer data, while
+/// the get waits.
 async fn permitted_get(
     node: &Node,
     caller: &Caller,
@@ -285,8 +290,8 @@ fn next_message_length(finished: &VecDeque<FinishedCall<'_>>) -> usize {
 
 fn too_many(calls: usize) -> Status {
     let text = format!(
-        "a message of the stream has {calls} calls and the limit is {STREAM_SLOTS}; neither they nor later calls ran; \
-         send them in smaller messages on a new stream"
+        "a message of the stream has {calls} calls and the limit is {STREAM_SLOTS}; neither they \
+         nor later calls ran; send them in smaller messages on a new stream"
     );
     status::of_txn_error(&TxnError::invalid(reason::BAD_OPERATION, text))
 }

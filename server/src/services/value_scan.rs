@@ -1,7 +1,7 @@
 //! `Kv.Scan` of a multi-value tree, which a caller asks for by [`SCAN_VALUES_METADATA`].
 //!
-//! Each value is an entry, so a key repeats, and may continue in the next chunk. Unlike the pages of `Values.List`, all
-//! chunks come from one snapshot. A dump needs that.
+//! Each value is an entry, so a key repeats, and may continue in the next chunk. Unlike the pages
+//! of `Values.List`, all chunks come from one snapshot. A dump needs that.
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
@@ -35,7 +35,8 @@ impl ValueScan {
             return Ok(None);
         }
         if request.get_ref().reverse || request.get_ref().keys_only {
-            let why = "a scan of a multi-value tree is ascending and has the values; Values.List reads only the keys";
+            let why = "a scan of a multi-value tree is ascending and has the values; Values.List reads \
+                 only the keys";
             return Err(TxnError::invalid(reason::BAD_OPERATION, why));
         }
         Ok(Some(ValueScan::default()))
@@ -45,7 +46,8 @@ impl ValueScan {
     pub fn check_kind(txn: &ReadTxn, tree: &str) -> Result<(), TxnError> {
         let state = txn.tree(tree).map_err(read_failed)?;
         if state.is_some_and(|state| state.kind != TreeKind::Multi) {
-            let why = "this tree has one value under each key; read it with a plain scan; nothing was read";
+            let why = "this tree has one value under each key; read it with a plain scan; nothing was \
+                 read";
             return Err(TxnError::invalid(reason::TREE_KIND, why));
         }
         Ok(())

@@ -16,7 +16,8 @@ use super::{read_pool, scan};
 
 /// A page ends once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
-/// A page of the smallest keys takes this many times its size in memory, together with its encoded copy.
+/// A page of the smallest keys takes this many times its size in memory, together with its encoded
+/// copy.
 const MEMORY_FACTOR: usize = 4;
 /// The size charged for each key and value, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 32;
@@ -63,7 +64,8 @@ impl KvService {
         let page = page.map_err(|error| match error {
             ReadError::OtherKind(_) => TxnError::invalid(
                 reason::TREE_KIND,
-                "this tree has one value under each key; read it with a get or a scan; nothing was read",
+                "this tree has one value under each key; read it with a get or a scan; nothing \
+                 was read",
             ),
             other => scan::read_failed(other),
         })?;

@@ -1,16 +1,18 @@
 //! Withholds the results of writes from a user who may not read their keys.
 //!
-//! A write's result says what was stored: the version that it replaced, the number of keys or values that it removed,
-//! the highest number under a prefix. Even the txn id tells, because a transaction that changes nothing has none.
+//! A write's result says what was stored: the version that it replaced, the number of keys or
+//! values that it removed, the highest number under a prefix. Even the txn id tells, because a
+//! transaction that changes nothing has none.
 //!
-//! So the node ends each such branch with two operations of its own. They put a *mask* into the tree `$withheld`, and get
-//! it again. The mask has a bit for each result to withhold.
+//! So the node ends each such branch with two operations of its own. They put a *mask* into the
+//! tree `$withheld`, and get it again. The mask has a bit for each result to withhold.
 //! - The put always changes something, so the transaction always has a txn id.
-//! - The get makes the mask part of the results, which a session stores. So a retry and `Resolve` withhold the same
-//!   results, on any node and whatever rights the user has by then.
+//! - The get makes the mask part of the results, which a session stores. So a retry and `Resolve`
+//!   withhold the same results, on any node and whatever rights the user has by then.
 //!
-//! To the leader these are ordinary operations, so it may run any version. A user's own get can return an entry that
-//! looks like a mask, but that only takes from the user's own results: where the node adds a mask, it comes last.
+//! To the leader these are ordinary operations, so it may run any version. A user's own get can
+//! return an entry that looks like a mask, but that only takes from the user's own results: where
+//! the node adds a mask, it comes last.
 
 use bytes::Bytes;
 use calamus_proto::v1::operation::Kind;
@@ -58,7 +60,8 @@ impl Masks {
         append(&mut marked.operations, &self.operations);
         append(&mut marked.otherwise, &self.otherwise);
         match node.system_txn(marked).await {
-            // A full disk takes only deletes, and they must not fail for the mask. A session needs it stored.
+            // A full disk takes only deletes, and they must not fail for the mask. A session needs
+            // it stored.
             Err(error) if error.reason == reason::DISK_FULL && request.session.is_none() => {
                 let mut response = node.txn(request).await?;
                 let mask = if response.guards_held {

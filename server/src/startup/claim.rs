@@ -1,8 +1,10 @@
-//! Takes the place of an unstarted member, which `etcdctl member add` or the founding of the cluster has listed.
+//! Takes the place of an unstarted member, which `etcdctl member add` or the founding of the
+//! cluster has listed.
 //!
-//! The claim comes before the database is created, because the database stores the raft id. `unstarted.rs` in
-//! `calamus_replication` argues why no two directories get the same one. After a crash between the two steps, the
-//! member has this node's name and does not answer, so the next start replaces it under a new raft id.
+//! The claim comes before the database is created, because the database stores the raft id.
+//! `unstarted.rs` in `calamus_replication` argues why no two directories get the same one. After a
+//! crash between the two steps, the member has this node's name and does not answer, so the next
+//! start replaces it under a new raft id.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -128,7 +130,8 @@ pub(super) async fn claim(
             return Ok(false);
         }
     }
-    let next = "check the list of members, and that no member runs an older version; then start this node again";
+    let next = "check the list of members, and that no member runs an older version; then start this \
+         node again";
     Err(Failure::new(
         format!("the cluster of {host} does not take this node"),
         refusal.message(),

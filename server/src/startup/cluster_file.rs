@@ -1,8 +1,9 @@
 //! The file `DIR/cluster`, which records the node's identity and the addresses of its peers.
 //!
-//! If the engine's files are too damaged to open, the node uses this file to ask its peers for a refill (see
-//! [`super::refill`]). It is only a hint: the peers' responses decide. The running node keeps it up to date. A
-//! directory from an earlier version has no such file, and stores the identity only in `node.meta`.
+//! If the engine's files are too damaged to open, the node uses this file to ask its peers for a
+//! refill (see [`super::refill`]). It is only a hint: the peers' responses decide. The running node
+//! keeps it up to date. A directory from an earlier version has no such file, and stores the
+//! identity only in `node.meta`.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -89,8 +90,9 @@ impl ClusterFile {
 
     /// Merges the file (`known`) with the identity from `node.meta` (`now`).
     ///
-    /// If the clusters differ, the directory was restored or recovered since, and the file is stale. Within one cluster
-    /// the peer addresses stay valid, even if the node has rejoined under a new raft id.
+    /// If the clusters differ, the directory was restored or recovered since, and the file is
+    /// stale. Within one cluster the peer addresses stay valid, even if the node has rejoined under
+    /// a new raft id.
     fn merge(known: Option<ClusterFile>, now: Option<ClusterFile>) -> Option<ClusterFile> {
         match (known, now) {
             (Some(known), Some(now)) if known.cluster_id == now.cluster_id => Some(ClusterFile {
@@ -109,7 +111,8 @@ impl ClusterFile {
     }
 }
 
-/// The background task that keeps the file up to date. It also logs when files set aside by a refill can be removed.
+/// The background task that keeps the file up to date. It also logs when files set aside by a
+/// refill can be removed.
 pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -> Infallible {
     let mut written = ClusterFile::read(&**disk, directory);
     let mut refilled = false;
@@ -117,7 +120,8 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
         if let Some(current) =
             ClusterFile::of(node).filter(|current| Some(current) != written.as_ref())
         {
-            // Recorded even if the write fails, so that a failing disk does not get the same write again.
+            // Recorded even if the write fails, so that a failing disk does not get the same write
+            // again.
             written = Some(current.clone());
             let disk = Arc::clone(disk);
             let directory = directory.to_path_buf();
@@ -127,7 +131,8 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
             {
                 warn!(
                     why,
-                    "cannot write the file `cluster`; without it this node cannot refill itself after damage"
+                    "cannot write the file `cluster`; without it this node cannot refill itself \
+                     after damage"
                 );
             }
         }

@@ -32,7 +32,8 @@ pub enum DirectoryState {
     MetaLost,
 }
 
-/// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data before its import.
+/// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data
+/// before its import.
 const HARMLESS: [&str; 6] = [
     "lock",
     "pid",
@@ -50,7 +51,8 @@ pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
     let (why, next) = match accessat(CWD, directory, Access::WRITE_OK, AtFlags::EACCESS) {
         Err(Errno::ROFS) => (
             "its file system is mounted read-only",
-            "mount it read-write (the kernel makes a file system read-only after disk errors: see `dmesg`)",
+            "mount it read-write (the kernel makes a file system read-only after disk errors: see \
+             `dmesg`)",
         ),
         Err(Errno::ACCESS) if directory.is_dir() => (
             "this user has no permission to write there",
@@ -65,7 +67,8 @@ pub fn must_be_writable(directory: &Path) -> Result<(), Failure> {
         ),
         why,
         format!(
-            "{next}, or give another --dir; `calamus check` and `calamus salvage` can read it as it is"
+            "{next}, or give another --dir; `calamus check` and `calamus salvage` can read it as \
+             it is"
         ),
     ))
 }
@@ -113,8 +116,9 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
         Some(name) => Err(Failure::new(
             format!("{} is not a Calamus directory", directory.display()),
             format!("it has no node.meta, and holds `{name}`"),
-            "give --dir an empty or a new directory; if this was a node's directory, its node.meta is lost: start the \
-             node in a new directory with its old --name and --join, and its peers seed it",
+            "give --dir an empty or a new directory; if this was a node's directory, its \
+             node.meta is lost: start the node in a new directory with its old --name and --join, \
+             and its peers seed it",
         )),
     }
 }
@@ -125,8 +129,8 @@ pub fn is_generation(name: &str) -> bool {
         .is_some_and(|rest| rest.parse::<u64>().is_ok())
 }
 
-/// Removes the files of an unfinished first start. This is safe: without `node.meta`, the node has neither voted nor
-/// acknowledged anything.
+/// Removes the files of an unfinished first start. This is safe: without `node.meta`, the node has
+/// neither voted nor acknowledged anything.
 pub fn clear_unfinished(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     for name in disk.list_dir(directory)? {
         let path = directory.join(&name);

@@ -1,7 +1,8 @@
 //! Refuses to start on a data directory of etcd, and says how to import it.
 //!
-//! A node that began empty there would hide the data from etcd's clients. The advice depends on the member's `db` file:
-//! etcd acknowledges a write before it saves it there, so the file is recommended only if its log shows nothing newer.
+//! A node that began empty there would hide the data from etcd's clients. The advice depends on the
+//! member's `db` file: etcd acknowledges a write before it saves it there, so the file is
+//! recommended only if its log shows nothing newer.
 
 use std::path::{Path, PathBuf};
 
@@ -18,8 +19,8 @@ pub(super) const SET_ASIDE: &str = "member.etcd";
 const DB: &str = "snap/db";
 const MANUAL: &str = "docs/operations/etcd-serve.md";
 
-const TAKE_SNAPSHOT: &str = "start etcd itself once more, stop its clients, run `etcdctl snapshot save FILE` against \
-                             its leader, and stop all its members";
+const TAKE_SNAPSHOT: &str = "start etcd itself once more, stop its clients, run `etcdctl snapshot \
+                             save FILE` against its leader, and stop all its members";
 
 /// Fails if the directory, or the folder of `--wal-dir`, holds data of etcd. It changes nothing.
 pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
@@ -35,7 +36,8 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
     if !has_member {
         if !has_database && !is_new {
             tracing::warn!(
-                "etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see {MANUAL}"
+                "etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see \
+                 {MANUAL}"
             );
         }
         return match own_wal.filter(|wal| is_new && has_log(wal)) {
@@ -62,12 +64,14 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
             ..
         }) => (
             format!("{MEMBER}/{DB} has all writes of this member, up to index {saved_index}"),
-            "stop etcd's clients and all its members; of several members, import the one with the highest index",
+            "stop etcd's clients and all its members; of several members, import the one with the \
+             highest index",
             aside.join(DB),
         ),
         Ok(Backlog { writes, .. }) => (
             format!(
-                "do not import {MEMBER}/{DB}: it may lack acknowledged writes, as its log has {writes} more"
+                "do not import {MEMBER}/{DB}: it may lack acknowledged writes, as its log has \
+                 {writes} more"
             ),
             TAKE_SNAPSHOT,
             PathBuf::from("FILE"),
@@ -91,15 +95,16 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
     };
     let hides_etcd = Ports::load(config).is_ok_and(|ports| ports.hides_etcd);
     let flag = if hides_etcd {
-        ", with the variable CALAMUS_ETCD=true until step 4 is done; it opens etcd's API to every caller of the own port"
+        ", with the variable CALAMUS_ETCD=true until step 4 is done; it opens etcd's API to every \
+         caller of the own port"
     } else if config.etcd.is_on() {
         ""
     } else {
         ", with --etcd"
     };
     let old_data = if has_database {
-        "\n        This directory also holds a database of Calamus. To keep that, do only steps 2 and 3; to import, move \
-         all its other files away on every member."
+        "\n        This directory also holds a database of Calamus. To keep that, do only steps 2 \
+         and 3; to import, move all its other files away on every member."
     } else {
         ""
     };
@@ -109,11 +114,13 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
             dir.display()
         ),
         format!(
-            "a node cannot use etcd's files, and does not start without their data; nothing was changed; {finding}"
+            "a node cannot use etcd's files, and does not start without their data; nothing was \
+             changed; {finding}"
         ),
         format!(
-            "1. {first}\n        2. on every member: mv {} {}\n        3. start every member again{flag}\n        \
-             4. once, before any client starts: calamus etcd import {} {reach}{old_data}\n        See {MANUAL}.",
+            "1. {first}\n        2. on every member: mv {} {}\n        3. start every member \
+             again{flag}\n        4. once, before any client starts: calamus etcd import {} \
+             {reach}{old_data}\n        See {MANUAL}.",
             member.display(),
             aside.display(),
             file.display(),
@@ -131,8 +138,8 @@ fn has_log(folder: &Path) -> bool {
     })
 }
 
-/// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that it lacks. Returns
-/// a warning if that cannot be decided.
+/// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that
+/// it lacks. Returns a warning if that cannot be decided.
 pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> {
     let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else {
         return Ok(None);
@@ -149,7 +156,8 @@ pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> 
             ..
         }) => {
             return Ok(Some(format!(
-                "the write-ahead log has {writes} later writes; {} holds them only if etcd was stopped cleanly",
+                "the write-ahead log has {writes} later writes; {} holds them only if etcd was \
+                 stopped cleanly",
                 file.display()
             )));
         }
@@ -162,7 +170,8 @@ pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> 
         ),
     };
     let next = format!(
-        "{TAKE_SNAPSHOT}, and import FILE; to accept the loss, import a copy of `db` from another folder"
+        "{TAKE_SNAPSHOT}, and import FILE; to accept the loss, import a copy of `db` from another \
+         folder"
     );
     Err(Failure::new(
         format!(

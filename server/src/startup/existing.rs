@@ -71,7 +71,8 @@ async fn check_and_listen(
     let hosts = hosts(config, unfinished);
     // In a founding, the others may still propose another cluster.
     if !hosts.is_empty() && super::founding::under_way(config, &**disk).is_none() {
-        // A node that resumes its first start with only --dir may already be a member, so it needs no response.
+        // A node that resumes its first start with only --dir may already be a member, so it needs
+        // no response.
         let must_answer = !config.hosts().is_empty() && first_start.is_some();
         let host = check_cluster(config, &identity, &hosts, must_answer).await?;
         if let (Some(host), true, Some(found)) = (host, must_answer, &mut first_start) {
@@ -110,8 +111,8 @@ async fn check_and_listen(
     Ok((listening, first_start))
 }
 
-/// Fails if this node already runs at its previous address, which means that this directory is a copy. This catches a
-/// clone of a whole machine, which `home` cannot detect.
+/// Fails if this node already runs at its previous address, which means that this directory is a
+/// copy. This catches a clone of a whole machine, which `home` cannot detect.
 async fn reject_running_copy(dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
     let old = &identity.advertise;
     let Ok(answer) = peer::status(old, false, PROBE_TIMEOUT).await else {
@@ -132,15 +133,17 @@ async fn reject_running_copy(dir: &Path, identity: &NodeIdentity) -> Result<(), 
             "{} runs at {old}, under the same raft id {:016x}",
             identity.name, identity.raft_id.0
         ),
-        "to move the node here, stop that process first; a new node needs its own --dir and --name, and --join",
+        "to move the node here, stop that process first; a new node needs its own --dir and \
+         --name, and --join",
     ))
 }
 
-/// Fails if `hosts` belong to a different cluster than this directory. Returns a host in this node's cluster, if one
-/// responds.
+/// Fails if `hosts` belong to a different cluster than this directory. Returns a host in this
+/// node's cluster, if one responds.
 ///
-/// An existing member may start without its peers, so silence is an error only with `must_answer`. An address that
-/// another cluster has taken over is ignored if some other host responds for this cluster.
+/// An existing member may start without its peers, so silence is an error only with `must_answer`.
+/// An address that another cluster has taken over is ignored if some other host responds for this
+/// cluster.
 async fn check_cluster(
     config: &ServeConfig,
     identity: &NodeIdentity,
@@ -171,12 +174,13 @@ async fn check_cluster(
     }
     let dir = &config.dir;
     if !must_answer && !joined.silent.is_empty() {
-        // A silent host may belong to this cluster and not be running yet. The other cluster rejects this node's
-        // messages.
+        // A silent host may belong to this cluster and not be running yet. The other cluster
+        // rejects this node's messages.
         warn!(
             host = joined.host,
             silent = joined.silent.join(", "),
-            "a --join address belongs to another cluster now, and others do not answer yet; starting without them"
+            "a --join address belongs to another cluster now, and others do not answer yet; \
+             starting without them"
         );
         return Ok(None);
     }
@@ -186,6 +190,7 @@ async fn check_cluster(
             "it belongs to cluster {}, and {} to cluster {other_cluster}",
             identity.cluster_id, joined.host
         ),
-        "give --dir a new directory to join that cluster, or omit --join to start this node in its own cluster",
+        "give --dir a new directory to join that cluster, or omit --join to start this node in \
+         its own cluster",
     ))
 }

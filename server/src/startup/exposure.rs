@@ -1,7 +1,8 @@
 //! Warns if every user of the machine can read a node's data.
 //!
-//! A node creates only private files, but changes no mode: the operator may have chosen it, and other programs may rely
-//! on it. Files of version 0.1.1 and copied files can therefore be open to others.
+//! A node creates only private files, but changes no mode: the operator may have chosen it, and
+//! other programs may rely on it. Files of version 0.1.1 and copied files can therefore be open to
+//! others.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,8 +1,9 @@
 //! The file `DIR/first-start`, which marks a node that is not yet a cluster member.
 //!
-//! The file is written before the database is created, and removed once the node is a member. So `calamus serve --dir
-//! DIR` alone resumes an interrupted first start. A crash can leave the file in place although the node is already a
-//! member, so both bootstrapping and joining are idempotent.
+//! The file is written before the database is created, and removed once the node is a member. So
+//! `calamus serve --dir DIR` alone resumes an interrupted first start. A crash can leave the file
+//! in place although the node is already a member, so both bootstrapping and joining are
+//! idempotent.
 
 use std::path::Path;
 
@@ -37,7 +38,8 @@ pub struct FirstStart {
 pub(crate) struct FirstStartFile {
     #[serde(flatten)]
     pub flags: FirstStart,
-    /// The node is a former member whose directory was damaged. It rejoins, and must never bootstrap a new cluster.
+    /// The node is a former member whose directory was damaged. It rejoins, and must never
+    /// bootstrap a new cluster.
     #[serde(default, rename = "again")]
     pub is_refill: bool,
     /// The node takes part in the founding of a cluster by `--initial-cluster`.

@@ -1,29 +1,39 @@
-//! The founding of a cluster by several nodes that start with the same `--initial-cluster`, in any order.
+//! The founding of a cluster by several nodes that start with the same `--initial-cluster`, in any
+//! order.
 //!
-//! 1. A new node asks the listed members. If one of them *proposes* a cluster, it creates its directory with that
-//!    cluster's ids, and so *supports* it. Otherwise it draws ids of its own, and proposes them.
-//! 2. Once a majority of the list supports it, itself included, the proposer *begins*: it writes the first membership.
-//!    All listed members are voters in it, the supporters under their raft ids and the rest as unstarted members.
-//! 3. Raft elects a leader. A node that holds an entry of a leader is *founded*, and leaves this module for good.
-//! 4. A node that is not founded *starts over* if its proposal has lost: it discards its database, and returns to step 1.
+//! 1. A new node asks the listed members. If one of them *proposes* a cluster, it creates its
+//!    directory with that cluster's ids, and so *supports* it. Otherwise it draws ids of its own,
+//!    and proposes them.
+//! 2. Once a majority of the list supports it, itself included, the proposer *begins*: it writes
+//!    the first membership. All listed members are voters in it, the supporters under their raft
+//!    ids and the rest as unstarted members.
+//! 3. Raft elects a leader. A node that holds an entry of a leader is *founded*, and leaves this
+//!    module for good.
+//! 4. A node that is not founded *starts over* if its proposal has lost: it discards its database,
+//!    and returns to step 1.
 //!
-//! The nodes learn all this from each other's status. The high half of a cluster id is the fingerprint of the token and
-//! the list. The low half is a hash of the proposer's raft id, so it is random, and shows who may begin.
+//! The nodes learn all this from each other's status. The high half of a cluster id is the
+//! fingerprint of the token and the list. The low half is a hash of the proposer's raft id, so it
+//! is random, and shows who may begin.
 //!
 //! # Why there are never two clusters
 //!
-//! - A cluster commits nothing, and so serves nothing, until a majority of the *whole list* holds an entry of its
-//!   leader. A directory belongs to one cluster, and is discarded only if it holds no such entry after the consensus has
-//!   stopped. Two majorities share a member, so at most one proposal ever commits. No timeout matters for this.
-//! - Only the proposer writes a first membership, and only into an empty log. So a cluster id has one first entry.
-//! - A restart changes nothing: the directory keeps its ids, its vote and its log. A node that starts over draws a new
-//!   raft id, so its old vote never counts again.
-//! - A member that has lost its directory joins if it reaches a founded member. If it reaches none, it proposes, finds
-//!   no majority, and starts over as soon as a founded member answers.
-//! - A node with another token or list has another fingerprint. It supports none of the others, and none supports it.
+//! - A cluster commits nothing, and so serves nothing, until a majority of the *whole list* holds
+//!   an entry of its leader. A directory belongs to one cluster, and is discarded only if it holds
+//!   no such entry after the consensus has stopped. Two majorities share a member, so at most one
+//!   proposal ever commits. No timeout matters for this.
+//! - Only the proposer writes a first membership, and only into an empty log. So a cluster id has
+//!   one first entry.
+//! - A restart changes nothing: the directory keeps its ids, its vote and its log. A node that
+//!   starts over draws a new raft id, so its old vote never counts again.
+//! - A member that has lost its directory joins if it reaches a founded member. If it reaches none,
+//!   it proposes, finds no majority, and starts over as soon as a founded member answers.
+//! - A node with another token or list has another fingerprint. It supports none of the others, and
+//!   none supports it.
 //!
-//! The limit is that of etcd: if a majority of the list has empty directories, and none of them reaches a founded member,
-//! they found a new cluster. The old members then belong to another cluster id, and never mix with them.
+//! The limit is that of etcd: if a majority of the list has empty directories, and none of them
+//! reaches a founded member, they found a new cluster. The old members then belong to another
+//! cluster id, and never mix with them.
 
 use std::time::Duration;
 
@@ -48,7 +58,8 @@ use crate::process::{log, restart};
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a proposer with a majority waits for the rest.
 const GRACE: Duration = Duration::from_millis(500);
-/// How long a node waits for a silent proposer or for the first election, besides some election timeouts.
+/// How long a node waits for a silent proposer or for the first election, besides some election
+/// timeouts.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PATIENT_ELECTIONS: u32 = 5;
 /// The time before the first line about missing members, and between such lines.
@@ -181,7 +192,8 @@ enum Step {
     Begin {
         has_all: bool,
     },
-    /// Its cluster is founded. The member at this address knows whether this node came in time to be listed.
+    /// Its cluster is founded. The member at this address knows whether this node came in time to
+    /// be listed.
     AskWhetherListed(String),
     StartOver(&'static str),
 }
@@ -254,7 +266,8 @@ pub(crate) async fn run(
         Failure::new("this node cannot start over", error, "start it again")
     };
     node.shutdown(false).await.map_err(|error| failed(&error))?;
-    // An entry may have arrived until the consensus stopped. Without `node.meta`, the next start clears the rest.
+    // An entry may have arrived until the consensus stopped. Without `node.meta`, the next start
+    // clears the rest.
     if !is_founded(node) {
         small_file::remove(disk, &config.dir, "node.meta").map_err(|error| failed(&error))?;
     }

@@ -1,15 +1,16 @@
 //! The file `DIR/home`, which stops a copy of a directory from running as the original.
 //!
-//! A directory holds a vote and a log that peers rely on, under a unique raft id. Two directories with the same raft id
-//! could vote twice in one term. A directory restored from an older copy could forget acknowledged entries and vote for
-//! a leader that lacks them. Both lose committed writes, and the content cannot reveal a copy. So `home` records
-//! attributes that copying does not preserve:
+//! A directory holds a vote and a log that peers rely on, under a unique raft id. Two directories
+//! with the same raft id could vote twice in one term. A directory restored from an older copy
+//! could forget acknowledged entries and vote for a leader that lacks them. Both lose committed
+//! writes, and the content cannot reveal a copy. So `home` records attributes that copying does not
+//! preserve:
 //!
-//! - The inode number and birth time of DIR itself. Both survive renames, reboots and writes inside DIR. A copy, an
-//!   unpacked archive or a restored file backup gets new values. The inode number alone is not enough, because it can
-//!   be reused.
-//! - The device number, if the file system has no birth time. On some systems it changes at a reboot, and the operator
-//!   must then pass `--directory-was-moved`.
+//! - The inode number and birth time of DIR itself. Both survive renames, reboots and writes inside
+//!   DIR. A copy, an unpacked archive or a restored file backup gets new values. The inode number
+//!   alone is not enough, because it can be reused.
+//! - The device number, if the file system has no birth time. On some systems it changes at a
+//!   reboot, and the operator must then pass `--directory-was-moved`.
 //!
 //! | `home` | `--directory-was-moved` | decision |
 //! | --- | --- | --- |
@@ -18,7 +19,8 @@
 //! | differs from DIR | no | refuse to start |
 //! | differs from DIR | yes | start and rewrite the file |
 //!
-//! This check cannot detect the rollback of a whole file system, such as a disk image or a virtual machine.
+//! This check cannot detect the rollback of a whole file system, such as a disk image or a virtual
+//! machine.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -44,8 +46,8 @@ pub struct Home {
 }
 
 impl Home {
-    /// Reads the current identity of `directory`. This bypasses [`Disk`], because it concerns no content and only the
-    /// real file system can answer it.
+    /// Reads the current identity of `directory`. This bypasses [`Disk`], because it concerns no
+    /// content and only the real file system can answer it.
     pub fn of(directory: &Path) -> std::io::Result<Home> {
         let found = std::fs::metadata(directory)?;
         let born = found
@@ -75,7 +77,8 @@ impl Home {
 }
 
 fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
-    let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is not a copy";
+    let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is not a \
+         copy";
     Failure::new(
         format!("cannot tell whether {} is a copy", directory.display()),
         error,
@@ -101,11 +104,11 @@ pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failu
                 "{} was copied or restored, or moved to another disk",
                 directory.display()
             ),
-            "its node ran in a different directory: two copies could vote as one node, and an older copy could lack \
-             acknowledged writes",
-            "start the node in a new directory with its --name and --join HOST:PORT of a running node, and its peers \
-             seed it; if the directory was moved on purpose and the original has not run since, pass \
-             --directory-was-moved once",
+            "its node ran in a different directory: two copies could vote as one node, and an \
+             older copy could lack acknowledged writes",
+            "start the node in a new directory with its --name and --join HOST:PORT of a running \
+             node, and its peers seed it; if the directory was moved on purpose and the original \
+             has not run since, pass --directory-was-moved once",
         )),
         _ => Ok(()),
     }
@@ -114,7 +117,8 @@ pub fn check(disk: &dyn Disk, directory: &Path, moved: bool) -> Result<(), Failu
 /// Records the current identity of the directory, if it has changed.
 pub fn remember(disk: &dyn Disk, directory: &Path) -> Result<(), Failure> {
     let now = Home::of(directory).map_err(|error| cannot(directory, &error))?;
-    // Overwrite an unreadable file: the start only gets here if the operator has overridden the check.
+    // Overwrite an unreadable file: the start only gets here if the operator has overridden the
+    // check.
     if Home::read(disk, directory).ok().flatten().as_ref() == Some(&now) {
         return Ok(());
     }

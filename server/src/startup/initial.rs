@@ -9,8 +9,9 @@
 //! | `new` | anything else | take part in the [founding](super::founding) |
 //! | `existing` | - | join |
 //!
-//! A node joins only a cluster that expects it: one with an unstarted member at its address, or with a member of its
-//! name, which it replaces. So a member that was removed does not return by itself.
+//! A node joins only a cluster that expects it: one with an unstarted member at its address, or
+//! with a member of its name, which it replaces. So a member that was removed does not return by
+//! itself.
 
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ pub(super) enum Entry {
 }
 
 impl Entry {
-    /// The record for `first-start`. A founding counts as a join there, so that no start takes it for a bootstrap.
+    /// The record for `first-start`. A founding counts as a join there, so that no start takes it
+    /// for a bootstrap.
     pub fn how(&self, start: &AsEtcd) -> How {
         match self {
             Entry::Bootstrap => How::Bootstrap,
@@ -81,12 +83,12 @@ pub(super) async fn choose(start: &AsEtcd, patience: Duration) -> Result<Entry, 
             return Err(Failure::new(
                 "this node does not found a second cluster",
                 format!(
-                    "{} at {} belongs to a cluster that was not founded with this --initial-cluster and \
-                     --initial-cluster-token",
+                    "{} at {} belongs to a cluster that was not founded with this \
+                     --initial-cluster and --initial-cluster-token",
                     stranger.name, stranger.address
                 ),
-                "give all members the same two values; to join that cluster instead, run `etcdctl member add` and pass \
-                 --initial-cluster-state=existing",
+                "give all members the same two values; to join that cluster instead, run `etcdctl \
+                 member add` and pass --initial-cluster-state=existing",
             ));
         }
         if !peers.iter().any(|peer| peer.is_akin && peer.has_begun) {
@@ -162,7 +164,8 @@ async fn find_place(
         }
         let Some(host) = answered else {
             let why = format!("no member with a leader answers; {}", silent.join("; "));
-            let next = "start the other members, and check their peer URLs and certificates; all must run Calamus";
+            let next = "start the other members, and check their peer URLs and certificates; all must \
+                 run Calamus";
             return Err(Failure::new(
                 "cannot join the cluster of --initial-cluster",
                 why,
@@ -173,7 +176,8 @@ async fn find_place(
             format!("the cluster of {host} does not expect this node"),
             format!("it has no member called {name}, and no unstarted one at {address}"),
             format!(
-                "run `etcdctl member add {name} --peer-urls URL` with this node's peer URL, and start it again"
+                "run `etcdctl member add {name} --peer-urls URL` with this node's peer URL, and \
+                 start it again"
             ),
         ));
     }

@@ -1,8 +1,8 @@
 //! Joining a cluster: fetch its identity from a member, then ask to be added.
 //!
-//! A new directory never starts as a voter. It adopts the cluster's ids, draws its own raft id and joins as a learner;
-//! the leader promotes it later. It replaces an unreachable member of the same name. If that member is reachable, the
-//! new node is rejected.
+//! A new directory never starts as a voter. It adopts the cluster's ids, draws its own raft id and
+//! joins as a learner; the leader promotes it later. It replaces an unreachable member of the same
+//! name. If that member is reachable, the new node is rejected.
 
 use std::time::Duration;
 
@@ -47,10 +47,12 @@ pub(super) struct HostResponse {
     pub silent: Vec<String>,
 }
 
-/// Asks `hosts` for their cluster on behalf of a new node. Retries until one responds or `timeout` expires.
+/// Asks `hosts` for their cluster on behalf of a new node. Retries until one responds or `timeout`
+/// expires.
 ///
 /// # Errors
-/// If no host responds, or if the hosts belong to different clusters, which would make the choice random.
+/// If no host responds, or if the hosts belong to different clusters, which would make the choice
+/// random.
 pub(super) async fn ask_all(hosts: &[String], timeout: Duration) -> Result<HostResponse, Failure> {
     let (mut found, _) = query_hosts(hosts, timeout, &|found| !found.is_empty()).await?;
     if let Some(other) = found
@@ -81,8 +83,8 @@ pub async fn ask(host: &str, timeout: Duration) -> Result<Joined, Failure> {
     Ok(ask_all(&[host.to_owned()], timeout).await?.cluster)
 }
 
-/// Like [`ask_all`], but prefers a response from the cluster `wanted`. Retries while no such response has arrived and a
-/// silent host may still send one.
+/// Like [`ask_all`], but prefers a response from the cluster `wanted`. Retries while no such
+/// response has arrived and a silent host may still send one.
 ///
 /// # Errors
 /// If no host responds.
@@ -101,8 +103,8 @@ pub(super) async fn ask_for(
     })
 }
 
-/// Returns at least one response, and the silent hosts. Retries until the responses are `enough`, no more can arrive,
-/// or `timeout` expires.
+/// Returns at least one response, and the silent hosts. Retries until the responses are `enough`,
+/// no more can arrive, or `timeout` expires.
 async fn query_hosts(
     hosts: &[String],
     timeout: Duration,
@@ -143,7 +145,8 @@ async fn query_hosts(
             return Err(Failure::new(
                 format!("cannot join the cluster of {}", hosts.join(", ")),
                 why.join("; "),
-                "check the address after --join, that a node of the cluster runs there, and that both agree on --certs",
+                "check the address after --join, that a node of the cluster runs there, and that \
+                 both agree on --certs",
             ));
         }
         info!(why = why.join("; "), "the node to join does not answer yet");
@@ -209,8 +212,8 @@ pub fn check_name(joined: &Joined, name: &str, raft_id: Option<u64>) -> Result<(
     }
 }
 
-/// Asks the node at `host` to add this node, and retries until it succeeds. The leader then seeds and promotes the
-/// node.
+/// Asks the node at `host` to add this node, and retries until it succeeds. The leader then seeds
+/// and promotes the node.
 ///
 /// Fails only if the cluster rejects the request permanently.
 pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failure> {
@@ -242,8 +245,8 @@ pub async fn become_member(host: &str, request: AddRequest) -> Result<(), Failur
     }
 }
 
-/// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is retried; see
-/// `services::status`.
+/// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is
+/// retried; see `services::status`.
 pub(super) fn is_permanent(code: Code) -> bool {
     use Code::{
         AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,

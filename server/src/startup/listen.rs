@@ -43,10 +43,14 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
             &format!("another process has port {port}"),
             "stop that process, or choose another port with --listen (0 picks a free port)",
         ),
-        ErrorKind::AddrNotAvailable => {
-            cannot(&error, "pass an address of this machine with --listen, and the public address with --advertise")
+        ErrorKind::AddrNotAvailable => cannot(
+            &error,
+            "pass an address of this machine with --listen, and the public address with \
+                 --advertise",
+        ),
+        ErrorKind::PermissionDenied => {
+            cannot(&error, "choose a port of 1024 or above with --listen")
         }
-        ErrorKind::PermissionDenied => cannot(&error, "choose a port of 1024 or above with --listen"),
         _ => cannot(&error, "choose another address with --listen"),
     })?;
     let port = socket
@@ -76,7 +80,8 @@ fn ip(address: &str) -> Option<IpAddr> {
         .ok()
 }
 
-/// Whether the host is a wildcard such as 0.0.0.0. A node can listen on it, but peers cannot connect to it.
+/// Whether the host is a wildcard such as 0.0.0.0. A node can listen on it, but peers cannot
+/// connect to it.
 fn is_wildcard(address: &str) -> bool {
     ip(address).is_some_and(|ip| ip.is_unspecified())
 }
@@ -108,7 +113,8 @@ pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), 
         let name = &member.name;
         let address = &member.address;
         warn!(
-            "{name} advertises {address}, which only its own machine can reach; start it with --advertise HOST:PORT"
+            "{name} advertises {address}, which only its own machine can reach; start it with \
+             --advertise HOST:PORT"
         );
     } else if is_local(own)
         && !joined
@@ -117,7 +123,8 @@ pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), 
             .any(|member| is_local(&member.address))
     {
         warn!(
-            "this node advertises {own}, which only this machine can reach; remote peers need --advertise HOST:PORT"
+            "this node advertises {own}, which only this machine can reach; remote peers need \
+             --advertise HOST:PORT"
         );
     }
     Ok(())

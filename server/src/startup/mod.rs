@@ -1,21 +1,22 @@
 //! Opens or creates a node's directory. All of this happens before the consensus starts.
 //!
-//! A wrong directory, flag, address or cluster, or a second process, fails the start without changing anything. The
-//! error says what is wrong, why, and what to do next.
+//! A wrong directory, flag, address or cluster, or a second process, fails the start without
+//! changing anything. The error says what is wrong, why, and what to do next.
 //!
 //! The steps depend on the state of the directory (`directory.rs`):
 //!
-//! - **An existing database** (`existing.rs`): reject a copy ([`home`]), open and lock the database, check the flags,
-//!   check that the node is not running at its previous address, and bind the socket. Only then record the addresses
-//!   and `home`.
-//! - **No database**: bind the socket, query the cluster to join, write `first-start` and `home`, and create the
-//!   database.
-//! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set the files aside and
-//!   continue with no database.
+//! - **An existing database** (`existing.rs`): reject a copy ([`home`]), open and lock the
+//!   database, check the flags, check that the node is not running at its previous address, and
+//!   bind the socket. Only then record the addresses and `home`.
+//! - **No database**: bind the socket, query the cluster to join, write `first-start` and `home`,
+//!   and create the database.
+//! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set
+//!   the files aside and continue with no database.
 //! - **Data of etcd** (`etcd_directory.rs`): refuse, and say how to import it.
 //!
-//! With etcd's `--initial-cluster`, `initial.rs` chooses the way into the cluster, and `founding.rs` founds one together
-//! with other new nodes. A node that joins takes the place of an unstarted member at its address (`claim.rs`).
+//! With etcd's `--initial-cluster`, `initial.rs` chooses the way into the cluster, and
+//! `founding.rs` founds one together with other new nodes. A node that joins takes the place of an
+//! unstarted member at its address (`claim.rs`).
 
 mod claim;
 pub(crate) mod cluster_file;
@@ -56,7 +57,8 @@ use initial::Entry;
 use join::HostResponse;
 use listen::Listening;
 
-/// The space kept free for the small files that a start writes. A full disk must not prevent a start.
+/// The space kept free for the small files that a start writes. A full disk must not prevent a
+/// start.
 const SMALL_FILES_BYTES: u64 = 64 << 10;
 
 /// A node's open database and listening socket.
@@ -83,7 +85,8 @@ pub(crate) async fn open_with(
     etcd_directory::refuse(config)?;
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
-    // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a new raft id.
+    // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a
+    // new raft id.
     let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
     if let Some(damage) = crate::process::restart::damage_before().or_else(home) {
         refill::try_to_begin(config, &*disk, &damage).await;
@@ -140,9 +143,10 @@ fn prepare(
         Failure::new(
             format!("{flag} is missing"),
             format!("{is_new}, so this is the first start of a node"),
-            "a first start is `calamus serve --dir DIR --name NAME --listen HOST:PORT`, with --bootstrap for a new \
-             cluster or --join HOST:PORT for an existing one; with a package, run `calamus-bootstrap` or set `join`; if \
-             you expected a database, check --dir",
+            "a first start is `calamus serve --dir DIR --name NAME --listen HOST:PORT`, with \
+             --bootstrap for a new cluster or --join HOST:PORT for an existing one; with a \
+             package, run `calamus-bootstrap` or set `join`; if you expected a database, check \
+             --dir",
         )
     };
     let how = match (settled, config.hosts().first(), config.bootstrap) {
@@ -213,7 +217,8 @@ fn cannot_create(dir: &Path, error: &dyn std::fmt::Display) -> Failure {
     )
 }
 
-/// Creates the database of a new node. `earlier` comes from an interrupted first start or from a refill.
+/// Creates the database of a new node. `earlier` comes from an interrupted first start or from a
+/// refill.
 async fn create(
     config: &ServeConfig,
     disk: Arc<dyn Disk>,
@@ -321,7 +326,8 @@ fn new_raft_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }
 
-/// Checks that a node of this name and address can join the cluster of `response`, and returns its ids there.
+/// Checks that a node of this name and address can join the cluster of `response`, and returns its
+/// ids there.
 fn ids_for_joining(
     response: &HostResponse,
     name: &str,
@@ -358,7 +364,8 @@ fn check_name(config: &ServeConfig, remembered: &str) -> Result<(), Failure> {
     }
 }
 
-/// The addresses to ask for the cluster: those from `--join`, or else the host from an interrupted first start.
+/// The addresses to ask for the cluster: those from `--join`, or else the host from an interrupted
+/// first start.
 fn hosts(config: &ServeConfig, earlier: Option<&str>) -> Vec<String> {
     let named = config.hosts();
     if named.is_empty() {
@@ -368,7 +375,8 @@ fn hosts(config: &ServeConfig, earlier: Option<&str>) -> Vec<String> {
     }
 }
 
-/// Like [`hosts`], but without this node's own address, so that all nodes can start with the same list.
+/// Like [`hosts`], but without this node's own address, so that all nodes can start with the same
+/// list.
 fn others(
     config: &ServeConfig,
     earlier: &str,
@@ -383,7 +391,8 @@ fn others(
                 "--join lists only {}, the address of this node",
                 listening.advertise
             ),
-            "pass the address of another member; for a new cluster, use --bootstrap instead of --join",
+            "pass the address of another member; for a new cluster, use --bootstrap instead of \
+             --join",
         ));
     }
     Ok(hosts)

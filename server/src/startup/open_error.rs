@@ -11,11 +11,12 @@ use crate::failure::Failure;
 use crate::serve::PID_FILE;
 
 /// The advice for a directory that can no longer be trusted.
-const REFILL: &str = "if the node is part of a cluster: keep a copy of the directory, remove it, and start the node \
-                      with its old --name and --join; its peers then seed it. `calamus check DIR` says what is damaged";
+const REFILL: &str = "if the node is part of a cluster: keep a copy of the directory, remove it, \
+                      and start the node with its old --name and --join; its peers then seed it. \
+                      `calamus check DIR` says what is damaged";
 
-/// Whether the error is permanent damage, so that only peers can restore the data. An unknown format version is not
-/// damage: the version that wrote the files can open them.
+/// Whether the error is permanent damage, so that only peers can restore the data. An unknown
+/// format version is not damage: the version that wrote the files can open them.
 pub fn is_damage(error: &OpenError) -> bool {
     let is_bad = match error {
         OpenError::Storage(error) | OpenError::Replay(ApplyError::Storage(error)) => {

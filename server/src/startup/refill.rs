@@ -1,8 +1,9 @@
 //! Refill: a member whose directory is too damaged to open is seeded again by its peers.
 //!
-//! The node rejoins like a node that lost its directory: with its old name, an empty log and a new raft id. It does so
-//! automatically, but only if no data can be lost. The damaged files move to `DIR/damaged-N` and are never deleted.
-//! Once the node has caught up, it logs that they can be removed.
+//! The node rejoins like a node that lost its directory: with its old name, an empty log and a new
+//! raft id. It does so automatically, but only if no data can be lost. The damaged files move to
+//! `DIR/damaged-N` and are never deleted. Once the node has caught up, it logs that they can be
+//! removed.
 //!
 //! | state of the peers | action |
 //! | --- | --- |
@@ -12,30 +13,36 @@
 //! | they have a quorum and a leader without this node | set the files aside and rejoin |
 //!
 //! Why no acknowledged write is lost:
-//! - Any two quorums intersect. A quorum responds without this node, so it holds every acknowledged write, whatever the
-//!   damaged files contained. Its leader was elected by a quorum that holds them too.
-//! - That quorum must also have *applied* the writes. A bad frame from a damaged leader stops every follower, and each
-//!   follower assumes that its own files are damaged. The followers respond between restarts, but none applies that
-//!   frame, so none gives up its intact files.
-//! - The node's past votes are lost, but they belong to a raft id that is never reused. The new id has promised nothing
-//!   and votes only after it has caught up. The membership change that promotes it also removes the old id. That change
-//!   needs a quorum of the previous voters, in which the old id takes no part.
-//! - If so many nodes are damaged before this node votes again that the rest is not a quorum, the next damaged node
-//!   detects that and changes nothing. An operator then decides, using that node's files and the files set aside here.
-//! - The leader may commit an entry with only this node, and then be lost permanently before a third node receives it.
-//!   The entry then survives only in the files that were set aside, if they are readable. That is why they are kept.
+//! - Any two quorums intersect. A quorum responds without this node, so it holds every acknowledged
+//!   write, whatever the damaged files contained. Its leader was elected by a quorum that holds
+//!   them too.
+//! - That quorum must also have *applied* the writes. A bad frame from a damaged leader stops every
+//!   follower, and each follower assumes that its own files are damaged. The followers respond
+//!   between restarts, but none applies that frame, so none gives up its intact files.
+//! - The node's past votes are lost, but they belong to a raft id that is never reused. The new id
+//!   has promised nothing and votes only after it has caught up. The membership change that
+//!   promotes it also removes the old id. That change needs a quorum of the previous voters, in
+//!   which the old id takes no part.
+//! - If so many nodes are damaged before this node votes again that the rest is not a quorum, the
+//!   next damaged node detects that and changes nothing. An operator then decides, using that
+//!   node's files and the files set aside here.
+//! - The leader may commit an entry with only this node, and then be lost permanently before a
+//!   third node receives it. The entry then survives only in the files that were set aside, if they
+//!   are readable. That is why they are kept.
 //!
-//! A refill is also attempted if the directory opens, but the consensus stopped on damage that no peer could repair.
-//! The argument still holds, because it assumes nothing about the files. If the peers cannot seed such a node, it
-//! starts on its existing files, since they may need its vote. If it is killed before it asks, it hits the damage
-//! again.
+//! A refill is also attempted if the directory opens, but the consensus stopped on damage that no
+//! peer could repair. The argument still holds, because it assumes nothing about the files. If the
+//! peers cannot seed such a node, it starts on its existing files, since they may need its vote. If
+//! it is killed before it asks, it hits the damage again.
 //!
-//! A node that lags too far, and whose disk cannot hold a seed beside its own files, is refilled too. Only its files are
-//! deleted instead of kept. They hold nothing that is needed: a quorum without this node has applied more.
+//! A node that lags too far, and whose disk cannot hold a seed beside its own files, is refilled
+//! too. Only its files are deleted instead of kept. They hold nothing that is needed: a quorum
+//! without this node has applied more.
 //!
-//! Crash safety: the marker `DIR/setting-aside` is written before the first file moves. It records the destination and
-//! the content of `first-start`. Any start that finds the marker finishes the move. The marker is removed after
-//! `first-start` is written, and from then on the node resumes like any interrupted first start.
+//! Crash safety: the marker `DIR/setting-aside` is written before the first file moves. It records
+//! the destination and the content of `first-start`. Any start that finds the marker finishes the
+//! move. The marker is removed after `first-start` is written, and from then on the node resumes
+//! like any interrupted first start.
 
 use std::path::Path;
 use std::time::Duration;
@@ -65,19 +72,22 @@ const ASIDE: &str = "damaged-";
 /// The space for the first journal segments, which seeding needs in addition to the pages.
 const JOURNAL_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: u64 = 8192;
-/// How long a node whose directory still opens waits for its peers to elect a leader without it, in seconds.
+/// How long a node whose directory still opens waits for its peers to elect a leader without it, in
+/// seconds.
 const ELECTION_WAIT_S: u8 = 5;
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// The advice if no peer can seed the node.
-const ALONE: &str = "if this node is alone: restore a backup (`calamus restore`), or save what can still be read \
-(`calamus salvage DIR TO`). If it belongs to a cluster: start the other nodes, then start this one again, with --join \
-HOST:PORT of one of them; they then seed it. `calamus check DIR` says what is damaged";
+const ALONE: &str = "if this node is alone: restore a backup (`calamus restore`), or save what \
+                     can still be read (`calamus salvage DIR TO`). If it belongs to a cluster: \
+                     start the other nodes, then start this one again, with --join HOST:PORT of \
+                     one of them; they then seed it. `calamus check DIR` says what is damaged";
 
 /// The advice if even the node's name is unreadable.
-const UNKNOWN: &str = "if this node is alone: restore a backup (`calamus restore`), or save what can still be read \
-(`calamus salvage DIR TO`). If it belongs to a cluster: move the directory away, and start the node with its old --name, --listen \
-and --join HOST:PORT of another node; they then seed it";
+const UNKNOWN: &str = "if this node is alone: restore a backup (`calamus restore`), or save what \
+                       can still be read (`calamus salvage DIR TO`). If it belongs to a cluster: \
+                       move the directory away, and start the node with its old --name, --listen \
+                       and --join HOST:PORT of another node; they then seed it";
 
 /// The content of the marker file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -91,8 +101,8 @@ struct RefillMarker {
     is_outdated: bool,
 }
 
-/// Sets the damaged files aside if the peers can seed this node, and returns the new `first-start` file. Changes
-/// nothing if a check fails.
+/// Sets the damaged files aside if the peers can seed this node, and returns the new `first-start`
+/// file. Changes nothing if a check fails.
 pub async fn begin(
     config: &ServeConfig,
     disk: &dyn Disk,
@@ -129,8 +139,8 @@ pub async fn begin(
         .await
         .map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others.cluster).map_err(|more| {
-        let next = "if it was removed from the cluster, remove the directory; to join again, start the node with a new \
-                    directory, its --name and --join";
+        let next = "if it was removed from the cluster, remove the directory; to join again, start the \
+             node with a new directory, its --name and --join";
         refuse(more, next)
     })?;
     let pages = others
@@ -140,7 +150,8 @@ pub async fn begin(
         .map(|member| member.page_count)
         .max()
         .unwrap_or(0);
-    // Include the reserve and the high mark: with less space, this node would make the cluster reject writes.
+    // Include the reserve and the high mark: with less space, this node would make the cluster
+    // reject writes.
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
     let marks = config
         .fitted()
@@ -152,8 +163,9 @@ pub async fn begin(
             needed >> 20,
             free >> 20
         );
-        let next = "the other nodes have all committed data: free some space (older `damaged-N` folders can be removed), \
-                    or move the directory away and start the node with its --name and --join";
+        let next = "the other nodes have all committed data: free some space (older `damaged-N` folders \
+             can be removed), or move the directory away and start the node with its --name and \
+             --join";
         return Err(refuse(more, next));
     }
     let cannot = |error: StorageError| cannot_set_aside(dir, &error);
@@ -187,8 +199,8 @@ pub async fn begin(
     move_all(disk, dir, mark)
 }
 
-/// Like [`begin`], for a directory that still opens. The start continues from whatever state this leaves, as after a
-/// crash.
+/// Like [`begin`], for a directory that still opens. The start continues from whatever state this
+/// leaves, as after a crash.
 pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, why: &str) {
     let mut config = config.clone();
     config.node.join_wait_s = ELECTION_WAIT_S.into();
@@ -197,7 +209,8 @@ pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, why: &str) {
     }
 }
 
-/// Finds the node's own cluster after its files were set aside. `host` is the member that responded at that time.
+/// Finds the node's own cluster after its files were set aside. `host` is the member that responded
+/// at that time.
 pub(super) async fn ask(
     config: &ServeConfig,
     disk: &dyn Disk,
@@ -261,8 +274,8 @@ pub(crate) fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
 }
 
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
-    let next = "move the directory away, and start the node in a new one with its --name and --join; the other nodes \
-                have all committed data";
+    let next = "move the directory away, and start the node in a new one with its --name and --join; the \
+         other nodes have all committed data";
     Failure::new(
         format!("cannot set the damaged files in {} aside", dir.display()),
         error,
@@ -337,7 +350,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
     Err(open_error::explain(dir, &error))
 }
 
-/// Waits until the peers have a leader and a quorum without this node. The error explains why they do not.
+/// Waits until the peers have a leader and a quorum without this node. The error explains why they
+/// do not.
 async fn wait_for_quorum(
     known: &ClusterFile,
     hosts: &[String],
@@ -367,15 +381,16 @@ async fn wait_for_quorum(
             return Ok(others);
         }
         if Instant::now() >= until {
-            let why = "too few of the other voters answer and apply the log: they have no quorum without this node, so \
-                       its files may hold the only copy of acknowledged writes";
+            let why = "too few of the other voters answer and apply the log: they have no quorum \
+                 without this node, so its files may hold the only copy of acknowledged writes";
             return Err(why.to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Whether a quorum has applied the log up to `committed`, which the first call sets to the highest known commit index.
+/// Whether a quorum has applied the log up to `committed`, which the first call sets to the highest
+/// known commit index.
 fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
     let index = |at: Option<Position>| at.map_or(0, |at| at.index);
     let newest = members

@@ -1,7 +1,8 @@
-//! The server's own small files in a node's directory, such as `first-start`, `home`, `pid` and `seed-from`.
+//! The server's own small files in a node's directory, such as `first-start`, `home`, `pid` and
+//! `seed-from`.
 //!
-//! A small file is replaced atomically: write a temporary file, sync it, rename it, sync the directory. A crash leaves
-//! either the old content or the new.
+//! A small file is replaced atomically: write a temporary file, sync it, rename it, sync the
+//! directory. A crash leaves either the old content or the new.
 
 use std::io::IoSlice;
 use std::path::Path;

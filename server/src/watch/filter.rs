@@ -17,8 +17,8 @@ use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::previous;
 use prost::Message;
 
-/// The size limit for a message with several changes. The margin keeps the whole message below the client's limit. A
-/// single change always fits, because a value has at most 8 MiB.
+/// The size limit for a message with several changes. The margin keeps the whole message below the
+/// client's limit. A single change always fits, because a value has at most 8 MiB.
 const CHANGES_BYTES: usize = MAX_MESSAGE_BYTES - (512 << 10);
 
 /// The selection that a watcher asked for.
@@ -39,8 +39,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Builds the messages for `new`, the changes of `frame` that the watcher has not seen. `follows` is the last txn
-    /// id that the client has received.
+    /// Builds the messages for `new`, the changes of `frame` that the watcher has not seen.
+    /// `follows` is the last txn id that the client has received.
     pub fn messages(
         &self,
         frame: &FrameChanges,
@@ -152,7 +152,8 @@ impl Filter {
         }
     }
 
-    /// The matching changes as messages. A previous value comes with the change that replaced it, and only with that.
+    /// The matching changes as messages. A previous value comes with the change that replaced it,
+    /// and only with that.
     fn select<'a>(
         &'a self,
         frame: &'a FrameChanges,
@@ -251,7 +252,8 @@ impl Filter {
     }
 
     fn kind(&self, kind: &ChangeKind) -> Kind {
-        // In a multi-value tree the value identifies the change just as the key does, so `keys_only` keeps it.
+        // In a multi-value tree the value identifies the change just as the key does, so
+        // `keys_only` keeps it.
         let member = |key: &Bytes, value: &ChangedValue| ValueChange {
             key: key.clone(),
             value: value.to_bytes(),

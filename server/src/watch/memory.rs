@@ -1,4 +1,5 @@
-//! The memory of a watcher's turn: the frames that it takes, and the messages that it makes of them.
+//! The memory of a watcher's turn: the frames that it takes, and the messages that it makes of
+//! them.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use super::shared::SharedFrame;
 const FRAME_COPIES: usize = 3;
 /// What a change takes beyond its bytes, decoded and as a message.
 const CHANGE_BYTES: usize = 256;
-/// The journal reads of lagging watchers that run at once. They are reserved only afterwards, so they must be few.
+/// The journal reads of lagging watchers that run at once. They are reserved only afterwards, so
+/// they must be few.
 const READS_AT_ONCE: usize = 2;
 
 static READS: Semaphore = Semaphore::const_new(READS_AT_ONCE);

@@ -11,14 +11,17 @@
 //! ```
 //!
 //! Guarantees:
-//! - A watcher receives the engine's change feed: transactions that are committed, applied and durable on this node.
-//!   Each arrives once, complete and in order.
-//! - A watcher needs no thread of its own. At the tip it takes decoded frames from memory. If it lags, a blocking task
-//!   reads about `READ_BYTES` of the journal each time the client has consumed the previous read. HTTP/2 flow control
-//!   stops the stream of a slow client. A watcher takes frames only when the transport has taken its earlier messages, and
-//!   the node's budget has the memory. So a stalled client holds one turn: about `READ_BYTES`, or one frame.
-//! - Watchers do not pin the journal. If a watcher's position is purged, its stream ends and reports that.
-//! - Writers never wait for a watcher. The tip evicts a frame once it holds `TIP_BYTES` of newer frames.
+//! - A watcher receives the engine's change feed: transactions that are committed, applied and
+//!   durable on this node. Each arrives once, complete and in order.
+//! - A watcher needs no thread of its own. At the tip it takes decoded frames from memory. If it
+//!   lags, a blocking task reads about `READ_BYTES` of the journal each time the client has
+//!   consumed the previous read. HTTP/2 flow control stops the stream of a slow client. A watcher
+//!   takes frames only when the transport has taken its earlier messages, and the node's budget has
+//!   the memory. So a stalled client holds one turn: about `READ_BYTES`, or one frame.
+//! - Watchers do not pin the journal. If a watcher's position is purged, its stream ends and
+//!   reports that.
+//! - Writers never wait for a watcher. The tip evicts a frame once it holds `TIP_BYTES` of newer
+//!   frames.
 
 mod filter;
 mod memory;

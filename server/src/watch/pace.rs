@@ -1,8 +1,9 @@
-//! Limits how often the watchers of a node take a turn, so that load makes their messages larger, not more frequent.
+//! Limits how often the watchers of a node take a turn, so that load makes their messages larger,
+//! not more frequent.
 //!
-//! Each message costs system calls and wake-ups on both sides. So each turn reserves time on a schedule that all
-//! watchers share. If the reservations reach too far into the future, a watcher pauses *after* its turn. Its next
-//! message then holds more transactions.
+//! Each message costs system calls and wake-ups on both sides. So each turn reserves time on a
+//! schedule that all watchers share. If the reservations reach too far into the future, a watcher
+//! pauses *after* its turn. Its next message then holds more transactions.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ const NO_MATCH: Duration = Duration::from_micros(20);
 const CREDIT: Duration = Duration::from_millis(200);
 /// The longest pause, however many watchers there are.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause for each transaction of a turn but the first. Pauses die out if transactions are further apart.
+/// The longest pause for each transaction of a turn but the first. Pauses die out if transactions
+/// are further apart.
 const PAUSE_PER_TXN: Duration = Duration::from_millis(5);
 
 /// The schedule of a node's watchers.
@@ -28,7 +30,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Reserves time for a turn that has just passed `txns` transactions, and returns its pause. `sent` is whether any matched.
+    /// Reserves time for a turn that has just passed `txns` transactions, and returns its pause.
+    /// `sent` is whether any matched.
     pub fn after_turn(&self, txns: u64, sent: bool) -> Duration {
         let workers = tokio::runtime::Handle::current().metrics().num_workers() as u32;
         self.reserve(

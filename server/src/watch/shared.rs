@@ -1,5 +1,5 @@
-//! A decoded frame with its encoded batches. The first watcher to need a batch encodes it, and all watchers with an
-//! equal filter send the same bytes. The batches are freed with the frame.
+//! A decoded frame with its encoded batches. The first watcher to need a batch encodes it, and all
+//! watchers with an equal filter send the same bytes. The batches are freed with the frame.
 
 use std::sync::{Arc, Weak};
 
@@ -10,7 +10,8 @@ use prost::Message;
 
 use super::filter::Filter;
 
-/// A frame keeps batches of up to this many times its own size. Watchers with further filters encode their own.
+/// A frame keeps batches of up to this many times its own size. Watchers with further filters
+/// encode their own.
 const KEPT_FACTOR: usize = 3;
 
 /// An encoded `WatchBatch` of at least one transaction.
@@ -22,7 +23,8 @@ pub struct EncodedBatch {
 
 struct KeptBatch {
     filter: Weak<Filter>,
-    /// How many of the frame's changes were considered: fewer than all for a watcher that starts within the frame.
+    /// How many of the frame's changes were considered: fewer than all for a watcher that starts
+    /// within the frame.
     new: usize,
     batch: EncodedBatch,
 }
@@ -46,7 +48,8 @@ impl SharedFrame {
         self.changes.frame().frame_bytes()
     }
 
-    /// Returns what `filter` selects from the last `new` changes, if anything. Blocks while another watcher encodes.
+    /// Returns what `filter` selects from the last `new` changes, if anything. Blocks while another
+    /// watcher encodes.
     pub fn batch(&self, filter: &Arc<Filter>, new: usize) -> Option<EncodedBatch> {
         let changes = self.changes.last(new);
         // Narrow filters seldom match, and then need no lock.

@@ -39,10 +39,11 @@ use crate::services::status::of_txn_error;
 const HEARTBEAT: Duration = Duration::from_secs(2);
 /// The shortest interval that a client can request.
 const MIN_HEARTBEAT: Duration = Duration::from_millis(50);
-/// Frames up to this size are converted to messages on the worker thread; larger frames on a blocking thread.
+/// Frames up to this size are converted to messages on the worker thread; larger frames on a
+/// blocking thread.
 const INLINE_BYTES: usize = 256 << 10;
-/// A larger batch is sent as single transactions, which can be split. A list is sent once it has [`READ_BYTES`], so it
-/// stays well below the limit of a message.
+/// A larger batch is sent as single transactions, which can be split. A list is sent once it has
+/// [`READ_BYTES`], so it stays well below the limit of a message.
 const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// The response stream of a watch.
@@ -327,7 +328,8 @@ impl Watcher {
                 }
                 Outlet::Batched(_) if frames.is_empty() => {}
                 Outlet::Batched(sender) => {
-                    // A full read means that the turn is not over: more frames are probably waiting.
+                    // A full read means that the turn is not over: more frames are probably
+                    // waiting.
                     let full =
                         frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
                     self.send_batches(sender, &mut place, frames, &mut last_sent)
@@ -357,7 +359,8 @@ impl Watcher {
         }
     }
 
-    /// Like [`Self::next_frames`], once the client has taken the earlier messages, and with the memory for the new ones.
+    /// Like [`Self::next_frames`], once the client has taken the earlier messages, and with the
+    /// memory for the new ones.
     async fn next_turn(
         &self,
         place: &mut FeedPlace,
@@ -373,7 +376,8 @@ impl Watcher {
                 memory.shrink(bytes);
                 return Ok((frames, memory));
             }
-            // The size of frames is known only once they are read. They are read again, so that a waiter holds nothing.
+            // The size of frames is known only once they are read. They are read again, so that a
+            // waiter holds nothing.
             drop((frames, memory));
             memory = tokio::select! {
                 memory = self.account.wait_for(bytes) => memory,
@@ -382,7 +386,8 @@ impl Watcher {
         }
     }
 
-    /// Returns the memory of a turn once its last message is encoded. The account counts the encoded bytes by itself.
+    /// Returns the memory of a turn once its last message is encoded. The account counts the
+    /// encoded bytes by itself.
     async fn end_turn(&self, memory: Reservation) -> Result<(), StreamEnd> {
         if memory.is_empty() {
             Ok(())
@@ -391,8 +396,8 @@ impl Watcher {
         }
     }
 
-    /// Returns the next frames from the tip or the journal. If there are none yet, waits for a commit or for `beat` and
-    /// returns an empty list.
+    /// Returns the next frames from the tip or the journal. If there are none yet, waits for a
+    /// commit or for `beat` and returns an empty list.
     async fn next_frames(
         &self,
         place: &mut FeedPlace,
@@ -431,7 +436,8 @@ impl Watcher {
         }
     }
 
-    /// Sends the matching changes of `frames` in as few messages as possible. Updates `last_sent`, the client's position.
+    /// Sends the matching changes of `frames` in as few messages as possible. Updates `last_sent`,
+    /// the client's position.
     async fn send_batches(
         &self,
         sender: &BatchSender,
@@ -475,7 +481,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Sends a message for each matching transaction in the last `new` changes of a frame. Updates `last_sent`.
+    /// Sends a message for each matching transaction in the last `new` changes of a frame. Updates
+    /// `last_sent`.
     async fn send_singly(
         &self,
         frame: &Arc<SharedFrame>,
@@ -605,7 +612,8 @@ fn of_feed(engine: &Engine, error: FeedError) -> StreamEnd {
                 members: Vec::new(),
             }))
         }
-        // Seeding may have replaced the log. The client restarts from its position, which is then validated again.
+        // Seeding may have replaced the log. The client restarts from its position, which is then
+        // validated again.
         other => ended(other),
     }
 }

@@ -1,11 +1,13 @@
 //! The tip: a cache of the newest frames, decoded once for all watchers of this node.
 //!
-//! While there are watchers, one thread follows the journal and decodes each frame into a ring. A hundred watchers cost
-//! one decoding and one wake-up each. The thread exits with the last watcher, and the next watcher starts a new thread.
+//! While there are watchers, one thread follows the journal and decodes each frame into a ring. A
+//! hundred watchers cost one decoding and one wake-up each. The thread exits with the last watcher,
+//! and the next watcher starts a new thread.
 //!
-//! If the journal fails or is unreadable, watchers receive the frames already read and then the error, so that they
-//! move to another node. Heartbeats alone would look like an idle cluster. A later watcher starts a new thread, which
-//! retries. If seeding moves the node past the thread's position, the thread restarts at the applied position.
+//! If the journal fails or is unreadable, watchers receive the frames already read and then the
+//! error, so that they move to another node. Heartbeats alone would look like an idle cluster. A
+//! later watcher starts a new thread, which retries. If seeding moves the node past the thread's
+//! position, the thread restarts at the applied position.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -110,7 +112,8 @@ impl SharedTip {
     }
 }
 
-/// The first index that is not yet both applied and durable. Earlier frames can be read from the journal immediately.
+/// The first index that is not yet both applied and durable. Earlier frames can be read from the
+/// journal immediately.
 fn first_unstable_index(engine: &Engine) -> LogIndex {
     let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
     let stable = index(engine.applied().log_id).min(index(engine.log_state().durable));
@@ -124,7 +127,8 @@ fn follow(engine: &Engine, mut tail: JournalTail, tip: &Weak<Tip>) {
         match next {
             Ok(Some(frame)) => match FrameChanges::decode(frame) {
                 Ok(changes) => tip.push(changes),
-                // An applied frame must decode, so this is a bug. Skipping the frame would lose changes.
+                // An applied frame must decode, so this is a bug. Skipping the frame would lose
+                // changes.
                 Err(error) => {
                     return tip.fail(format!("a frame cannot be read as changes: {error}"));
                 }
@@ -185,7 +189,8 @@ impl Tip {
         }
     }
 
-    /// Waits for `length`, or less if frames arrive so fast that the caller would fall behind the ring.
+    /// Waits for `length`, or less if frames arrive so fast that the caller would fall behind the
+    /// ring.
     pub async fn pause(&self, length: Duration) {
         if !length.is_zero() {
             let _ = tokio::time::timeout(length, self.turned.notified()).await;

@@ -32,7 +32,8 @@ async fn a_journal_failure_ends_the_tip_and_the_next_watcher_gets_a_new_one() {
     let first = first_unstable_index(database.engine());
     let tip = shared.hold(database.engine()).unwrap();
     database.write(|txn| txn.create_tree("t")).unwrap();
-    // Fail the active segment only. The next segment may be in preparation, and a failure there is harmless.
+    // Fail the active segment only. The next segment may be in preparation, and a failure there is
+    // harmless.
     disk.fail_next_sync_of(Path::new("00000000000000000001.seg"));
     database.write(|txn| txn.put("t", b"k", b"v")).unwrap_err();
     let TipEnded::Failed(why) = ended(&tip).await else {

@@ -1,6 +1,7 @@
 //! The addresses of `--metrics-listen`: probes and metrics over HTTP/1.1, and nothing else.
 //!
-//! It answers before the directory is open, so a supervisor can tell a long recovery from a dead process.
+//! It answers before the directory is open, so a supervisor can tell a long recovery from a dead
+//! process.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +22,8 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::services::handshake::{Http, accept_tls};
 
-/// These come out of the descriptors that the node reserves for itself. Further connections wait in the backlog.
+/// These come out of the descriptors that the node reserves for itself. Further connections wait in
+/// the backlog.
 const CONNECTIONS: usize = 32;
 /// A connection serves one request, within this time.
 const LIFETIME: Duration = Duration::from_secs(5);

@@ -8,16 +8,17 @@
 //! console/   the console, a page that makes gRPC-Web calls
 //! ```
 //!
-//! The console has no API of its own. Its calls pass the same admission as any client's, so rights, limits and the audit
-//! log apply to it alike.
+//! The console has no API of its own. Its calls pass the same admission as any client's, so rights,
+//! limits and the audit log apply to it alike.
 //!
 //! # Why another site's page cannot call a node
 //!
 //! A browser reaches loopback and private networks, and may hold a user's certificate.
-//! - A call must have a gRPC content type. A page may send that to another origin only after a preflight, and the node
-//!   grants none.
-//! - A site can point its own name at a node's address, and so become its origin. With TLS, the node's certificate does
-//!   not fit that name. Without TLS, a gRPC-Web call must name an IP address, `localhost` or the node's own host.
+//! - A call must have a gRPC content type. A page may send that to another origin only after a
+//!   preflight, and the node grants none.
+//! - A site can point its own name at a node's address, and so become its origin. With TLS, the
+//!   node's certificate does not fit that name. Without TLS, a gRPC-Web call must name an IP
+//!   address, `localhost` or the node's own host.
 //! - A browser speaks HTTP/2 only over TLS, and plain gRPC needs HTTP/2.
 
 pub mod listener;
@@ -105,7 +106,8 @@ where
                 .call(request)
                 .boxed()
         } else {
-            let why = "without TLS, a browser must name this node by its IP address, its advertised host or localhost";
+            let why = "without TLS, a browser must name this node by its IP address, its advertised \
+                 host or localhost";
             std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(full))).boxed()
         };
         Either::Right(

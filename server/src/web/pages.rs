@@ -39,10 +39,12 @@ const FILES: &[(&str, &str, &[u8])] = console_files! {
 };
 
 /// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
+                      'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors \
+                      'none'; require-trusted-types-for 'script'";
 
-/// Answers a request on the node's own port. Past its address's limit, the answer has no content to hold.
+/// Answers a request on the node's own port. Past its address's limit, the answer has no content to
+/// hold.
 pub async fn on_own_port(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
     match origin_of(request).1.usage.begin_page() {
         Some(ticket) => permitted(monitor, request)
@@ -104,7 +106,8 @@ pub async fn for_machines(monitor: Option<&Arc<Monitor>>, request: &Request<()>)
         return refusal;
     }
     match (request.uri().path(), monitor) {
-        // A node restarts itself when that helps. No restart from outside restores a quorum, or shortens a recovery.
+        // A node restarts itself when that helps. No restart from outside restores a quorum, or
+        // shortens a recovery.
         ("/livez", _) => text(StatusCode::OK, "alive"),
         ("/readyz" | "/metrics", None) => probes::opening(),
         ("/readyz", Some(monitor)) => probes::readiness(monitor),

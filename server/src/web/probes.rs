@@ -1,8 +1,9 @@
 //! The answers to probes, which are the same on every port.
 //!
-//! A node that serves etcd's API has all of etcd's pages. Two of them, `/livez` and `/readyz`, are also Calamus' own, with
-//! other words, and a node that does not vote is ready by them. Load balancers rely on that. So these two keep Calamus'
-//! answer, unless the request has a parameter of etcd's or the node runs with `--etcd-probes`.
+//! A node that serves etcd's API has all of etcd's pages. Two of them, `/livez` and `/readyz`, are
+//! also Calamus' own, with other words, and a node that does not vote is ready by them. Load
+//! balancers rely on that. So these two keep Calamus' answer, unless the request has a parameter of
+//! etcd's or the node runs with `--etcd-probes`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,11 +15,13 @@ use hyper::{Request, StatusCode};
 use super::pages::{Page, text};
 use crate::monitor::Monitor;
 
-/// etcd's answer to the request, or `None` if that does not apply. There is no monitor until the directory is open.
+/// etcd's answer to the request, or `None` if that does not apply. There is no monitor until the
+/// directory is open.
 pub async fn as_etcd(monitor: Option<&Arc<Monitor>>, request: &Request<()>) -> Option<Page> {
     let probe = Probe::of(request.uri())?;
     let Some(monitor) = monitor else {
-        // A supervisor must not end a long recovery, so `/livez` passes whatever its parameters are.
+        // A supervisor must not end a long recovery, so `/livez` passes whatever its parameters
+        // are.
         return (request.uri().path() != "/livez").then(opening);
     };
     let etcd = monitor.etcd.get()?;
@@ -41,7 +44,8 @@ pub fn readiness(monitor: &Monitor) -> Page {
     }
     if monitor.etcd.get().is_some_and(Etcd::is_marked_corrupt) {
         return not_ready(
-            "etcd's alarm CORRUPT is raised, so its keys are not served; `etcdctl alarm disarm` ends it",
+            "etcd's alarm CORRUPT is raised, so its keys are not served; `etcdctl alarm disarm` \
+             ends it",
         );
     }
     text(StatusCode::OK, "ready")

@@ -1,4 +1,5 @@
-//! Backups with real processes: creating them on a node, managing them offline, and restoring them as a new cluster.
+//! Backups with real processes: creating them on a node, managing them offline, and restoring them
+//! as a new cluster.
 
 use rustix::process::Signal;
 use serde_json::Value;

@@ -1,5 +1,5 @@
-//! Malformed command lines, wrong directories and occupied ports. Each must produce an error with the cause and the
-//! remedy, return the documented exit code, and change nothing.
+//! Malformed command lines, wrong directories and occupied ports. Each must produce an error with
+//! the cause and the remedy, return the documented exit code, and change nothing.
 
 use std::fs;
 use std::io::Write;

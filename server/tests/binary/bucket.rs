@@ -168,7 +168,8 @@ fn put_some(database: &Database, round: u64) {
     }
 }
 
-/// Retries until `attempt` succeeds. If a response is lost, the effect of its request may make the next attempt fail.
+/// Retries until `attempt` succeeds. If a response is lost, the effect of its request may make the
+/// next attempt fail.
 fn retry<T, E: std::fmt::Display>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let mut last = String::new();
     for _ in 0..20 {

@@ -1,4 +1,5 @@
-//! `calamus cluster` with hung or unreachable nodes: it tries the other endpoints and responds in time.
+//! `calamus cluster` with hung or unreachable nodes: it tries the other endpoints and responds in
+//! time.
 
 use rustix::process::Signal;
 use serde_json::Value;

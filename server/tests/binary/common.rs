@@ -1,4 +1,5 @@
-//! Runs the binary for tests, through the harness. Failures panic, and every process is killed when its handle is dropped.
+//! Runs the binary for tests, through the harness. Failures panic, and every process is killed when
+//! its handle is dropped.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -220,7 +221,8 @@ impl Drop for Process {
 /// The command that runs the node in `dir`.
 pub fn serve_command(dir: &Path, flags: &[&str]) -> Command {
     let mut command = serve::command(calamus(&[]), SERVE, dir);
-    // Tests that copy or compare a directory read the whole reserve. The tests of `dev` cover its default size.
+    // Tests that copy or compare a directory read the whole reserve. The tests of `dev` cover its
+    // default size.
     command.args(flags).env("CALAMUS_RESERVE_MIB", "8");
     command
 }
@@ -359,7 +361,8 @@ impl BackupBed {
     }
 }
 
-/// All files under a directory with their contents, sorted by path. Used to assert that nothing changed.
+/// All files under a directory with their contents, sorted by path. Used to assert that nothing
+/// changed.
 pub fn content(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     let Ok(entries) = std::fs::read_dir(dir) else {

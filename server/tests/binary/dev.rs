@@ -1,4 +1,5 @@
-//! `calamus dev`: startup, kills, manual restarts and shutdown. Files must end up identical and no process may leak.
+//! `calamus dev`: startup, kills, manual restarts and shutdown. Files must end up identical and no
+//! process may leak.
 
 use std::path::Path;
 
@@ -456,7 +457,8 @@ fn manually_started_nodes_are_monitored_and_killed_if_they_hang_at_shutdown() {
     }
 }
 
-/// `cargo run` starts the binary by a relative path, and the user's second terminal is in another directory.
+/// `cargo run` starts the binary by a relative path, and the user's second terminal is in another
+/// directory.
 #[test]
 fn the_suggested_commands_work_as_printed_from_another_directory() {
     let temp = tempfile::TempDir::with_prefix("a user's clone").unwrap();

@@ -96,7 +96,10 @@ fn any_bytes_round_trip_and_a_truncated_dump_does_not_pass() {
         bed.read("t.dump"),
         "the summary stays out of the dump"
     );
-    bed.works("calamus load t.dump --tree file --entries; calamus dump t | gzip | calamus load --tree pipe --entries");
+    bed.works(
+        "calamus load t.dump --tree file --entries; calamus dump t | gzip | calamus load --tree \
+         pipe --entries",
+    );
     bed.assert_equal_trees("t", "file");
     bed.assert_equal_trees("t", "pipe");
 
@@ -138,7 +141,8 @@ fn formulas_stay_text_for_a_spreadsheet_and_come_back_exactly() {
     let rows = "+1,-2\r\n@a,\"=A1,B1\"\r\nb,'=1\r\nc,'tis\r\nd,\"\t=1\"\r\n";
     fs::write(bed.path("in.csv"), format!("key,value\r\n{rows}")).unwrap();
     bed.works(
-        "calamus load in.csv --tree t --entries; calamus dump t plain.csv; calamus dump t s.csv --for-spreadsheet",
+        "calamus load in.csv --tree t --entries; calamus dump t plain.csv; calamus dump t s.csv \
+         --for-spreadsheet",
     );
     assert_eq!(bed.read("plain.csv"), bed.read("in.csv"));
     let guarded =
@@ -195,7 +199,8 @@ fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
         assert!(!bed.path("p").exists() && !bed.path("t.csv.partial").exists());
     }
 
-    // A refused entry stops the dump after two pieces. Only the second has a change, so the first is kept.
+    // A refused entry stops the dump after two pieces. Only the second has a change, so the first
+    // is kept.
     bed.works("calamus load in.csv --tree v --entries; calamus put v 6b36 ff --hex");
     bed.fails(
         "calamus dump v v.csv --position p",
@@ -232,7 +237,10 @@ fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
         bed.assert_equal_trees("t", tree);
     }
 
-    bed.works("calamus dump t t.jsonl; calamus scan t --json > scanned; printf 'id,city\\n1,Bern\\n' > table.csv");
+    bed.works(
+        "calamus dump t t.jsonl; calamus scan t --json > scanned; printf 'id,city\\n1,Bern\\n' > \
+         table.csv",
+    );
     bed.fails("calamus load t.jsonl --tree wrong", Some(2), "--key FIELD");
     bed.fails(
         "calamus load table.csv --tree wrong",
@@ -263,7 +271,10 @@ fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
 #[test]
 fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
     let bed = Bed::new();
-    bed.works("calamus values add m heron lake brook 'a,b'; calamus values add m key multi_value; calamus put p k v");
+    bed.works(
+        "calamus values add m heron lake brook 'a,b'; calamus values add m key multi_value; \
+         calamus put p k v",
+    );
     let listed = |tree: &str| bed.works(&format!("calamus values list {tree} --hex"));
     for (tree, write, load) in [
         ("file", "calamus dump m m.dump", "m.dump"),
@@ -300,7 +311,8 @@ fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
     );
 
     bed.works(
-        "calamus values add m 00ff 00 ff --hex; calamus dump m | calamus load --tree bytes; calamus dump p p.dump",
+        "calamus values add m 00ff 00 ff --hex; calamus dump m | calamus load --tree bytes; \
+         calamus dump p p.dump",
     );
     assert_eq!(listed("bytes"), listed("m"));
     bed.fails(

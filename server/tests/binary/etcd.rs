@@ -1,4 +1,5 @@
-//! etcd's API where it meets the rest of Calamus. `tests/etcd/` compares it with etcd, and runs etcd's clients.
+//! etcd's API where it meets the rest of Calamus. `tests/etcd/` compares it with etcd, and runs
+//! etcd's clients.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -288,7 +289,8 @@ async fn retention_compacts_and_releases_the_history() {
     );
 }
 
-/// 13 MiB of changes overflow the mailbox of a watcher that does not read, and their delete exceeds what the hub holds.
+/// 13 MiB of changes overflow the mailbox of a watcher that does not read, and their delete exceeds
+/// what the hub holds.
 #[tokio::test]
 async fn slow_watchers_and_large_revisions_lose_nothing() {
     let temp = tempfile::tempdir().unwrap();

@@ -6,7 +6,8 @@ use rustix::process::Signal;
 
 use crate::common::{BINARY, DONE, Node, Process, run, run_ok, stderr, stdout, wait_for};
 
-/// Starts a holder whose shell runs `script` and then waits for a child. Returns it with the ids of both processes.
+/// Starts a holder whose shell runs `script` and then waits for a child. Returns it with the ids of
+/// both processes.
 fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2]) {
     let script = format!("{script}\nsleep 600 & echo $$ $!; while kill -0 $!; do wait; done");
     let arguments = [

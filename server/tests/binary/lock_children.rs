@@ -6,7 +6,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{DONE, Node, Process, run, run_ok, stderr, wait_for};
 
-/// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of the keeper.
+/// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of
+/// the keeper.
 const DETACH: &str =
     r#"(setsid sh -c 'trap "" TERM HUP; echo "ids $$ $0"; exec sleep 120' $PPID &)"#;
 

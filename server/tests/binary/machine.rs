@@ -1,5 +1,5 @@
-//! Host problems that a long-running node must survive: unwritable logs, signals, a low file descriptor limit and
-//! temporary disk failures.
+//! Host problems that a long-running node must survive: unwritable logs, signals, a low file
+//! descriptor limit and temporary disk failures.
 
 use std::fs::File;
 use std::io::{PipeReader, Read};

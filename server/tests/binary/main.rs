@@ -1,4 +1,5 @@
-//! Tests that run the `calamus` binary. They are modules of one test program, because linking each program is slow.
+//! Tests that run the `calamus` binary. They are modules of one test program, because linking each
+//! program is slow.
 
 mod backup;
 mod backups_alone;

@@ -1,4 +1,5 @@
-//! Checks the README and the manual: their commands must exist, and their examples must run as written.
+//! Checks the README and the manual: their commands must exist, and their examples must run as
+//! written.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -270,7 +271,8 @@ fn the_manual_examples_run_and_print_the_documented_output() {
     assert!(ran > 2, "only {ran} examples were found");
 }
 
-/// Runs the "Start" section, except for the build and the drill. The drill takes minutes and has its own test.
+/// Runs the "Start" section, except for the build and the drill. The drill takes minutes and has
+/// its own test.
 #[test]
 fn the_readme_quick_start_works_as_written() {
     let temp = tempfile::tempdir().unwrap();
@@ -303,7 +305,8 @@ fn the_readme_quick_start_works_as_written() {
             served = Some(node);
         } else {
             if typed.starts_with("cmp ") {
-                // The README stops `dev` with Ctrl-C here. The manually started node is stopped separately.
+                // The README stops `dev` with Ctrl-C here. The manually started node is stopped
+                // separately.
                 let wait = [
                     "cluster",
                     "wait",

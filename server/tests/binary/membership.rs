@@ -133,7 +133,8 @@ fn nodes_join_concurrently_change_roles_and_are_replaced() {
     drop(n3);
 }
 
-/// A removed node logs how to rejoin, even after a restart. Following that advice makes it a member with a new raft id.
+/// A removed node logs how to rejoin, even after a restart. Following that advice makes it a member
+/// with a new raft id.
 #[test]
 fn a_node_that_was_removed_is_wiped_and_joins_again() {
     let temp = tempfile::tempdir().unwrap();
@@ -234,7 +235,8 @@ fn recovery_accepts_only_stopped_nodes_of_one_cluster() {
     );
 }
 
-/// A client can send a cluster id, so that it never changes another cluster that has reused the address.
+/// A client can send a cluster id, so that it never changes another cluster that has reused the
+/// address.
 #[test]
 fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
     let temp = tempfile::tempdir().unwrap();

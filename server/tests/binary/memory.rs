@@ -1,6 +1,7 @@
 //! The memory budget holds while clients list, stall and send much, and other clients go on.
 //!
-//! The allocator keeps free memory for ten seconds. So the resident memory after a burst is about its peak.
+//! The allocator keeps free memory for ten seconds. So the resident memory after a burst is about
+//! its peak.
 
 use std::io::{Read, Write};
 use std::process::Stdio;
@@ -154,7 +155,8 @@ fn all_keys() -> RangeRequest {
     }
 }
 
-/// Repeats a call that has waited too long for its memory, as clients do. That happens on a busy machine.
+/// Repeats a call that has waited too long for its memory, as clients do. That happens on a busy
+/// machine.
 async fn patiently<T>(call: impl AsyncFn() -> Result<tonic::Response<T>, Status>) -> T {
     for _ in 0..10 {
         match call().await {
@@ -469,7 +471,8 @@ fn the_command_txn_needs_little_memory_for_each_operation() {
             &bed.node.address,
         ]);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        // The answer is larger than the pipe, so the command still runs once its first byte is there.
+        // The answer is larger than the pipe, so the command still runs once its first byte is
+        // there.
         let mut answer = child.stdout.take().unwrap();
         answer.read_exact(&mut [0]).unwrap();
         let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();

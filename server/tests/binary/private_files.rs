@@ -1,4 +1,5 @@
-//! Whatever holds data is private to its owner under any umask, and existing directories keep their modes.
+//! Whatever holds data is private to its owner under any umask, and existing directories keep their
+//! modes.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -56,7 +57,8 @@ fn all_files_are_private_without_a_umask() {
     fs::write(temp.path().join("node.toml"), config).unwrap();
     let address = free_address();
     let serve = format!(
-        "exec calamus serve --dir n1 --name n1 --listen {address} --bootstrap --etcd --config ../node.toml"
+        "exec calamus serve --dir n1 --name n1 --listen {address} --bootstrap --etcd --config \
+         ../node.toml"
     );
     let mut node = Node::listening(Process::spawn(
         without_umask(&dir, &serve),

@@ -1,7 +1,8 @@
-//! An S3-compatible HTTP server on loopback that stores objects in a temporary directory. A proxy injects faults.
+//! An S3-compatible HTTP server on loopback that stores objects in a temporary directory. A proxy
+//! injects faults.
 //!
-//! An [`S3Fault`] occurs either before or after the request is executed. Faults are drawn from a seed, so failures are
-//! reproducible.
+//! An [`S3Fault`] occurs either before or after the request is executed. Faults are drawn from a
+//! seed, so failures are reproducible.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -240,7 +241,8 @@ fn whole(bytes: Bytes) -> Answer {
     Full::new(bytes).map_err(|never| match never {}).boxed()
 }
 
-/// Sends half of a body, then drops the connection. The response header still declares the full length.
+/// Sends half of a body, then drops the connection. The response header still declares the full
+/// length.
 fn half_of(bytes: Bytes) -> Answer {
     let half = Ok(Frame::data(bytes.slice(..bytes.len() / 2)));
     BodyExt::boxed(StreamBody::new(futures::stream::iter([half, Err(cut())])))

@@ -1,4 +1,5 @@
-//! Scheduled backups. One node runs them, preferably a follower. Another node takes over if it dies, even mid-backup.
+//! Scheduled backups. One node runs them, preferably a follower. Another node takes over if it
+//! dies, even mid-backup.
 
 #[cfg(target_os = "linux")]
 mod clocks;
@@ -17,7 +18,8 @@ use crate::common::{
 /// The polling interval. Each poll starts a process.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Like [`wait_for`], with enough time for an abandoned claim to expire or a throttled backup to finish.
+/// Like [`wait_for`], with enough time for an abandoned claim to expire or a throttled backup to
+/// finish.
 fn wait_for_a_turn<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + 4 * LIMIT;
     loop {
@@ -128,7 +130,8 @@ fn a_single_node_runs_and_reports_its_own_backups() {
 fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
     let bed = BackupBed::new("full_every = \"1h\"\nincremental_every = \"1s\"\n");
     let mut nodes = bed.three();
-    // The leader may have run the first backups while it was alone. It now leaves them to the followers.
+    // The leader may have run the first backups while it was alone. It now leaves them to the
+    // followers.
     let made_by = |nodes: &[Node], not: &[&str]| -> String {
         // If a node is killed during a backup, its claim takes a minute to expire.
         let until = Instant::now() + 3 * LIMIT;
@@ -169,14 +172,15 @@ fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
 /// The size of the data in the next test. At its rate limit, a backup takes one second per MiB.
 const MIB: usize = 16;
 
-/// Kills a node while it writes a backup part. The other nodes cannot detect that, so they wait for its claim to
-/// expire. The partial files must not block the next backup or be listed as a backup.
+/// Kills a node while it writes a backup part. The other nodes cannot detect that, so they wait for
+/// its claim to expire. The partial files must not block the next backup or be listed as a backup.
 #[test]
 fn another_node_takes_over_when_a_node_is_killed_during_a_backup() {
     let bed = BackupBed::new("");
     let nodes = bed.three();
     let documents = bed.dir("documents.jsonl");
-    // Use random letters, because compressible data would still fit in the write buffer at the time of the kill.
+    // Use random letters, because compressible data would still fit in the write buffer at the time
+    // of the kill.
     let mut random = StdRng::seed_from_u64(7);
     let mut letters = || {
         (0..256 << 10)

@@ -1,4 +1,5 @@
-//! `Backup.Stream` on a real node: the pages must match the data file, and the frames must match the journal.
+//! `Backup.Stream` on a real node: the pages must match the data file, and the frames must match
+//! the journal.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A single node as a real process: put, get, scan, limits, health, reflection, and restarts after a shutdown or kill
-//! -9.
+//! A single node as a real process: put, get, scan, limits, health, reflection, and restarts after
+//! a shutdown or kill -9.
 
 use bytes::Bytes;
 use calamus_proto::v1::error_detail::OutcomeClass;

@@ -1,5 +1,5 @@
-//! Starting on an existing directory: after an interrupted first start, an address change, a copy, or the loss of its
-//! cluster.
+//! Starting on an existing directory: after an interrupted first start, an address change, a copy,
+//! or the loss of its cluster.
 
 mod disks;
 
@@ -168,7 +168,8 @@ fn addresses(nodes: &[Value]) -> Vec<&str> {
         .collect()
 }
 
-/// All nodes get new addresses, another cluster reuses an old address, and then two nodes swap addresses.
+/// All nodes get new addresses, another cluster reuses an old address, and then two nodes swap
+/// addresses.
 #[test]
 fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     let temp = tempfile::tempdir().unwrap();

@@ -62,7 +62,8 @@ impl Promises {
         }
     }
 
-    /// Whether both leases have ended and the revision is compacted. Panics if one of these is early, or far too late.
+    /// Whether both leases have ended and the revision is compacted. Panics if one of these is
+    /// early, or far too late.
     async fn are_kept(&self, address: &str) -> bool {
         let channel = channel(address);
         let describe = LeaseTimeToLiveRequest {

@@ -287,8 +287,8 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
     );
 }
 
-/// A stalled watcher neither pins the journal nor blocks writers. When it resumes, it learns that its position was
-/// purged.
+/// A stalled watcher neither pins the journal nor blocks writers. When it resumes, it learns that
+/// its position was purged.
 #[tokio::test]
 async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let temp = tempfile::tempdir().unwrap();
@@ -395,7 +395,8 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     ));
 }
 
-/// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times that size.
+/// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times
+/// that size.
 fn write_large_values(dir: &Path) -> std::path::PathBuf {
     let file = dir.join("large.jsonl");
     let line = |id: u32| format!("{{\"id\":\"{id}\",\"text\":\"{}\"}}\n", "x".repeat(200_000));

@@ -1,7 +1,8 @@
 //! Checks the logical operations of a record, which change feeds read.
 //!
-//! Replicas apply pages and ignore these operations, so no other check would notice an error in them. Replaying them on
-//! the model's state before the record must produce its state after the record.
+//! Replicas apply pages and ignore these operations, so no other check would notice an error in
+//! them. Replaying them on the model's state before the record must produce its state after the
+//! record.
 
 use std::ops::Bound;
 

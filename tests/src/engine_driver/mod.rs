@@ -1,4 +1,5 @@
-//! Drives engines like a consensus layer, cuts their power, and compares them with the model in [`crate::oracle`].
+//! Drives engines like a consensus layer, cuts their power, and compares them with the model in
+//! [`crate::oracle`].
 //!
 //! | module | job |
 //! | --- | --- |
@@ -7,8 +8,8 @@
 //! | [`pair`] | a leader and a follower: elections, replication, commits, seeding |
 //! | [`feed`] | checks the operations of each record as a change feed reads them |
 //!
-//! A *life* is one run of the engines, from their creation to the final comparison. The journal runs inline and there
-//! are no background threads, so a life depends only on its seed.
+//! A *life* is one run of the engines, from their creation to the final comparison. The journal
+//! runs inline and there are no background threads, so a life depends only on its seed.
 
 pub mod feed;
 pub mod node;
@@ -68,7 +69,8 @@ pub fn env_number(variable: &str) -> Option<u64> {
     )
 }
 
-/// Deterministic options. The sizes are small, so that tests often reach segment ends and memory limits.
+/// Deterministic options. The sizes are small, so that tests often reach segment ends and memory
+/// limits.
 #[must_use]
 pub fn small_options() -> EngineOptions {
     let mut options = EngineOptions::default();

@@ -128,8 +128,8 @@ impl Node {
         self.promise.lock().activity = what;
     }
 
-    /// Whether the staged batches build on the end of the log. They do not if the log has an unapplied record that is
-    /// not staged here.
+    /// Whether the staged batches build on the end of the log. They do not if the log has an
+    /// unapplied record that is not staged here.
     #[must_use]
     pub fn chain_is_whole(&self) -> bool {
         let waiting = self.log[self.applied..]
@@ -169,8 +169,8 @@ impl Node {
         })
     }
 
-    /// Stages a batch in which `work` changes both the engine and the model. Returns `false` if the batch changed
-    /// nothing, or did not fit in a frame or in memory.
+    /// Stages a batch in which `work` changes both the engine and the model. Returns `false` if the
+    /// batch changed nothing, or did not fit in a frame or in memory.
     pub fn stage(
         &mut self,
         work: &mut dyn FnMut(&mut Batch, &mut State) -> Result<(), Failure>,
@@ -316,15 +316,16 @@ impl Node {
         )
     }
 
-    /// Allows a crash to leave the old or the new log. The returned function allows only the new one.
+    /// Allows a crash to leave the old or the new log. The returned function allows only the new
+    /// one.
     fn promise_log(&self) -> impl FnOnce(&mut Promise) + use<> {
         self.promise.lock().log_becomes(&self.log);
         let log = self.log.clone();
         move |promise| promise.log_is(log)
     }
 
-    /// Starts a journal job and waits for its callback. The promise tightens inside the callback, so that a premature
-    /// acknowledgement is detected.
+    /// Starts a journal job and waits for its callback. The promise tightens inside the callback,
+    /// so that a premature acknowledgement is detected.
     fn acknowledged(
         &self,
         name: &'static str,
@@ -434,7 +435,8 @@ impl Node {
         self.readers.push((read, state_at(&self.log, self.applied)));
     }
 
-    /// Checks that every reader still sees its snapshot. Only a reader that blocks checkpoints may have expired.
+    /// Checks that every reader still sees its snapshot. Only a reader that blocks checkpoints may
+    /// have expired.
     pub fn check_readers(&mut self) -> Result<(), Failure> {
         let checkpointed = self.engine().checkpointed().txn_id;
         let applied = self.engine().applied().txn_id;
@@ -549,8 +551,8 @@ impl Node {
         Ok(())
     }
 
-    /// Checks that a recovered node still works. It applies the committed entries, keeps or truncates the rest, writes,
-    /// runs a checkpoint, and reopens.
+    /// Checks that a recovered node still works. It applies the committed entries, keeps or
+    /// truncates the rest, writes, runs a checkpoint, and reopens.
     pub fn check_still_works(&mut self, keep_tail: bool) -> Result<(), Failure> {
         let committed = common(&self.promise.lock().committed_log, &self.log);
         self.apply(committed)?;

@@ -1,5 +1,5 @@
-//! A leader and a follower. An imaginary third voter can complete any quorum, so an entry may commit without the
-//! follower, and the leader may change while entries are in flight.
+//! A leader and a follower. An imaginary third voter can complete any quorum, so an entry may
+//! commit without the follower, and the leader may change while entries are in flight.
 
 use std::sync::Arc;
 
@@ -176,8 +176,8 @@ impl Pair {
         self.committed_on(node) == self.committed_log.len()
     }
 
-    /// Makes a node the leader of a new term, which starts with a blank entry. The node may still have unapplied
-    /// entries.
+    /// Makes a node the leader of a new term, which starts with a blank entry. The node may still
+    /// have unapplied entries.
     pub fn elect(&mut self, node: usize) -> Result<(), Failure> {
         assert!(self.may_lead(node));
         self.nodes.iter_mut().for_each(Node::drop_staged);
@@ -196,8 +196,8 @@ impl Pair {
 
     /// Seeds the follower from the leader, and calls `between` after each chunk.
     ///
-    /// Unless `pieces` is [`u32::MAX`], the stream is interrupted and resumed after every `pieces` chunks. It then
-    /// resumes once more after verification, with a newly committed entry.
+    /// Unless `pieces` is [`u32::MAX`], the stream is interrupted and resumed after every `pieces`
+    /// chunks. It then resumes once more after verification, with a newly committed entry.
     pub fn seed(
         &mut self,
         pieces: u32,
@@ -294,7 +294,8 @@ impl Pair {
         self.follower().check()
     }
 
-    /// Cuts a node's power and recovers it. With `again`, the power also fails after that many operations of recovery.
+    /// Cuts a node's power and recovers it. With `again`, the power also fails after that many
+    /// operations of recovery.
     pub fn power_cut(
         &mut self,
         node: usize,
@@ -319,7 +320,8 @@ impl Pair {
         node.open()
     }
 
-    /// Commits, replicates and applies everything, then checks that the nodes and their data files are identical.
+    /// Commits, replicates and applies everything, then checks that the nodes and their data files
+    /// are identical.
     pub fn finish(&mut self) -> Result<(), Failure> {
         self.send(true)?;
         let all = self.leader().log.len();

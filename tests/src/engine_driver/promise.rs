@@ -25,7 +25,8 @@ pub struct PermittedLog {
     pub applied: usize,
 }
 
-/// All permitted results of a power cut. The set widens before an operation, and narrows when it is acknowledged.
+/// All permitted results of a power cut. The set widens before an operation, and narrows when it is
+/// acknowledged.
 #[derive(Clone)]
 pub struct Promise {
     /// Whether the database must exist.

@@ -9,7 +9,8 @@ use super::operation::{Change, Operation, Range};
 
 const PLAIN_TREES: [&str; 4] = ["a", "b", "cities", "$system"];
 const MULTI_TREES: [&str; 3] = ["tags", "words", "$links"];
-/// Boundary lengths of values: very short, nearly too long for a leaf, and nearly one or two full pages.
+/// Boundary lengths of values: very short, nearly too long for a leaf, and nearly one or two full
+/// pages.
 const EDGE_LENGTHS: [u32; 8] = [0, 1, 8, 100, 1_700, 2_020, 8_170, 16_300];
 
 /// A key for a plain tree. Keys have 1 to 2,048 bytes, and many share a long prefix.
@@ -66,7 +67,8 @@ pub struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// The operations of one transaction. Each of the `steps` yields one operation, or a run of similar ones.
+    /// The operations of one transaction. Each of the `steps` yields one operation, or a run of
+    /// similar ones.
     pub fn operations(&mut self, steps: u32) -> Vec<Operation> {
         let step = |_| match self.below(24) {
             0..14 => self.on_plain_tree(),
@@ -104,7 +106,8 @@ impl Generator<'_> {
             }
             _ => {
                 let value = self.value();
-                // The keys of a run share a prefix. The run is short enough to fit a frame, usually.
+                // The keys of a run share a prefix. The run is short enough to fit a frame,
+                // usually.
                 let longest_run = (24_000 / (key(number).len() + value.len())).clamp(1, 255) as u32;
                 let count = if self.one_in(16) {
                     1 + self.below(longest_run)

@@ -1,8 +1,10 @@
 //! The model that the engine is compared with: one map per tree, and a log.
 //!
-//! Every log entry carries the whole state after it, so a test can check any prefix of the log that a crash leaves.
+//! Every log entry carries the whole state after it, so a test can check any prefix of the log that
+//! a crash leaves.
 //!
-//! The fuzz target `operations` compiles this folder too, so it may depend only on the engine and on `bytes`.
+//! The fuzz target `operations` compiles this folder too, so it may depend only on the engine and
+//! on `bytes`.
 
 pub mod generator;
 pub mod operation;

@@ -25,7 +25,8 @@ pub enum Change {
     RemoveValues(Bytes, Range),
 }
 
-/// One step of a transaction. In a cursor walk, each set bit of `turns` is a step back, each clear bit a step forward.
+/// One step of a transaction. In a cursor walk, each set bit of `turns` is a step back, each clear
+/// bit a step forward.
 #[derive(Debug)]
 pub enum Operation {
     Change(&'static str, Change),

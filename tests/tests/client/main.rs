@@ -1,4 +1,5 @@
-//! The client crate against real nodes: its examples, its API, and its compatibility with version 0.1.0.
+//! The client crate against real nodes: its examples, its API, and its compatibility with version
+//! 0.1.0.
 
 mod api;
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
@@ -39,7 +40,8 @@ async fn a_program_for_the_released_api_runs() {
     cluster.close(&Ledger::default()).await;
 }
 
-/// Every RPC, field and enum value of a protocol, qualified by its package and its enclosing blocks.
+/// Every RPC, field and enum value of a protocol, qualified by its package and its enclosing
+/// blocks.
 fn declarations(proto: &str) -> BTreeSet<String> {
     let words = proto
         .lines()

@@ -1,5 +1,5 @@
-//! A program written against `calamus-client` and `calamus-proto` of version 0.1.0 (commit c825240). It must compile and run
-//! without edits.
+//! A program written against `calamus-client` and `calamus-proto` of version 0.1.0 (commit
+//! c825240). It must compile and run without edits.
 
 #![allow(deprecated)]
 

@@ -1,4 +1,5 @@
-//! Every public path of the release c825240 still resolves, except those of generated code and of fail points.
+//! Every public path of the release c825240 still resolves, except those of generated code and of
+//! fail points.
 //!
 //! If this file stops compiling, restore the path.
 

@@ -10,8 +10,8 @@ use calamus_tests::wait::share;
 use super::setup;
 use crate::LOAD_LIMIT;
 
-/// Deletes a large range under load, in parts or in one transaction. The leader must not change, and the replicas must
-/// be identical.
+/// Deletes a large range under load, in parts or in one transaction. The leader must not change,
+/// and the replicas must be identical.
 async fn delete_under_load(at_once: bool) {
     let cluster = Cluster::start(
         setup()

@@ -10,7 +10,8 @@ use crate::LOAD_LIMIT;
 
 const MAX_VALUE_BYTES: usize = 8 << 20;
 
-/// An 8 MiB value round-trips through every node. A value one byte larger is rejected and changes nothing.
+/// An 8 MiB value round-trips through every node. A value one byte larger is rejected and changes
+/// nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
     let mut cluster = Cluster::start(setup()).await;

@@ -10,8 +10,8 @@ use tonic::Code;
 
 use super::setup;
 
-/// The leader's `Kv` service is disabled, but its peer service works. Followers request only a read index and serve
-/// reads from their own pages. Each read sees the preceding write.
+/// The leader's `Kv` service is disabled, but its peer service works. Followers request only a read
+/// index and serve reads from their own pages. Each read sees the preceding write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     let mut cluster = Cluster::start(setup()).await;
@@ -58,8 +58,8 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     cluster.close(&ledger).await;
 }
 
-/// A client sees its own writes in local reads on every node. Every node rejects an unassigned txn id or a foreign
-/// timeline.
+/// A client sees its own writes in local reads on every node. Every node rejects an unassigned txn
+/// id or a foreign timeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn local_reads_see_the_clients_own_writes() {
     let cluster = Cluster::start(setup()).await;
@@ -177,7 +177,8 @@ async fn local_reads_on_an_isolated_node_report_growing_staleness() {
         assert_eq!(got.entry.expect("it was applied").value, "value");
         Duration::from_micros(got.read_point.expect("a read point").age_micros)
     };
-    // A heartbeat must have arrived within the maximum election timeout, or the node would start an election.
+    // A heartbeat must have arrived within the maximum election timeout, or the node would start an
+    // election.
     until("a recent heartbeat", LIMIT, async || {
         (age().await < Duration::from_secs(1)).then_some(())
     })

@@ -7,8 +7,8 @@ use calamus_tests::wait::share;
 use super::setup;
 use crate::LOAD_LIMIT;
 
-/// Each node has a different split point. Two nodes lead in turn, and the third only follows. The files must be
-/// identical.
+/// Each node has a different split point. Two nodes lead in turn, and the third only follows. The
+/// files must be identical.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_different_split_points_end_up_identical() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;

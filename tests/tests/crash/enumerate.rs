@@ -1,5 +1,5 @@
-//! Runs a workload once. Before every change to one node's disk, it builds the images that a power cut or a kill could
-//! leave. A node must recover from each image and keep working.
+//! Runs a workload once. Before every change to one node's disk, it builds the images that a power
+//! cut or a kill could leave. A node must recover from each image and keep working.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ pub struct Watched {
     steps: Mutex<(Steps, &'static str)>,
 }
 
-/// Small segments, so that a short workload recycles them. A small cache, so that frames are read from disk.
+/// Small segments, so that a short workload recycles them. A small cache, so that frames are read
+/// from disk.
 pub fn options(fail_points: FailPoints) -> EngineOptions {
     let mut options = small_options();
     options.fail_points = fail_points;
@@ -160,8 +161,8 @@ impl Watched {
             let unit = self.plan.unit_bytes;
             let count = pending.len();
             let what = format!(
-                "power cut before operation {boundary} ({operation} of {place}), in {step}, units of {unit}: \
-                 kept {kept:?} of {count} pending operations"
+                "power cut before operation {boundary} ({operation} of {place}), in {step}, units \
+                 of {unit}: kept {kept:?} of {count} pending operations"
             );
             if !self.note(&what, result) {
                 return;
@@ -169,8 +170,9 @@ impl Watched {
         }
     }
 
-    /// Kills the process, optionally after a failed sync, restarts it, and then cuts the power. Everything that the
-    /// restarted process read must survive, because openraft treats it as durable and responds to clients.
+    /// Kills the process, optionally after a failed sync, restarts it, and then cuts the power.
+    /// Everything that the restarted process read must survive, because openraft treats it as
+    /// durable and responds to clients.
     fn try_kills(&self, operation: &str, path: &Path, boundary: u64) {
         for failed_sync in [false, true] {
             if failed_sync && operation != "sync" {
@@ -179,8 +181,8 @@ impl Watched {
             for choice in [CrashChoice::LoseAll, CrashChoice::Seeded(boundary)] {
                 let place = path.display();
                 let what = format!(
-                    "killed before operation {boundary} ({operation} of {place}), its sync failed: {failed_sync}, \
-                     opened, then a power cut, {choice:?}"
+                    "killed before operation {boundary} ({operation} of {place}), its sync \
+                     failed: {failed_sync}, opened, then a power cut, {choice:?}"
                 );
                 let promise = self.promise.lock().clone();
                 let image = self.sim.kill();
@@ -204,7 +206,8 @@ impl Watched {
         }
     }
 
-    /// Injects a last crash after the final operation. A failure of the workload itself also counts.
+    /// Injects a last crash after the final operation. A failure of the workload itself also
+    /// counts.
     pub fn finish(&self, done: Result<(), String>) -> Findings {
         if done.is_ok() {
             self.crash_before("end", Path::new("/"));
@@ -235,7 +238,8 @@ pub fn recover(image: SimDisk, promise: Promise, options: EngineOptions) -> Resu
 /// A workload for a pair of nodes.
 pub type Workload = fn(&mut Pair, &mut Sizes) -> Result<(), Failure>;
 
-/// Runs a workload, and injects a crash before every operation of one node, starting with its creation.
+/// Runs a workload, and injects a crash before every operation of one node, starting with its
+/// creation.
 pub fn enumerate(
     workload: Workload,
     node: usize,

@@ -1,7 +1,8 @@
 //! Power cuts at every operation of each workload and of recovery, with both sector sizes.
 //!
-//! By default it runs one round with a sample of the images. With `CALAMUS_CRASH_IMAGES`, it runs rounds with new seeds
-//! until it has tried that many images. `CALAMUS_CRASH_SEED` sets the first seed.
+//! By default it runs one round with a sample of the images. With `CALAMUS_CRASH_IMAGES`, it runs
+//! rounds with new seeds until it has tried that many images. `CALAMUS_CRASH_SEED` sets the first
+//! seed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -107,8 +108,8 @@ fn every_image_recovers_all_acknowledged_writes() {
                 format!("CALAMUS_CRASH_IMAGES={wanted} ")
             });
             panic!(
-                "{what}\nafter {} images; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo test --release -p \
-                 calamus-tests --test crash every_image",
+                "{what}\nafter {} images; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo \
+                 test --release -p calamus-tests --test crash every_image",
                 tally.tried(),
             );
         }

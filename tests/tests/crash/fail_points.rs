@@ -49,8 +49,8 @@ fn power_cuts_detect_every_fail_point() {
     }
 }
 
-/// The other nodes commit an entry while this node's sync of it is stalled. A checkpoint starts, and then a power cut
-/// loses the stalled write.
+/// The other nodes commit an entry while this node's sync of it is stalled. A checkpoint starts,
+/// and then a power cut loses the stalled write.
 fn checkpoint_while_a_sync_hangs(fail_points: FailPoints) -> Result<(), Failure> {
     let sim = SimDisk::new(5);
     let gate = Arc::new(Gate::default());

@@ -1,5 +1,6 @@
-//! One disk call fails during a workload, and a power cut or a kill follows. The error must name the file, a failed
-//! sync must never succeed on retry, and the next process must find all acknowledged writes.
+//! One disk call fails during a workload, and a power cut or a kill follows. The error must name
+//! the file, a failed sync must never succeed on retry, and the next process must find all
+//! acknowledged writes.
 
 use std::sync::Arc;
 
@@ -96,8 +97,8 @@ impl Life {
     }
 }
 
-/// Runs the workload several times, and injects `fault` later each time. Returns the number of runs that reached the
-/// fault, and the number that it ended.
+/// Runs the workload several times, and injects `fault` later each time. Returns the number of runs
+/// that reached the fault, and the number that it ended.
 fn inject(
     workload: Workload,
     node: usize,

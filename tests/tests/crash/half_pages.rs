@@ -11,7 +11,8 @@ use calamus_tests::oracle::generator::put_all;
 use super::enumerate::{CrashPlan, Search, enumerate, options, recover};
 use super::workloads::Sizes;
 
-/// Checkpoints a leaf that is over half full, and inserts into it. These multiples of 6 give keys of one byte.
+/// Checkpoints a leaf that is over half full, and inserts into it. These multiples of 6 give keys
+/// of one byte.
 fn change_first_block(pair: &mut Pair) -> Result<(), Failure> {
     pair.leader()
         .stage_txn(&put_all("a", (7..17).map(|key| (6 * key, vec![1; 450]))))?;

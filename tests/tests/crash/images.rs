@@ -11,7 +11,8 @@ use rand::{Rng, SeedableRng};
 /// Limits the images per crash point.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Prefixes of the pending operations, longest first. The empty and the complete prefix are always added.
+    /// Prefixes of the pending operations, longest first. The empty and the complete prefix are
+    /// always added.
     pub prefixes: usize,
     /// Ways in which the last operation is torn.
     pub torn: usize,

@@ -1,6 +1,6 @@
-//! Tests the property that checkpoints rely on. Replay from the finished checkpoint to the target produces the same
-//! bytes from any mixture of page versions up to the target, even with torn pages. Replay that stops earlier usually
-//! does not.
+//! Tests the property that checkpoints rely on. Replay from the finished checkpoint to the target
+//! produces the same bytes from any mixture of page versions up to the target, even with torn
+//! pages. Replay that stops earlier usually does not.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -52,8 +52,8 @@ fn history(random: &mut StdRng, entries: usize) -> Result<History, Failure> {
     })
 }
 
-/// A directory with the whole log and a finished checkpoint at `checkpoint`. The next checkpoint has saved its
-/// `target`, but has written no page yet.
+/// A directory with the whole log and a finished checkpoint at `checkpoint`. The next checkpoint
+/// has saved its `target`, but has written no page yet.
 fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk, Failure> {
     let sim = SimDisk::new(2);
     let taken: Arc<Mutex<Option<SimDisk>>> = Arc::default();
@@ -81,8 +81,8 @@ fn begun(history: &History, checkpoint: usize, target: usize) -> Result<SimDisk,
     Ok(taken.expect("a checkpoint writes pages"))
 }
 
-/// Takes each sector, or each page, from a random version in `first..=last`. The length is between those of the
-/// shortest and the longest version.
+/// Takes each sector, or each page, from a random version in `first..=last`. The length is between
+/// those of the shortest and the longest version.
 fn mixture(random: &mut StdRng, files: &[Vec<u8>], first: usize, last: usize) -> Vec<u8> {
     let versions = &files[first..=last];
     let unit = if random.random_ratio(1, 4) {
@@ -149,7 +149,8 @@ fn any_mixture_up_to_the_target_ends_in_the_same_bytes_and_stopping_earlier_does
         }
     }
     println!(
-        "replay: {mixtures} mixtures end in the target's bytes; stopped early, {differed} of {stopped} do not"
+        "replay: {mixtures} mixtures end in the target's bytes; stopped early, {differed} of \
+         {stopped} do not"
     );
     assert!(
         differed > stopped / 2,

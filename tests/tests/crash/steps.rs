@@ -10,7 +10,8 @@ use calamus_disk::FileClass;
 pub struct Steps {
     /// Spare segments that are new rather than recycled.
     fresh: BTreeSet<PathBuf>,
-    /// Counts the slot writes of checkpoints: two for the target, then two for the finished checkpoint.
+    /// Counts the slot writes of checkpoints: two for the target, then two for the finished
+    /// checkpoint.
     slots_written: u32,
     /// The step of the previous operation.
     last: &'static str,

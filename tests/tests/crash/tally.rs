@@ -1,4 +1,5 @@
-//! Counts the tried images by step, and skips an image that was already tried with the same promise.
+//! Counts the tried images by step, and skips an image that was already tried with the same
+//! promise.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write;

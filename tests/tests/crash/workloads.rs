@@ -66,8 +66,8 @@ fn drop_tree(pair: &mut Pair, tree: &'static str) -> Result<(), Failure> {
     pair.leader().stage_txn(&on_tree(tree, [Change::Drop]))
 }
 
-/// Covers groups, votes, pipelined and dropped batches, a file that grows and shrinks, checkpoints with an open reader,
-/// and new, purged and recycled segments.
+/// Covers groups, votes, pipelined and dropped batches, a file that grows and shrinks, checkpoints
+/// with an open reader, and new, purged and recycled segments.
 pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     pair.leader().vote(Vote {
         term: Term(1),
@@ -133,7 +133,8 @@ pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     pair.leader().check()
 }
 
-/// Covers groups of frames, and truncation of uncommitted frames within a segment and across segments.
+/// Covers groups of frames, and truncation of uncommitted frames within a segment and across
+/// segments.
 pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     puts(pair, sizes, "a", 0, 20, 200)?;
     pair.settle()?;
@@ -170,8 +171,8 @@ pub fn follower(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     pair.follower().check()
 }
 
-/// Seeds a lagging follower twice. The second stream is interrupted after every third chunk, and resumes once more
-/// after verification.
+/// Seeds a lagging follower twice. The second stream is interrupted after every third chunk, and
+/// resumes once more after verification.
 pub fn seeded(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     puts(pair, sizes, "a", 0, 20, 300)?;
     pair.settle()?;

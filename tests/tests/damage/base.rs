@@ -1,4 +1,5 @@
-//! Builds the directories to damage, with every kind of structure in them, and records their expected contents.
+//! Builds the directories to damage, with every kind of structure in them, and records their
+//! expected contents.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -264,7 +265,8 @@ fn number(number: u32) -> Vec<u8> {
     format!("key {:06}", number.wrapping_mul(7919) % 100_003).into_bytes()
 }
 
-/// Writes one part of the contents: trees of one to three levels, values of all sizes, and deletes that free pages.
+/// Writes one part of the contents: trees of one to three levels, values of all sizes, and deletes
+/// that free pages.
 fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     for tree in ["small", "long", "large", "empty", "gone"] {
         if part == 0 || tree != "gone" {
@@ -296,8 +298,8 @@ fn fill(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     Ok(())
 }
 
-/// Writes one part of a two-level multi-value tree. It has lists and three trees of values: one that grows, a tall one,
-/// and one that is repeatedly deleted.
+/// Writes one part of a two-level multi-value tree. It has lists and three trees of values: one
+/// that grows, a tall one, and one that is repeatedly deleted.
 fn fill_many(batch: &mut Batch, part: u32) -> Result<(), BatchError> {
     const TREE: &str = "many";
     batch.create_multi_tree(TREE)?;

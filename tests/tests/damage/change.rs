@@ -42,8 +42,8 @@ pub const KINDS: [Kind; 8] = [
 ];
 
 impl Kind {
-    /// Whether the damaged bytes may have valid checksums. A read may then return wrong data, and only a scrub or a
-    /// check detects it.
+    /// Whether the damaged bytes may have valid checksums. A read may then return wrong data, and
+    /// only a scrub or a check detects it.
     pub fn may_be_stale(self) -> bool {
         self == Self::Stale
     }

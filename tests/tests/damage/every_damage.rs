@@ -67,7 +67,8 @@ fn every_damage_is_found_or_harmless() {
         .unwrap_or_default();
     assert!(
         failures.is_empty(),
-        "{} failures; run one again: {seed} cargo test -p calamus-tests --test damage every_damage -- --nocapture\n{}",
+        "{} failures; run one again: {seed} cargo test -p calamus-tests --test damage \
+         every_damage -- --nocapture\n{}",
         failures.len(),
         failures.join("\n")
     );
@@ -88,7 +89,8 @@ fn base_contents(base: &Base) -> Contents {
     contents(&open(&base.disk()).expect("undamaged").read()).expect("undamaged")
 }
 
-/// Tests the test: with altered expectations, it must report a wrong read, a lost tree and a lost vote.
+/// Tests the test: with altered expectations, it must report a wrong read, a lost tree and a lost
+/// vote.
 #[test]
 fn silent_data_loss_fails_the_test() {
     for base in Base::all() {

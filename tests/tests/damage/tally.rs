@@ -45,8 +45,8 @@ impl Tally {
     /// The counts as a Markdown table.
     pub fn table(&self) -> String {
         let mut table = String::from(
-            "| file | damage | rejected | error at read | check only | stale read, check | harmless |\n\
-             | --- | --- | ---: | ---: | ---: | ---: | ---: |\n",
+            "| file | damage | rejected | error at read | check only | stale read, check | \
+             harmless |\n| --- | --- | ---: | ---: | ---: | ---: | ---: |\n",
         );
         let mut line = |file: &str, kind: &str, count: &dyn Fn(Verdict) -> u64| {
             let counts: Vec<String> = VERDICTS

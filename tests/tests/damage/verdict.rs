@@ -114,7 +114,8 @@ pub fn classify(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Outco
         }
     };
     let asserted = caught(|| change_all_trees(&engine)).err();
-    // A stale page may trip one of the engine's assertions during a write. Any other panic is a bug.
+    // A stale page may trip one of the engine's assertions during a write. Any other panic is a
+    // bug.
     match &asserted {
         Some(panic) if is_language_panic(panic) || verdict == Verdict::Harmless => {
             Err(format!("writing panics: {panic}"))
@@ -190,8 +191,8 @@ fn read_entry(
     }
 }
 
-/// Reads the values of a key backwards and individually. The count is read but not compared, because a stale page may
-/// change it.
+/// Reads the values of a key backwards and individually. The count is read but not compared,
+/// because a stale page may change it.
 fn read_values(
     snapshot: &ReadTxn,
     tree: &str,
@@ -236,7 +237,8 @@ fn difference(expected: &Contents, found: &Contents) -> Option<String> {
     })
 }
 
-/// Reports a lost vote. Losing only its `committed` flag is safe, because the node still cannot vote for another.
+/// Reports a lost vote. Losing only its `committed` flag is safe, because the node still cannot
+/// vote for another.
 fn vote_lost(base: &Base, engine: &Engine) -> Option<String> {
     let who = |vote: Option<calamus_engine::replica::Vote>| vote.map(|vote| (vote.term, vote.node));
     let (found, expected): (Option<(Term, Option<RaftId>)>, _) =

@@ -14,8 +14,8 @@ fn setup() -> Setup {
     setup.flag("--scrub-pass-s", 1).flag("--scrub-mib-s", 1000)
 }
 
-/// Waits until a node has completed `count` repairs since its start and no damage remains. Asserts that it serves only
-/// correct data meanwhile.
+/// Waits until a node has completed `count` repairs since its start and no damage remains. Asserts
+/// that it serves only correct data meanwhile.
 async fn repaired(cluster: &mut Cluster, node: usize, count: u64, ledger: &Ledger) {
     let what = format!("{} has repaired what is damaged", cluster.name(node));
     until(&what, LIMIT, async || {

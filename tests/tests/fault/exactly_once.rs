@@ -1,16 +1,19 @@
-//! Exactly-once execution: responses are lost, a fault occurs, and new clients retry from the saved session state.
+//! Exactly-once execution: responses are lost, a fault occurs, and new clients retry from the saved
+//! session state.
 //!
-//! Each transaction increments its worker's counter and writes a unique mark. Some have a guard that holds only in some
-//! rounds. In each round:
+//! Each transaction increments its worker's counter and writes a unique mark. Some have a guard
+//! that holds only in some rounds. In each round:
 //!
-//! 1. each worker reserves sequence numbers, saves its session and sends requests, whose responses are lost;
-//! 2. all nodes are killed, or the leader is, or leadership moves, or a follower is wiped and seeded, or nothing happens;
-//! 3. new clients resume the sessions and retry or resolve each request, while forwarded duplicates arrive with the old
-//!    and the current term;
+//! 1. each worker reserves sequence numbers, saves its session and sends requests, whose responses
+//!    are lost;
+//! 2. all nodes are killed, or the leader is, or leadership moves, or a follower is wiped and
+//!    seeded, or nothing happens;
+//! 3. new clients resume the sessions and retry or resolve each request, while forwarded duplicates
+//!    arrive with the old and the current term;
 //! 4. after all outcomes are known, more duplicates arrive, both forwarded and direct.
 //!
-//! The final counters and marks must match the reported commits exactly. `CALAMUS_RETRIES` sets the number of retried
-//! requests.
+//! The final counters and marks must match the reported commits exactly. `CALAMUS_RETRIES` sets the
+//! number of retried requests.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -127,8 +130,8 @@ impl Worker {
         }
     }
 
-    /// Reserves sequence numbers, saves the session, sends the requests and discards the responses. Returns duplicates
-    /// for later delivery.
+    /// Reserves sequence numbers, saves the session, sends the requests and discards the responses.
+    /// Returns duplicates for later delivery.
     async fn send(&mut self, addresses: &[String], rng: &mut StdRng) -> Vec<Late> {
         let session = self.session(addresses).await;
         assert!(
@@ -272,8 +275,8 @@ impl ForwardRoute {
         }
     }
 
-    /// Delivers duplicates as if a node had forwarded them. Returns how many were rejected. No client sees the
-    /// responses.
+    /// Delivers duplicates as if a node had forwarded them. Returns how many were rejected. No
+    /// client sees the responses.
     async fn deliver(self, copies: Vec<Late>) -> usize {
         let Ok(client) = RaftClient::connect(format!("http://{}", self.address)).await else {
             return 0;
@@ -507,8 +510,9 @@ async fn retries_after_lost_responses_apply_exactly_once() {
         "an outcome never occurred: {committed} {not} {refused}"
     );
     eprintln!(
-        "{asked} retries: {committed} committed, {not} not; 0 applied twice, 0 applied after their client was reported that they \
-         are not; {refused} copies of forwarded ones refused; rounds {:?}",
+        "{asked} retries: {committed} committed, {not} not; 0 applied twice, 0 applied after \
+         their client was reported that they are not; {refused} copies of forwarded ones refused; \
+         rounds {:?}",
         DISTURBANCES.iter().zip(rounds).collect::<Vec<_>>()
     );
     cluster.close(&ledger).await;
@@ -559,7 +563,8 @@ async fn the_same_command_run_again_runs_once() {
     };
     let (code, first) = run(&patient, "first").await;
     assert_eq!(code, Some(0), "{first}");
-    // Without a quorum there is no response, but the leader has accepted the request and may have persisted it.
+    // Without a quorum there is no response, but the leader has accepted the request and may have
+    // persisted it.
     let leader = cluster.leader().await;
     for follower in cluster.others(leader) {
         cluster

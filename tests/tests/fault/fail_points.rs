@@ -15,7 +15,8 @@ const ROUNDS: usize = 15;
 /// The message of a node that refuses to start on a damaged directory.
 const DAMAGED: &str = "`calamus check DIR` says what is damaged";
 
-/// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its directory damaged.
+/// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its
+/// directory damaged.
 async fn loses_something(mutants: &str) -> bool {
     let setup = setup()
         .environment(SLOW.0, SLOW.1)
@@ -57,7 +58,8 @@ async fn loses_something(mutants: &str) -> bool {
     lost
 }
 
-/// Only the leader is sure to answer after a loss. A node that had committed the lost writes may stop its consensus.
+/// Only the leader is sure to answer after a loss. A node that had committed the lost writes may
+/// stop its consensus.
 async fn scan_from_leader(cluster: &Cluster, tree: &str) -> Option<Vec<Entry>> {
     cluster
         .scan_from(cluster.leader_now().await?, tree)
@@ -94,7 +96,8 @@ async fn acknowledging_before_the_sync_is_found() {
         }
     }
     panic!(
-        "nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests prove nothing"
+        "nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests \
+         prove nothing"
     );
 }
 

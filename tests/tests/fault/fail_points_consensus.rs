@@ -1,4 +1,5 @@
-//! Injects consensus bugs and detects them under network partitions. Each check must also pass without the bug.
+//! Injects consensus bugs and detects them under network partitions. Each check must also pass
+//! without the bug.
 
 use std::time::Duration;
 
@@ -60,8 +61,8 @@ async fn is_good(name: &str) {
     );
 }
 
-/// Isolates the leader from its peers, but not from clients, and commits a new value on the peers. Returns the result
-/// of a linearizable read on the old leader, or `None` if it fails.
+/// Isolates the leader from its peers, but not from clients, and commits a new value on the peers.
+/// Returns the result of a linearizable read on the old leader, or `None` if it fails.
 async fn read_of_a_leader_that_was_cut_off(mutants: &str) -> Option<Vec<u8>> {
     let tree = "planted";
     let key = "key";

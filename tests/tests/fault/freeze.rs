@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
 
-/// How long a node is frozen: longer than the longest wait for a leader (1 s), in the long run 10 s.
+/// How long a node is frozen: longer than the longest wait for a leader (1 s), in the long run
+/// 10 s.
 fn frozen() -> Duration {
     share(Duration::from_secs(3), Duration::from_secs(10))
 }

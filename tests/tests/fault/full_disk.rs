@@ -1,5 +1,5 @@
-//! Full disks under load: on a follower, on the leader, and on all nodes. No acknowledged write is lost, rejections
-//! give the reason, and nodes recover without a restart once space is freed.
+//! Full disks under load: on a follower, on the leader, and on all nodes. No acknowledged write is
+//! lost, rejections give the reason, and nodes recover without a restart once space is freed.
 
 use std::path::Path;
 use std::process::Command;
@@ -42,8 +42,8 @@ async fn begin(reserve_mib: u32, low_mib: u32, high_mib: u32) -> Cluster {
     cluster
 }
 
-/// Whether the node has finished a spare journal segment. It deletes an unfinished one when the disk fills up, which
-/// can free more space than the watermarks of these tests.
+/// Whether the node has finished a spare journal segment. It deletes an unfinished one when the
+/// disk fills up, which can free more space than the watermarks of these tests.
 fn has_spare(directory: &Path) -> bool {
     let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries(directory)
@@ -95,8 +95,8 @@ fn index(position: Option<calamus_proto::v1::Position>) -> u64 {
     position.map_or(0, |at| at.index)
 }
 
-/// A follower stops appending when its disk is full, even after a restart. The other nodes continue. The follower
-/// catches up once space is freed.
+/// A follower stops appending when its disk is full, even after a restart. The other nodes
+/// continue. The follower catches up once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower() {
     let mut cluster = begin(8, 1, 2).await;
@@ -154,8 +154,8 @@ async fn put(client: &Client, ledger: &mut Ledger, key: u64) -> Result<(), TxnEr
     Ok(())
 }
 
-/// Waits until puts are rejected for lack of space. Asserts that the error gives the outcome, the reason and the
-/// remedy.
+/// Waits until puts are rejected for lack of space. Asserts that the error gives the outcome, the
+/// reason and the remedy.
 async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
     until("puts are rejected for lack of space", LIMIT, async || {
         *next += 1;
@@ -180,8 +180,8 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
     .await;
 }
 
-/// With all disks full, puts are rejected, but reads and deletes still work, even after a kill. Puts succeed again once
-/// space is freed.
+/// With all disks full, puts are rejected, but reads and deletes still work, even after a kill.
+/// Puts succeed again once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_three() {
     let mut cluster = begin(96, 16, 32).await;
@@ -201,7 +201,8 @@ async fn all_three() {
         fill(&cluster, node);
     }
     for node in 0..cluster.len() {
-        // A node that is just starting a segment reports "full" until it has taken the space from its reserve.
+        // A node that is just starting a segment reports "full" until it has taken the space from
+        // its reserve.
         until("the node accepts only deletes", LIMIT, async || {
             cluster.assert_running();
             cluster

@@ -1,4 +1,5 @@
-//! A loaded cluster grows from one node to three and five, gets two nodes replaced and shrinks to three, with kills in between.
+//! A loaded cluster grows from one node to three and five, gets two nodes replaced and shrinks to
+//! three, with kills in between.
 //!
 //! `calamus drill --scenario grow-and-shrink` runs the same.
 
@@ -42,8 +43,9 @@ async fn a_loaded_cluster_grows_replaces_nodes_and_shrinks_while_nodes_are_kille
         verdict.identical.is_good(),
         "the replicas were not compared"
     );
-    // The scenario kills a leader and a follower at three and at five nodes, each of the six joining nodes, and one
-    // node before replacing it. More kills occur between the replacements and the removals.
+    // The scenario kills a leader and a follower at three and at five nodes, each of the six
+    // joining nodes, and one node before replacing it. More kills occur between the replacements
+    // and the removals.
     assert!(
         verdict.faults >= 16,
         "{} faults: {}",

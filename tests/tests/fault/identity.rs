@@ -1,5 +1,6 @@
-//! A wiped node must rejoin with a new raft id. It has lost the entries it acknowledged, so it must not vote or count
-//! towards a quorum under the old id. A control test shows that keeping the id loses data.
+//! A wiped node must rejoin with a new raft id. It has lost the entries it acknowledged, so it must
+//! not vote or count towards a quorum under the old id. A control test shows that keeping the id
+//! loses data.
 
 use calamus_tests::acknowledged::{DOCUMENTS, Ledger};
 use calamus_tests::cluster::Cluster;
@@ -10,9 +11,9 @@ use super::setup;
 
 const WRITES: usize = 50;
 
-/// The leader and one follower acknowledge writes while the other follower is frozen. Then the first follower is wiped
-/// and the leader is killed. Only the old leader has the writes, so no other node may win an election. Returns whether
-/// writes were lost.
+/// The leader and one follower acknowledge writes while the other follower is frozen. Then the
+/// first follower is wiped and the leader is killed. Only the old leader has the writes, so no
+/// other node may win an election. Returns whether writes were lost.
 async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     let kept = if keeps_its_raft_id { "kept" } else { "no" };
     let mut cluster = Cluster::start(setup().environment("CALAMUS_PLANTED_RAFT_ID", kept)).await;

@@ -1,5 +1,5 @@
-//! kill -9 under a load from 8 clients. The load must finish, all acknowledged writes must survive, and the restarted
-//! node must catch up.
+//! kill -9 under a load from 8 clients. The load must finish, all acknowledged writes must survive,
+//! and the restarted node must catch up.
 
 use calamus_tests::acknowledged::{Ledger, Load, cities};
 use calamus_tests::cluster::Cluster;

@@ -1,4 +1,5 @@
-//! Permanent loss of a majority: recovery creates a new cluster from a survivor and reports the possible data loss.
+//! Permanent loss of a majority: recovery creates a new cluster from a survivor and reports the
+//! possible data loss.
 
 use std::path::Path;
 use std::process::Command;
@@ -33,8 +34,8 @@ async fn put(cluster: &Cluster, node: usize, key: &str) -> u64 {
     until("a write succeeds", LIMIT, async || written().await.ok()).await
 }
 
-/// Two of three nodes are lost, along with a write that only they had. The survivor reports its last transaction and
-/// forms a new cluster, which two new nodes join.
+/// Two of three nodes are lost, along with a write that only they had. The survivor reports its
+/// last transaction and forms a new cluster, which two new nodes join.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_survivor_forms_a_new_cluster() {
     let mut cluster = Cluster::start(setup()).await;

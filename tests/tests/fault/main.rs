@@ -1,6 +1,7 @@
 //! Clusters of real processes that are killed, frozen, wiped and seeded while clients write.
 //!
-//! The disks lose unsynced writes on a kill (`Setup::losing`), except in tests that measure memory or damage files.
+//! The disks lose unsynced writes on a kill (`Setup::losing`), except in tests that measure memory
+//! or damage files.
 
 mod damage;
 mod directories;

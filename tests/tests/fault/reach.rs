@@ -28,11 +28,13 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     ledger.note(key, &value, txn_id);
 }
 
-/// No node is reachable at its advertised address. Joins, appends, forwarded writes and membership changes, read
-/// points, status requests, seeding and failure detection must therefore all use `--reach`.
+/// No node is reachable at its advertised address. Joins, appends, forwarded writes and membership
+/// changes, read points, status requests, seeding and failure detection must therefore all use
+/// `--reach`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_peer_traffic_uses_the_reach_addresses() {
-    // The nodes advertise these ports, where every call hangs because no connection is ever accepted.
+    // The nodes advertise these ports, where every call hangs because no connection is ever
+    // accepted.
     let dead_ends = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let setup = setup()
         .flag("--retention-mib", 0)

@@ -1,5 +1,5 @@
-//! A directory is rolled back in place, keeping its inode. The node has lost later votes and acknowledgements, so it
-//! must not participate under its old identity.
+//! A directory is rolled back in place, keeping its inode. The node has lost later votes and
+//! acknowledgements, so it must not participate under its old identity.
 
 use std::path::Path;
 
@@ -44,8 +44,8 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     ledger.note(key, value.as_bytes(), txn_id);
 }
 
-/// Copies a follower's directory while it is frozen or stopped. Then commits writes on only that follower and the
-/// leader, and rolls the follower back.
+/// Copies a follower's directory while it is frozen or stopped. Then commits writes on only that
+/// follower and the leader, and rolls the follower back.
 async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;

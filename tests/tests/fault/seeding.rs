@@ -69,7 +69,8 @@ impl Drop for MemorySampler {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seeding_under_load_stays_within_the_memory_limit() {
     let data_bytes: usize = share(384 << 20, 1 << 30);
-    // Use real disks. The losing disk buffers unsynced writes in memory, which would distort the measurement.
+    // Use real disks. The losing disk buffers unsynced writes in memory, which would distort the
+    // measurement.
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault"));
     let setup = setup
         .flag("--checkpoint-mib", 16)
@@ -118,7 +119,8 @@ async fn seeding_under_load_stays_within_the_memory_limit() {
         .map(|bytes| bytes.load(Ordering::Relaxed) >> 20)
         .collect();
     eprintln!(
-        "highest anonymous memory of the nodes, in MiB: {highest:?}; checkpoints meanwhile: {finished:?}"
+        "highest anonymous memory of the nodes, in MiB: {highest:?}; checkpoints meanwhile: \
+         {finished:?}"
     );
     drop(watch);
     assert!(highest.iter().all(|mib| *mib > 0), "nothing was measured");

@@ -33,7 +33,8 @@ async fn a_disk_failure_before_readiness_is_logged_once_and_allows_shutdown() {
     let log = cluster.nodes()[0].log().to_owned();
     let said =
         || String::from_utf8_lossy(&std::fs::read(&log).expect("a log")[before..]).into_owned();
-    // Wait before injecting the fault, because a node that cannot write its `pid` file exits immediately.
+    // Wait before injecting the fault, because a node that cannot write its `pid` file exits
+    // immediately.
     until("the node listens", LIMIT, async || {
         said().contains(" listens on ").then_some(())
     })

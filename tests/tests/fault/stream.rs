@@ -62,7 +62,8 @@ impl RawStream {
 
     /// Sends calls that cannot finish yet, and asserts that the node runs all of them at once.
     ///
-    /// The node starts calls in order and rejects an empty call immediately. So an empty last call must be answered first.
+    /// The node starts calls in order and rejects an empty call immediately. So an empty last call
+    /// must be answered first.
     async fn put_in_flight(&mut self, requests: impl IntoIterator<Item = Option<Request>>) {
         self.send(requests.into_iter().chain([None]));
         let answers = in_time(self.responses.message())
@@ -77,7 +78,8 @@ impl RawStream {
         );
     }
 
-    /// Stops sending and reads to the end. Returns the results in the order of their calls, and the stream's status.
+    /// Stops sending and reads to the end. Returns the results in the order of their calls, and the
+    /// stream's status.
     async fn finish(mut self) -> (Vec<CallResult>, Code) {
         drop(self.requests);
         let mut results = BTreeMap::new();
@@ -202,7 +204,8 @@ async fn a_client_that_does_not_read_stops_only_its_own_stream() {
     stream.send(vec![get("small"); STREAM_SLOTS]);
     stream.send([txn(&increment())]);
 
-    // The waiting gets hold no snapshot, which would stop checkpoints, and no place in the read pool.
+    // The waiting gets hold no snapshot, which would stop checkpoints, and no place in the read
+    // pool.
     let checkpoints = cluster.status_now(leader).await.checkpoints;
     until("three checkpoints", LIMIT, async || {
         let noise: Vec<u8> = rand::random_iter().take(256 << 10).collect();
@@ -300,12 +303,14 @@ async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() 
             pending.push(begun);
         }
     }
-    // The client may fall back to single calls, so the first attempts of 1,000 transactions use a raw stream.
+    // The client may fall back to single calls, so the first attempts of 1,000 transactions use a
+    // raw stream.
     let streamed = pending.split_off(250);
     let calls = calls.split_off(250);
     let mut stream = RawStream::open(cluster.address(leader)).await;
 
-    // The frozen followers let nothing commit. They find the first batches in their sockets when they wake.
+    // The frozen followers let nothing commit. They find the first batches in their sockets when
+    // they wake.
     let log_end = cluster.status_now(leader).await.last_log;
     for follower in cluster.others(leader) {
         cluster.process(follower).freeze().await.unwrap();
@@ -359,7 +364,8 @@ async fn a_stopping_node_answers_the_accepted_calls_and_ends_an_open_stream() {
     }
     stream.put_in_flight(vec![txn(&increment()); 100]).await;
 
-    // Nothing commits before the shutdown has begun. The client's side stays open until the node has exited.
+    // Nothing commits before the shutdown has begun. The client's side stays open until the node
+    // has exited.
     let channel = cluster.nodes()[leader].channel();
     let thaw = async {
         let stopping = async || {

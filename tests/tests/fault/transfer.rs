@@ -1,4 +1,5 @@
-//! Leadership is transferred only to a responsive voter that has caught up. A control test disables that check.
+//! Leadership is transferred only to a responsive voter that has caught up. A control test disables
+//! that check.
 
 use calamus_proto::v1::TransferRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;

@@ -1,7 +1,9 @@
-//! Watches deliver each committed change once and in order, across failovers, seeding and a crash of all nodes.
+//! Watches deliver each committed change once and in order, across failovers, seeding and a crash
+//! of all nodes.
 //!
-//! The changes are replayed into a map, which must match the acknowledged writes and a scan, including versions.
-//! Counters must rise by exactly 1 per change, which detects gaps and duplicates.
+//! The changes are replayed into a map, which must match the acknowledged writes and a scan,
+//! including versions. Counters must rise by exactly 1 per change, which detects gaps and
+//! duplicates.
 
 use std::collections::BTreeMap;
 
@@ -147,7 +149,8 @@ impl Watching {
         }
     }
 
-    /// Stops the watch once it reaches `txn_id`. Returns the replayed state and the serialized position.
+    /// Stops the watch once it reaches `txn_id`. Returns the replayed state and the serialized
+    /// position.
     async fn end(self, txn_id: u64) -> (WatchedState, String) {
         self.until.send_replace(Some(txn_id));
         let ended = tokio::time::timeout(LOAD_LIMIT, self.task)

@@ -105,7 +105,8 @@ fn take_group(engine: &Engine, disk: &CountingDisk, group: &[Frame]) {
         "nothing else before the acknowledgement"
     );
     let least: usize = group.iter().map(Frame::frame_bytes).sum();
-    // The overhead is the group header, the padding of each frame to 64 bytes, and two partial disk blocks.
+    // The overhead is the group header, the padding of each frame to 64 bytes, and two partial disk
+    // blocks.
     let most = least + 64 + 64 * group.len() + 2 * BLOCK_BYTES as usize;
     assert!(
         counts.journal.bytes.is_multiple_of(BLOCK_BYTES),
@@ -176,8 +177,9 @@ fn a_group_is_one_write_and_one_sync_of_the_journal_on_a_follower() {
     check_checkpoint_and_close(&engine, &disk, home.path());
 }
 
-/// A checkpoint writes each page once and updates `node.meta` twice. An update writes both slots, with one sync because
-/// the value fits a sector. Closing only writes the two copies of the attest block.
+/// A checkpoint writes each page once and updates `node.meta` twice. An update writes both slots,
+/// with one sync because the value fits a sector. Closing only writes the two copies of the attest
+/// block.
 fn check_checkpoint_and_close(engine: &Engine, disk: &CountingDisk, home: &Path) {
     let before = disk.snapshot();
     let report = engine.checkpoint().unwrap();
@@ -260,7 +262,8 @@ fn frames_queued_during_a_sync_share_the_next_one() {
     let counts = disk.snapshot() - before.0;
     let groups = engine.status().journal_groups - before.1;
     assert_eq!(counts.journal.syncs, groups, "one sync per group");
-    // The first group holds the frames queued before the journal thread woke up. The others are full.
+    // The first group holds the frames queued before the journal thread woke up. The others are
+    // full.
     let full = waiting / options.journal.max_group_bytes + 1;
     assert!(
         groups as usize <= 2 * full + 1,

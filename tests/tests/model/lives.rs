@@ -1,4 +1,5 @@
-//! Random lives of a leader and a follower. `CALAMUS_SEED` sets the first seed, and `CALAMUS_CASES` the number of lives.
+//! Random lives of a leader and a follower. `CALAMUS_SEED` sets the first seed, and `CALAMUS_CASES`
+//! the number of lives.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,8 +45,9 @@ fn run_lives(test: &str, default_cases: u64, real_files: bool) {
         if let Err(what) = result {
             let last = &trace[trace.len().saturating_sub(30)..];
             panic!(
-                "the life of seed {seed} failed: {what}\nthe last steps were: {last:#?}\nrun it again: \
-                 CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p calamus-tests --test model {test}"
+                "the life of seed {seed} failed: {what}\nthe last steps were: {last:#?}\nrun it \
+                 again: CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p calamus-tests --test \
+                 model {test}"
             );
         }
     }
@@ -64,7 +66,8 @@ struct Life<'a> {
     real_files: bool,
     pair: Pair,
     needs_leader: bool,
-    /// The log length after a batch that was staged on a broken chain. It must be applied before the next is staged.
+    /// The log length after a batch that was staged on a broken chain. It must be applied before
+    /// the next is staged.
     barrier: usize,
     tally: &'a mut Tally,
     trace: &'a mut Vec<String>,
@@ -213,8 +216,9 @@ impl<'a> Life<'a> {
         Ok(())
     }
 
-    /// Stages a batch as the merger does: on an unbroken chain, or alone. A record that does not build on the applied
-    /// state is void, and a record staged on top of a void one must never reach the log.
+    /// Stages a batch as the merger does: on an unbroken chain, or alone. A record that does not
+    /// build on the applied state is void, and a record staged on top of a void one must never
+    /// reach the log.
     fn stage(&mut self) -> Result<(), Failure> {
         let leader = self.pair.leader();
         let whole = leader.chain_is_whole();
@@ -326,7 +330,8 @@ impl<'a> Life<'a> {
         self.pair.nodes[node].reopen()
     }
 
-    /// Seeds the follower while the leader keeps writing. Half of the streams are interrupted and resumed.
+    /// Seeds the follower while the leader keeps writing. Half of the streams are interrupted and
+    /// resumed.
     fn seed(&mut self) -> Result<(), Failure> {
         self.count("seedings", 1);
         let random = &mut self.random;

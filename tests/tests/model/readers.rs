@@ -1,5 +1,5 @@
-//! On real files, the memory map shows every write of a checkpoint. The values that a reader holds must not change
-//! while batches commit, checkpoints run and the file shrinks.
+//! On real files, the memory map shows every write of a checkpoint. The values that a reader holds
+//! must not change while batches commit, checkpoints run and the file shrinks.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -29,7 +29,8 @@ impl Effect {
         }
     }
 
-    /// Whether the operation is read-only. A write of the current value is not, because it could take effect later.
+    /// Whether the operation is read-only. A write of the current value is not, because it could
+    /// take effect later.
     pub(super) fn never_changes(self) -> bool {
         match self {
             Effect::Is(_) | Effect::IsNot(_) => true,
@@ -49,7 +50,8 @@ impl Effect {
 pub(super) struct Entry {
     pub(super) effect: Effect,
     pub(super) invoked: Moment,
-    /// `None` if the outcome is unknown. The operation can then be placed at any later time, or omitted.
+    /// `None` if the outcome is unknown. The operation can then be placed at any later time, or
+    /// omitted.
     pub(super) ended: Option<Moment>,
     /// The index among the key's operations.
     pub(super) source: usize,

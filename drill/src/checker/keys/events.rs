@@ -1,7 +1,8 @@
-//! The starts and ends of the unplaced operations, in time order, as a doubly linked list (Lowe 2017). Removing and
-//! restoring an operation take constant time.
+//! The starts and ends of the unplaced operations, in time order, as a doubly linked list (Lowe
+//! 2017). Removing and restoring an operation take constant time.
 //!
-//! A removed node keeps its links. They are valid again only if operations are restored in reverse order of removal.
+//! A removed node keeps its links. They are valid again only if operations are restored in reverse
+//! order of removal.
 
 use super::entry::Entry;
 use crate::history::Moment;

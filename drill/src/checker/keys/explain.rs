@@ -14,7 +14,8 @@ const SHOWN_WRITERS: usize = 4;
 pub struct KeyViolation {
     /// The key.
     pub key: Key,
-    /// The operation that cannot be placed. The shortest invalid prefix of the history ends with it.
+    /// The operation that cannot be placed. The shortest invalid prefix of the history ends with
+    /// it.
     pub culprit: Operation<KeyCall>,
     /// The number of operations that the search had placed when it got furthest.
     pub placed: usize,
@@ -35,7 +36,8 @@ pub struct KeyViolation {
 pub struct Stuck {
     /// The operation.
     pub operation: Operation<KeyCall>,
-    /// Whether its response is legal at this point. If so, placing it makes the rest of the history impossible.
+    /// Whether its response is legal at this point. If so, placing it makes the rest of the history
+    /// impossible.
     pub right_here: bool,
 }
 
@@ -93,7 +95,8 @@ impl fmt::Display for KeyViolation {
         let value = crate::history::shown_value(self.value);
         writeln!(
             f,
-            "Up to there, {} operations can be put in order, after which the value is {value}; the last are:",
+            "Up to there, {} operations can be put in order, after which the value is {value}; \
+             the last are:",
             self.placed
         )?;
         for operation in &self.last_placed {

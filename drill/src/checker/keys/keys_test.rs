@@ -311,7 +311,8 @@ fn a_violation_says_where_the_history_breaks() {
     assert_eq!((violation.placed, violation.value), (3, value_of(2)));
     let text = violation.to_string();
     for part in [
-        "no order of the operations on key 1 explains this one:\n    client 0: read key 1 -> 1 [0.000000006 s .. 0.000000007 s]",
+        "no order of the operations on key 1 explains this one:\n    client 0: read key 1 -> 1 \
+         [0.000000006 s .. 0.000000007 s]",
         "3 operations can be put in order, after which the value is 2",
         "client 0: read key 1 -> 1 [0.000000006 s .. 0.000000007 s]: not with this value",
         "The value that it saw was written by:\n    client 0: write key 1 = 1 -> done",
@@ -320,7 +321,8 @@ fn a_violation_says_where_the_history_breaks() {
     }
 }
 
-/// Many concurrent writes, and a read of a value that was never written. The search has to try all orders.
+/// Many concurrent writes, and a read of a value that was never written. The search has to try all
+/// orders.
 fn hard(writes: u64) -> Vec<Operation<KeyCall>> {
     let end = 10 * writes;
     let mut operations: Vec<_> = (1..=writes)

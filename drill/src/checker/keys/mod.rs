@@ -1,26 +1,29 @@
 //! Checks the linearizability of operations on single keys.
 //!
-//! Each key gets the backtracking search of Wing and Gong ("Testing and Verifying Concurrent Objects", JPDC 1993). The
-//! search *places* operations in an order, one at a time. An operation is *open* if no unplaced operation ended before
-//! it began. It is *legal* if its response matches the current state. The search places an open, legal operation and
-//! backtracks if there is no such operation. It never visits the same set of placed operations with the same state
-//! twice (Lowe, "Testing for linearizability", CCPE 2017).
+//! Each key gets the backtracking search of Wing and Gong ("Testing and Verifying Concurrent
+//! Objects", JPDC 1993). The search *places* operations in an order, one at a time. An operation is
+//! *open* if no unplaced operation ended before it began. It is *legal* if its response matches the
+//! current state. The search places an open, legal operation and backtracks if there is no such
+//! operation. It never visits the same set of placed operations with the same state twice (Lowe,
+//! "Testing for linearizability", CCPE 2017).
 //!
-//! The search ignores failed operations and unknown reads, which have no effect and reveal nothing. Any other unknown
-//! operation has no end, so it precedes nothing. An operation with a result is *definite*.
+//! The search ignores failed operations and unknown reads, which have no effect and reveal nothing.
+//! Any other unknown operation has no end, so it precedes nothing. An operation with a result is
+//! *definite*.
 //!
 //! Three rules speed up the search without losing any solution:
 //!
-//! 1. **Place a read-only operation as soon as it is open and legal.** Reads and rejected swaps leave the state
-//!    unchanged, so any valid order stays valid if they move to its front.
-//! 2. **Place an unknown operation only if another operation needs it.** Consider a valid order with the fewest unknown
-//!    operations. Each of them is followed by an operation that depends on the state it produces, or it could be
-//!    omitted. That operation is already open, because placing an operation without an end opens no other.
+//! 1. **Place a read-only operation as soon as it is open and legal.** Reads and rejected swaps
+//!    leave the state unchanged, so any valid order stays valid if they move to its front.
+//! 2. **Place an unknown operation only if another operation needs it.** Consider a valid order
+//!    with the fewest unknown operations. Each of them is followed by an operation that depends on
+//!    the state it produces, or it could be omitted. That operation is already open, because
+//!    placing an operation without an end opens no other.
 //! 3. **Try definite operations first, earliest end first.** This affects only the speed.
 //!
-//! Whether the search can pass an operation's end depends only on the operations that began earlier. The furthest end
-//! that it fails to pass therefore closes the shortest invalid prefix of the history. A violation names the operation
-//! that ends there.
+//! Whether the search can pass an operation's end depends only on the operations that began
+//! earlier. The furthest end that it fails to pass therefore closes the shortest invalid prefix of
+//! the history. A violation names the operation that ends there.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -50,9 +53,11 @@ use search::{Search, SearchResult};
 
 pub use explain::{KeyViolation, Stuck};
 
-/// Checks whether every operation can have taken effect at one instant between its start and its end.
+/// Checks whether every operation can have taken effect at one instant between its start and its
+/// end.
 ///
-/// All keys are initially absent. The result names the smallest key with a violation, even if another key is undecided.
+/// All keys are initially absent. The result names the smallest key with a violation, even if
+/// another key is undecided.
 pub fn linearizable(history: &KeyHistory, bounds: &Bounds) -> Conclusion<KeyViolation> {
     let mut keys: BTreeMap<_, Vec<Operation<KeyCall>>> = BTreeMap::new();
     for operation in history.operations() {

@@ -1,8 +1,9 @@
 //! A compact set of the placed operations.
 //!
-//! Definite operations are placed almost in invocation order. Their bitmap is a run of ones, a short mixed window, and
-//! a run of zeros, so a cache key needs only the window. An unknown operation may never be placed, which would keep the
-//! window open. Unknown operations therefore have a separate bitmap.
+//! Definite operations are placed almost in invocation order. Their bitmap is a run of ones, a
+//! short mixed window, and a run of zeros, so a cache key needs only the window. An unknown
+//! operation may never be placed, which would keep the window open. Unknown operations therefore
+//! have a separate bitmap.
 
 use super::entry::{Entry, KeyState};
 
@@ -117,7 +118,8 @@ impl Placed {
         }
     }
 
-    /// Encodes the set and a state as a cache key. Two keys are equal if and only if their sets and states are.
+    /// Encodes the set and a state as a cache key. Two keys are equal if and only if their sets and
+    /// states are.
     pub(super) fn key(&self, state: KeyState) -> Box<[u64]> {
         let window = &self.definite[self.full.min(self.empty)..self.empty];
         let mut key = Vec::with_capacity(3 + self.unknown.len() + window.len());

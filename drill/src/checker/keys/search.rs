@@ -1,4 +1,5 @@
-//! Searches for a valid order of the operations on one key. The parent module explains the pruning rules.
+//! Searches for a valid order of the operations on one key. The parent module explains the pruning
+//! rules.
 
 use std::collections::HashSet;
 use std::time::Instant;
@@ -120,7 +121,8 @@ impl<'a> Search<'a> {
         )
     }
 
-    /// Places an entry and all read-only operations that become legal, then lists the next candidates.
+    /// Places an entry and all read-only operations that become legal, then lists the next
+    /// candidates.
     fn enter(&mut self, entry: Option<u32>, before: KeyState) -> Level {
         let order_from = self.order.len();
         let mut state = before;
@@ -147,7 +149,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Places every open, legal, read-only entry. Returns the entries that remain open, and the first end after them.
+    /// Places every open, legal, read-only entry. Returns the entries that remain open, and the
+    /// first end after them.
     fn place_read_only(&mut self, state: KeyState) -> (Vec<u32>, Option<(u32, u32)>) {
         let mut open = Vec::new();
         let mut node = self.events.first();

@@ -25,7 +25,8 @@ pub enum Anomaly {
         reader: Evidence,
     },
     /// A list shows an append of a failed transaction (G1a).
-    #[error("{} was read from {key} although its transaction failed (G1a):\n    {writer}\n    {reader}\n", .element.0)]
+    #[error("{} was read from {key} although its transaction failed (G1a):\n    {writer}\n    \
+             {reader}\n", .element.0)]
     FailedAppendSeen {
         key: Key,
         element: Element,
@@ -41,16 +42,19 @@ pub enum Anomaly {
     },
     /// A list shows a transaction's appends to this key only in part, or out of order (G1b).
     #[error(
-        "a transaction's appends to {key} appear in part or out of order (G1b):\n    {writer}\n    {reader}\n"
+        "a transaction's appends to {key} appear in part or out of order (G1b):\n    \
+         {writer}\n    {reader}\n"
     )]
     TornAppends {
         key: Key,
         writer: Evidence,
         reader: Evidence,
     },
-    /// A transaction does not see its own appends at the end of the list, or two of its reads see different states.
+    /// A transaction does not see its own appends at the end of the list, or two of its reads see
+    /// different states.
     #[error(
-        "a transaction's reads of {key} do not show one state followed by its own appends:\n    {transaction}\n"
+        "a transaction's reads of {key} do not show one state followed by its own appends:\n    \
+         {transaction}\n"
     )]
     NotOneState { key: Key, transaction: Evidence },
     /// Neither of two lists is a prefix of the other.
@@ -61,7 +65,8 @@ pub enum Anomaly {
         other: Evidence,
     },
     /// An acknowledged append is in no list, although a list was read after the acknowledgement.
-    #[error("a later read lacks the acknowledged append of {} to {key}:\n    {writer}\n    {reader}\n", .element.0)]
+    #[error("a later read lacks the acknowledged append of {} to {key}:\n    {writer}\n    \
+             {reader}\n", .element.0)]
     LostAppend {
         key: Key,
         element: Element,
@@ -80,7 +85,8 @@ pub enum Anomaly {
     SameTxnId { one: Evidence, other: Evidence },
     /// The txn ids of two transactions contradict their dependency.
     #[error(
-        "txn ids contradict the order:\n    {before}\n    {after}\nThe first comes first because {dependency}.\n"
+        "txn ids contradict the order:\n    {before}\n    {after}\nThe first comes first because \
+         {dependency}.\n"
     )]
     TxnIdsAgainstOrder {
         before: Evidence,
@@ -115,7 +121,8 @@ pub enum Dependency {
     RealTime,
 }
 
-/// One edge of a cycle. It leads to the transaction of the next edge, and the last edge leads back to the first.
+/// One edge of a cycle. It leads to the transaction of the next edge, and the last edge leads back
+/// to the first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CycleEdge {
     /// The transaction.
@@ -163,7 +170,8 @@ fn fmt_cycle(
     };
     writeln!(
         f,
-        "each of these transactions must come before the next, and the last before the first ({kind}{real_time}):"
+        "each of these transactions must come before the next, and the last before the first \
+         ({kind}{real_time}):"
     )?;
     for (number, edge) in (1..).zip(edges) {
         writeln!(f, "    {number}. {}\n       {}", edge.from, edge.dependency)?;

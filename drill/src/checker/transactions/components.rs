@@ -1,5 +1,5 @@
-//! Strongly connected components (Tarjan, "Depth-First Search and Linear Graph Algorithms", SIAM J. Comput. 1972). The
-//! search uses an explicit stack, because a path can be as long as the history.
+//! Strongly connected components (Tarjan, "Depth-First Search and Linear Graph Algorithms", SIAM J.
+//! Comput. 1972). The search uses an explicit stack, because a path can be as long as the history.
 
 use super::graph::{Graph, Node};
 

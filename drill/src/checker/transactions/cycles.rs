@@ -10,7 +10,8 @@ use super::graph::{Edge, Graph, Node, kinds};
 /// The number of start nodes or edges to try in a component. The shortest cycle found is reported.
 const STARTS: usize = 64;
 
-/// The edge masks, in search order. A cycle with fewer kinds of edge is more severe and easier to understand.
+/// The edge masks, in search order. A cycle with fewer kinds of edge is more severe and easier to
+/// understand.
 const LEVELS: [(u8, CycleKind); 3] = [
     (kinds::WRITE_WRITE, CycleKind::Writes),
     (
@@ -55,8 +56,8 @@ pub(super) fn find(facts: &Facts<'_>, graph: &Graph) -> Option<Anomaly> {
     panic!("the last level allows all edges, so it must find the component")
 }
 
-/// Reduces a cycle to its transactions. A path through an end node becomes one dependency, and so does a run of
-/// real-time edges.
+/// Reduces a cycle to its transactions. A path through an end node becomes one dependency, and so
+/// does a run of real-time edges.
 fn describe(facts: &Facts<'_>, graph: &Graph, cycle: &[Edge]) -> Vec<CycleEdge> {
     let before = |place: usize| cycle[(place + cycle.len() - 1) % cycle.len()];
     let continues_run = |place: usize| {

@@ -1,7 +1,7 @@
 //! Indexes the appends and reads of a history by key.
 //!
-//! A transaction sees its own appends at the end of a list. They are stripped here, so a [`Read`] shows the state
-//! before the transaction.
+//! A transaction sees its own appends at the end of a list. They are stripped here, so a [`Read`]
+//! shows the state before the transaction.
 
 use std::collections::HashMap;
 
@@ -56,7 +56,8 @@ impl<'a> Facts<'a> {
     /// Indexes a history.
     ///
     /// # Errors
-    /// If a transaction's reads contradict its own steps, or two transactions appended the same element.
+    /// If a transaction's reads contradict its own steps, or two transactions appended the same
+    /// element.
     pub(super) fn of(history: &'a TransactionHistory) -> Result<Facts<'a>, EarlyResult> {
         let operations = history.operations();
         let mut keys: HashMap<Key, KeyFacts<'a>> = HashMap::new();
@@ -112,7 +113,8 @@ fn found<'a>(
                 let list = lists.next().expect("a history holds a list for each read");
                 let own = own.get(&key).map_or(&[][..], Vec::as_slice);
                 let list = list.strip_suffix(own).ok_or_else(|| not_one_state(key))?;
-                // The transaction's own appends, earlier or later, must not appear in the rest of the list.
+                // The transaction's own appends, earlier or later, must not appear in the rest of
+                // the list.
                 if operation
                     .call
                     .appends()

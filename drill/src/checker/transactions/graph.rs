@@ -8,8 +8,8 @@ use crate::history::{Key, Moment, Outcome};
 /// A node's index. The transactions come first, followed by the end node of each key.
 pub(super) type Node = u32;
 
-/// An unseen writer that also read the longest list needs a direct edge to every other unseen writer. Only this many
-/// get such edges, because two of them already form a cycle.
+/// An unseen writer that also read the longest list needs a direct edge to every other unseen
+/// writer. Only this many get such edges, because two of them already form a cycle.
 const DIRECT_UNSEEN: usize = 2;
 
 /// Kinds of edges, as bits.
@@ -18,7 +18,8 @@ pub(super) mod kinds {
     pub(in super::super) const WRITE_READ: u8 = 2;
     pub(in super::super) const READ_WRITE: u8 = 4;
     pub(in super::super) const REAL_TIME: u8 = 8;
-    /// From an end node to an unseen writer. It continues the dependency that leads into the end node.
+    /// From an end node to an unseen writer. It continues the dependency that leads into the end
+    /// node.
     pub(in super::super) const UNSEEN: u8 = 16;
     pub(in super::super) const ALL: u8 = 31;
 }
@@ -134,7 +135,8 @@ fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
                 key,
             });
         }
-        // If the reader wrote the next element itself, write-write edges already order the later writers after it.
+        // If the reader wrote the next element itself, write-write edges already order the later
+        // writers after it.
         if let Some(next) = of_key.writers.get(*length) {
             edges.push(Edge {
                 from: *reader,
@@ -146,8 +148,8 @@ fn add_versions(edges: &mut Vec<Edge>, of_key: &KeyVersions) {
     }
 }
 
-/// Adds the edges to unseen writers. An edge into the end node precedes all of them, so it must not start at one of
-/// them.
+/// Adds the edges to unseen writers. An edge into the end node precedes all of them, so it must not
+/// start at one of them.
 fn add_unseen(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
     let key = of_key.key;
     let unseen = &of_key.unseen;
@@ -198,8 +200,8 @@ fn add_unseen(edges: &mut Vec<Edge>, of_key: &KeyVersions, node: Node) {
 
 /// Adds the real-time edges, except those implied by transitivity.
 ///
-/// `last` holds the ended transactions that precede no other ended transaction. They were concurrent, so there is at
-/// most one per client.
+/// `last` holds the ended transactions that precede no other ended transaction. They were
+/// concurrent, so there is at most one per client.
 fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
     let mut last: Vec<(Moment, TransactionNumber)> = Vec::new();
     for (moment, number, is_end) in moments(facts, committed) {
@@ -220,8 +222,8 @@ fn add_real_time(edges: &mut Vec<Edge>, facts: &Facts<'_>, committed: &[bool]) {
     }
 }
 
-/// The starts and ends of committed transactions in time order, as (moment, transaction, is end). A transaction with an
-/// unknown outcome has no end.
+/// The starts and ends of committed transactions in time order, as (moment, transaction, is end). A
+/// transaction with an unknown outcome has no end.
 pub(super) fn moments(
     facts: &Facts<'_>,
     committed: &[bool],

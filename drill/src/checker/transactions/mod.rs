@@ -1,7 +1,8 @@
 //! Checks the strict serializability of transactions that append to lists and read them.
 //!
-//! The longest list read from a key gives the order of its versions. Every other list must be a prefix of it. This
-//! yields the dependencies (Adya, "Weak Consistency", MIT 1999; Kingsbury and Alvaro, "Elle", VLDB 2020):
+//! The longest list read from a key gives the order of its versions. Every other list must be a
+//! prefix of it. This yields the dependencies (Adya, "Weak Consistency", MIT 1999; Kingsbury and
+//! Alvaro, "Elle", VLDB 2020):
 //!
 //! | dependency | from | to |
 //! | --- | --- | --- |
@@ -10,20 +11,22 @@
 //! | read-write | the reader of a list | the writer of the first element that the list lacks |
 //! | real time | a transaction that ended | a transaction that began later |
 //!
-//! `versions` first finds the anomalies that need no graph. After that, the history is valid if and only if the graph
-//! has no cycle: in any topological order, each transaction reads exactly the appends of its predecessors. The check is
-//! therefore exact, not a heuristic.
+//! `versions` first finds the anomalies that need no graph. After that, the history is valid if and
+//! only if the graph has no cycle: in any topological order, each transaction reads exactly the
+//! appends of its predecessors. The check is therefore exact, not a heuristic.
 //!
-//! An *unseen* append is one that no list shows. It follows the readers of the longest list and the writer of its last
-//! element. To avoid a quadratic number of edges, these dependencies pass through one *end node* per key.
+//! An *unseen* append is one that no list shows. It follows the readers of the longest list and the
+//! writer of its last element. To avoid a quadratic number of edges, these dependencies pass
+//! through one *end node* per key.
 //!
-//! A transaction with an unknown outcome counts as fully committed if any list shows one of its appends. It has no end,
-//! so it precedes nothing in real time. A failed transaction must not be visible at all.
+//! A transaction with an unknown outcome counts as fully committed if any list shows one of its
+//! appends. It has no end, so it precedes nothing in real time. A failed transaction must not be
+//! visible at all.
 //!
 //! Known txn ids must ascend along every dependency.
 //!
-//! Apart from sorting, the check takes linear time. A transaction gets real-time edges only from those that ended last,
-//! at most one per concurrent client.
+//! Apart from sorting, the check takes linear time. A transaction gets real-time edges only from
+//! those that ended last, at most one per concurrent client.
 //!
 //! | file | role |
 //! | --- | --- |

@@ -33,8 +33,8 @@ fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
     let verdict = check(&operations);
     assert!(verdict.is_ok(), "{verdict}");
 
-    // Drop the last element of a late read. Another transaction must have written it, or the anomaly would be
-    // `NotOneState`.
+    // Drop the last element of a late read. Another transaction must have written it, or the
+    // anomaly would be `NotOneState`.
     let stale = |operation: &mut Operation<TransactionCall>| {
         let only_read =
             operation.call.appends().next().is_none() && operation.call.steps.len() == 1;

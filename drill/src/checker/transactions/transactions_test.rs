@@ -79,7 +79,8 @@ pub(super) fn bad(history: &[Transaction]) -> Anomaly {
     }
 }
 
-/// Returns the cycle's class, whether it needs real-time edges, and the indexes of its transactions.
+/// Returns the cycle's class, whether it needs real-time edges, and the indexes of its
+/// transactions.
 #[track_caller]
 fn cycle(history: &[Transaction]) -> (CycleKind, bool, Vec<usize>) {
     let anomaly = bad(history);
@@ -462,10 +463,11 @@ fn a_cycle_is_described() {
         committed((2, 9), &[read(2, &[]), append(1, 1)]),
     ];
     let text = bad(&history).to_string();
-    let expected = "each of these transactions must come before the next, and the last before the first (G2, write skew):\n    \
-                    1. client 0: read key 1, append 1 to key 2 -> committed: key 1 = [] [0.000000001 s .. 0.000000010 s]\n       \
-                    it read key 1 without what the next one appended\n    \
-                    2. client 0: read key 2, append 1 to key 1 -> committed: key 2 = [] [0.000000002 s .. 0.000000009 s]\n       \
-                    it read key 2 without what the next one appended\n";
+    let expected = "each of these transactions must come before the next, and the last before the first (G2, \
+         write skew):\n    1. client 0: read key 1, append 1 to key 2 -> committed: key 1 = [] \
+         [0.000000001 s .. 0.000000010 s]\n       it read key 1 without what the next one \
+         appended\n    2. client 0: read key 2, append 1 to key 1 -> committed: key 2 = [] \
+         [0.000000002 s .. 0.000000009 s]\n       it read key 2 without what the next one \
+         appended\n";
     assert_eq!(text, expected);
 }

@@ -1,7 +1,7 @@
 //! Checks txn ids against dependencies and real time.
 //!
-//! A writer's id is greater than the ids of all its predecessors. A read-only transaction has the id of the last one it
-//! saw, so its id may equal theirs. Transactions without an id are skipped.
+//! A writer's id is greater than the ids of all its predecessors. A read-only transaction has the
+//! id of the last one it saw, so its id may equal theirs. Transactions without an id are skipped.
 
 use std::collections::HashMap;
 

@@ -107,7 +107,8 @@ fn the_ids_of_a_correct_database_pass_and_swapped_ids_are_found() {
             .filter(|place| operations[*place].call.appends().next().is_some())
             .filter(|place| matches!(operations[*place].outcome, Outcome::Ok(_)))
             .collect();
-        // The simulation orders transactions by their end, so the first ended before the last began.
+        // The simulation orders transactions by their end, so the first ended before the last
+        // began.
         let first = appended[0];
         let last = appended[appended.len() - 1];
         assert!(

@@ -72,7 +72,8 @@ impl Versions {
     }
 }
 
-/// Returns the writer of each element. Checks that the elements are unique and that no writer failed.
+/// Returns the writer of each element. Checks that the elements are unique and that no writer
+/// failed.
 fn writers(
     facts: &Facts<'_>,
     key: Key,
@@ -131,7 +132,8 @@ fn check_prefixes(
     Ok(())
 }
 
-/// Checks that each list shows either none of a transaction's appends to the key, or all of them in order.
+/// Checks that each list shows either none of a transaction's appends to the key, or all of them in
+/// order.
 ///
 /// Interleaved appends of other transactions are found later, as cycles.
 fn check_atomic(

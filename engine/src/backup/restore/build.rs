@@ -9,18 +9,19 @@
 //! | yes | any | any | no | reject: the directory holds a database |
 //! | yes | any | any | yes | build after the highest generation; keep the old one until the switch |
 //!
-//! `restoring` is an empty marker file that is durable before the build starts. It marks generations without a
-//! `node.meta` as disposable. It is ignored if `node.meta` exists.
+//! `restoring` is an empty marker file that is durable before the build starts. It marks
+//! generations without a `node.meta` as disposable. It is ignored if `node.meta` exists.
 //!
 //! # Crash safety
 //!
 //! After the new generation is verified, the switch has three steps:
-//! 1. Replace the vote if it is unreadable or has a lower term than the new log. If the old database starts again after
-//!    a crash, the higher term breaks none of its promises.
+//! 1. Replace the vote if it is unreadable or has a lower term than the new log. If the old
+//!    database starts again after a crash, the higher term breaks none of its promises.
 //! 2. Replace `node.meta` by one rename. This is the commit point of the restore.
 //! 3. Remove the old generations and the marker. After a crash, the next start cleans up.
 //!
-//! A generation that was built but not switched in is removed by the next restore or the next start.
+//! A generation that was built but not switched in is removed by the next restore or the next
+//! start.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -109,9 +110,11 @@ impl<'d> Destination<'d> {
         })
     }
 
-    /// Writes the pages and records of `source` into the data file, syncs it, and returns its superblock.
+    /// Writes the pages and records of `source` into the data file, syncs it, and returns its
+    /// superblock.
     ///
-    /// Creates the file with `page_count` pages. With `None`, the file already exists and `source` yields only records.
+    /// Creates the file with `page_count` pages. With `None`, the file already exists and `source`
+    /// yields only records.
     pub(super) fn build(
         &self,
         page_count: Option<u32>,
@@ -151,7 +154,8 @@ impl<'d> Destination<'d> {
         Ok(superblock)
     }
 
-    /// Verifies every page checksum, and compares the superblock and the digest with the expected state.
+    /// Verifies every page checksum, and compares the superblock and the digest with the expected
+    /// state.
     pub(super) fn verify(
         &self,
         superblock: &Superblock,
@@ -195,7 +199,8 @@ impl<'d> Destination<'d> {
         }
     }
 
-    /// The id of a new entry after `end`. It has the highest term of the log and the vote, and at least term 1.
+    /// The id of a new entry after `end`. It has the highest term of the log and the vote, and at
+    /// least term 1.
     pub(super) fn next_log_id(&self, end: LogEnd) -> LogId {
         let highest = self
             .vote
@@ -230,7 +235,8 @@ impl<'d> Destination<'d> {
                 &vote.encode(),
             )?;
         }
-        // Even if the next write fails, `node.meta` may refer to the new generation, so it must be kept.
+        // Even if the next write fails, `node.meta` may refer to the new generation, so it must be
+        // kept.
         self.switched = true;
         SlotFile::replace(
             disk,

@@ -1,7 +1,7 @@
 //! Starts the new timeline of a restored database (decision 0012).
 //!
-//! The database keeps its id, but gets a new cluster id, raft id and timeline. Its log continues after the restored
-//! entries, so no index has two meanings within one history:
+//! The database keeps its id, but gets a new cluster id, raft id and timeline. Its log continues
+//! after the restored entries, so no index has two meanings within one history:
 //!
 //! ```text
 //! ... L    the last restored entry                  in no journal
@@ -9,16 +9,18 @@
 //!     F    the first record of the new timeline     the journal's first frame; already in the data file
 //! ```
 //!
-//! - F sets the timeline in page 0, and records the parent timeline and the fork point in the tree `$timelines`. Like
-//!   any record of another timeline, F is void on the state before it. So no other node can reach the new state by
-//!   replay, including the nodes of the old cluster.
-//! - The journal starts after M, as if all earlier frames had been purged. A node that joins with an empty log is
-//!   therefore seeded with pages, and never gets a log whose base state it lacks.
-//! - The consensus layer finds a non-empty log with this node as the only member, so no bootstrap is needed. M and F
-//!   have the highest term of the restored log and the directory's vote. A lower vote is raised to that term.
-//! - For a node, F also skips the txn ids up to the wall clock in microseconds. Txn ids are versions and fencing numbers,
-//!   and clients may have seen later ones than the backup holds, also from other restores. A cluster commits less than one
-//!   transaction a microsecond, so its txn id stays below the clock, and each later fork passes it.
+//! - F sets the timeline in page 0, and records the parent timeline and the fork point in the tree
+//!   `$timelines`. Like any record of another timeline, F is void on the state before it. So no
+//!   other node can reach the new state by replay, including the nodes of the old cluster.
+//! - The journal starts after M, as if all earlier frames had been purged. A node that joins with
+//!   an empty log is therefore seeded with pages, and never gets a log whose base state it lacks.
+//! - The consensus layer finds a non-empty log with this node as the only member, so no bootstrap
+//!   is needed. M and F have the highest term of the restored log and the directory's vote. A lower
+//!   vote is raised to that term.
+//! - For a node, F also skips the txn ids up to the wall clock in microseconds. Txn ids are
+//!   versions and fencing numbers, and clients may have seen later ones than the backup holds, also
+//!   from other restores. A cluster commits less than one transaction a microsecond, so its txn id
+//!   stays below the clock, and each later fork passes it.
 
 use std::sync::Arc;
 
@@ -40,7 +42,8 @@ use crate::store::{AppliedState, Store};
 use crate::tree::btree::ReadError;
 use crate::txn::{Batch, Staged};
 
-/// Has one entry for each restore in the database's history. The key is the big-endian txn id of the record F.
+/// Has one entry for each restore in the database's history. The key is the big-endian txn id of
+/// the record F.
 const TREE: &str = "$timelines";
 
 /// The least number of txn ids that a fork skips if the clock is behind the restored txn id.
@@ -249,8 +252,9 @@ impl Engine {
         Ok(forks)
     }
 
-    /// The last transaction that this database shares with `timeline`; `None` if that timeline is not an ancestor. A
-    /// reader that has seen no later transaction of `timeline` can continue on this database.
+    /// The last transaction that this database shares with `timeline`; `None` if that timeline is
+    /// not an ancestor. A reader that has seen no later transaction of `timeline` can continue on
+    /// this database.
     ///
     /// # Errors
     /// See [`Self::forks`].

@@ -1,8 +1,10 @@
-//! The three uses of a chain of backups: restoring a database, verifying the chain, and seeding a replica.
+//! The three uses of a chain of backups: restoring a database, verifying the chain, and seeding a
+//! replica.
 //!
-//! A restore selects backups (`plan.rs`), replays them into a new generation (`build.rs`), starts a new timeline
-//! (`fork.rs`) and switches to the new generation. `survivor.rs` does the same with a node's own files as the source.
-//! Verification is the same replay with the output discarded. All three lock what they read ([`super::locks`]).
+//! A restore selects backups (`plan.rs`), replays them into a new generation (`build.rs`), starts a
+//! new timeline (`fork.rs`) and switches to the new generation. `survivor.rs` does the same with a
+//! node's own files as the source. Verification is the same replay with the output discarded. All
+//! three lock what they read ([`super::locks`]).
 
 mod build;
 pub(super) mod fork;
@@ -52,7 +54,8 @@ pub enum RestorePoint {
 pub struct RestoreOptions {
     /// The state to restore.
     pub point: RestorePoint,
-    /// Use only this backup and its ancestors. By default, the newest chain that covers `point` is used.
+    /// Use only this backup and its ancestors. By default, the newest chain that covers `point` is
+    /// used.
     pub upto: Option<BackupId>,
     /// Replace the database in the directory, after the restored state has been verified.
     pub replace: bool,
@@ -89,8 +92,8 @@ pub struct RestoreReport {
     pub timeline: Timeline,
     /// The state of the new database, after the first record of its timeline.
     pub applied: AppliedState,
-    /// For [`RestorePoint::Time`]: the transactions after which the recorded time jumps back. A clock was wrong around
-    /// each of them, so nearby times are uncertain.
+    /// For [`RestorePoint::Time`]: the transactions after which the recorded time jumps back. A
+    /// clock was wrong around each of them, so nearby times are uncertain.
     pub clock_set_back_after: Vec<TxnId>,
 }
 
@@ -117,7 +120,8 @@ impl VerifyReport {
 /// Receives the chunks of a seed stream. It stops the stream by returning [`ControlFlow::Break`].
 pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;
 
-/// The full backup of the oldest chain that a restore reads. `None` if it will find nothing to restore.
+/// The full backup of the oldest chain that a restore reads. `None` if it will find nothing to
+/// restore.
 fn oldest_needed(
     catalog: &Catalog,
     point: RestorePoint,
@@ -142,8 +146,9 @@ impl Backups {
     /// Restores a database into `directory`, which is created if necessary.
     ///
     /// # Errors
-    /// If the backups are damaged or do not cover the point, the directory is not empty and `replace` is off, the
-    /// restored state fails verification, or the disk fails. The directory is then unchanged.
+    /// If the backups are damaged or do not cover the point, the directory is not empty and
+    /// `replace` is off, the restored state fails verification, or the disk fails. The directory is
+    /// then unchanged.
     pub fn restore(
         &self,
         disk: &Arc<dyn Disk>,
@@ -232,12 +237,15 @@ impl Backups {
         })
     }
 
-    /// Reads every byte of every chain, and verifies all checksums, hashes, chain values and end positions.
+    /// Reads every byte of every chain, and verifies all checksums, hashes, chain values and end
+    /// positions.
     ///
-    /// Only [`Self::verify_deep`] shows that the pages and frames produce the digest in the manifest.
+    /// Only [`Self::verify_deep`] shows that the pages and frames produce the digest in the
+    /// manifest.
     ///
     /// # Errors
-    /// If the store cannot be read, or `on_progress` cancels. Damaged backups are listed in the report instead.
+    /// If the store cannot be read, or `on_progress` cancels. Damaged backups are listed in the
+    /// report instead.
     pub fn verify(&self, on_progress: OnProgress<'_>) -> Result<VerifyReport, RestoreError> {
         let (catalog, _lock) = self.list_locked(oldest_chain)?;
         self.verify_listed(&catalog, on_progress)
@@ -306,8 +314,8 @@ impl Backups {
         })
     }
 
-    /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result. `scratch` must not
-    /// exist, and is removed afterwards.
+    /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result.
+    /// `scratch` must not exist, and is removed afterwards.
     ///
     /// # Errors
     /// See [`Self::verify`] and [`Self::restore`].
@@ -367,16 +375,19 @@ impl Backups {
         Ok(report)
     }
 
-    /// Sends the newest chain to `on_piece` as a seed stream, resuming after `received` if given. Empty chunks serve
-    /// as keep-alives while received data is skipped. There is no [`SeedChunk::Done`]: a node sends the later commits.
+    /// Sends the newest chain to `on_piece` as a seed stream, resuming after `received` if given.
+    /// Empty chunks serve as keep-alives while received data is skipped. There is no
+    /// [`SeedChunk::Done`]: a node sends the later commits.
     ///
-    /// This works because a full backup is a stored seed stream, and its increments are the committed frames after it.
-    /// So the end of the chain looks to the receiver like a source that died. The node that resumes the stream checks
-    /// that it has the same history and the missing frames. The receiver verifies the final state.
+    /// This works because a full backup is a stored seed stream, and its increments are the
+    /// committed frames after it. So the end of the chain looks to the receiver like a source that
+    /// died. The node that resumes the stream checks that it has the same history and the missing
+    /// frames. The receiver verifies the final state.
     ///
     /// # Errors
-    /// If the backups are damaged, do not match `received`, or belong to another database or cluster. Backups from
-    /// before a restore belong to another cluster, even if both histories start alike.
+    /// If the backups are damaged, do not match `received`, or belong to another database or
+    /// cluster. Backups from before a restore belong to another cluster, even if both histories
+    /// start alike.
     pub fn seed(
         &self,
         database_id: DatabaseId,
@@ -429,7 +440,8 @@ impl Backups {
             target_txn: TxnId(full.end.txn_id),
             pages_sent,
         };
-        // The total may differ from the manifest's: an earlier source may have omitted pages that were free by then.
+        // The total may differ from the manifest's: an earlier source may have omitted pages that
+        // were free by then.
         let mut pages_sent = received.pages_sent;
         for Backup { manifest, .. } in chain {
             if next_page == full.page_count && received.last >= manifest.end.log_id() {

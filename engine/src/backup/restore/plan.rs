@@ -1,17 +1,18 @@
 //! Selects the backups that a restore reads, and maps a time to a transaction.
 //!
-//! Each record carries its leader's wall time. A *crossing* is a position in the log where that time passes the
-//! requested moment: the record before it is not later than the moment, and the record after it is. With correct clocks
-//! there is exactly one crossing.
+//! Each record carries its leader's wall time. A *crossing* is a position in the log where that
+//! time passes the requested moment: the record before it is not later than the moment, and the
+//! record after it is. With correct clocks there is exactly one crossing.
 //!
-//! A wrong clock adds a forward jump, either when it runs ahead or when it is corrected after lagging. The jump crosses
-//! every moment that it skips, and is at least as wide as the clock's error. So the narrowest crossing wins. A jump
-//! wins only if the database was idle for longer than the error, or if the moment lies between the last record before
-//! the wrong period and the first record after it. Such a moment maps to the state before the wrong period, which may
-//! lack some writes but has no later ones. The caller learns that the times were out of order.
+//! A wrong clock adds a forward jump, either when it runs ahead or when it is corrected after
+//! lagging. The jump crosses every moment that it skips, and is at least as wide as the clock's
+//! error. So the narrowest crossing wins. A jump wins only if the database was idle for longer than
+//! the error, or if the moment lies between the last record before the wrong period and the first
+//! record after it. Such a moment maps to the state before the wrong period, which may lack some
+//! writes but has no later ones. The caller learns that the times were out of order.
 //!
-//! The periods before the first backup, after the last one and between chains also count as crossings, but have no
-//! state to restore.
+//! The periods before the first backup, after the last one and between chains also count as
+//! crossings, but have no state to restore.
 //!
 //! The search reads only the increments whose time span contains the moment or runs backwards.
 
@@ -27,10 +28,12 @@ use crate::backup::progress::Meter;
 use crate::backup::reader::{ReplayItem, replay, start_of};
 use crate::backup::store::BackupStore;
 
-/// Returns the full backup and the increments needed to reach transaction `until`, or the newest state.
+/// Returns the full backup and the increments needed to reach transaction `until`, or the newest
+/// state.
 ///
-/// Fails if a damaged backup is not older than that full backup. It may have been one of the increments, and a restore
-/// must not silently stop early. A caller overrides this by naming the last backup in `upto`.
+/// Fails if a damaged backup is not older than that full backup. It may have been one of the
+/// increments, and a restore must not silently stop early. A caller overrides this by naming the
+/// last backup in `upto`.
 pub(super) fn select<'c>(
     catalog: &'c Catalog,
     upto: Option<&BackupId>,
@@ -148,7 +151,8 @@ fn list_ranges(chains: &[&[Backup]], format: impl Fn(&Manifest, &Manifest) -> St
 /// The state of a search for one moment.
 struct TimeSearch {
     micros: u64,
-    /// The width of each crossing in microseconds, and the transaction before it if the backups have that state.
+    /// The width of each crossing in microseconds, and the transaction before it if the backups
+    /// have that state.
     crossings: Vec<(u64, Option<TxnId>)>,
     /// The transactions after which the time jumps back.
     set_back_after: Vec<TxnId>,
@@ -156,7 +160,8 @@ struct TimeSearch {
     set_back: Range<u64>,
 }
 
-/// Returns the last transaction at `micros` since 1970, and the nearby transactions after which the time jumps back.
+/// Returns the last transaction at `micros` since 1970, and the nearby transactions after which the
+/// time jumps back.
 pub(super) fn txn_at(
     store: &dyn BackupStore,
     catalog: &Catalog,
@@ -213,7 +218,8 @@ pub(super) fn txn_at(
     if let Some((_, Some(txn))) = best {
         return Ok((*txn, search.set_back_after));
     }
-    // The log may end with a lagging clock. A backup from just before the jump shows how long its state lasted.
+    // The log may end with a lagging clock. A backup from just before the jump shows how long its
+    // state lasted.
     let lasted = |backup: &&Manifest| {
         search.set_back_after.contains(&TxnId(backup.end.txn_id))
             && (backup.end.wall_time_micros..=backup.as_of_micros).contains(&micros)
@@ -266,7 +272,8 @@ impl TimeSearch {
                 start: fell_to,
                 end: fell_from,
             } = self.set_back;
-            // A jump that undoes most of a backward jump, and is about as wide, corrects a lagging clock.
+            // A jump that undoes most of a backward jump, and is about as wide, corrects a lagging
+            // clock.
             let corrects = from < fell_to.midpoint(fell_from)
                 && fell_from <= self.micros
                 && (to - from) / 2 <= fell_from - fell_to;

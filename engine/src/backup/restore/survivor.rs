@@ -1,13 +1,14 @@
 //! Creates a new cluster from the directory of a surviving node, after the majority is lost.
 //!
-//! This is a restore whose source is the directory itself. [`examine`] only reads and reports. [`recover`] copies the
-//! data file into a new generation and replays the whole journal over it, including frames not known to be committed.
-//! It then verifies, forks and switches like any restore. The old state is untouched until the switch, so the node can
-//! still start in its old cluster. The new generation needs as much space as the old data file.
+//! This is a restore whose source is the directory itself. [`examine`] only reads and reports.
+//! [`recover`] copies the data file into a new generation and replays the whole journal over it,
+//! including frames not known to be committed. It then verifies, forks and switches like any
+//! restore. The old state is untouched until the switch, so the node can still start in its old
+//! cluster. The new generation needs as much space as the old data file.
 //!
-//! A directory shows which frames the recovery will commit, but not which acknowledged writes it lacks. A committed
-//! entry is in the journal of at least one node of every quorum. So the survivor with the highest last term, and then
-//! the highest last index, has the most acknowledged writes.
+//! A directory shows which frames the recovery will commit, but not which acknowledged writes it
+//! lacks. A committed entry is in the journal of at least one node of every quorum. So the survivor
+//! with the highest last term, and then the highest last index, has the most acknowledged writes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub struct SurvivorReport {
     pub checkpointed: Option<LogId>,
     /// The last transaction of its journal, committed or not.
     pub last_txn: TxnId,
-    /// The leader's wall time of the last transaction, in microseconds since 1970; 0 without transactions.
+    /// The leader's wall time of the last transaction, in microseconds since 1970; 0 without
+    /// transactions.
     pub wall_time_micros: u64,
     /// The first and last transaction not known to be committed. A recovery commits them.
     pub undecided_txns: Option<(TxnId, TxnId)>,
@@ -104,7 +106,8 @@ fn ensure_exists(disk: &dyn Disk, directory: &Path) -> Result<(), RestoreError> 
     Err(OpenError::Missing(directory.to_path_buf()).into())
 }
 
-/// Passes the records after the checkpoint to `sink`. Returns the report, and the state at the end of the journal.
+/// Passes the records after the checkpoint to `sink`. Returns the report, and the state at the end
+/// of the journal.
 fn replay_journal(
     disk: &Arc<dyn Disk>,
     directory: &Path,
@@ -162,12 +165,13 @@ fn replay_journal(
     Ok((report, tracker))
 }
 
-/// Turns the directory into the first node of a new cluster, with all frames of its journal. The node keeps its name
-/// and addresses. `expected` is the report from [`examine`] that the operator has approved.
+/// Turns the directory into the first node of a new cluster, with all frames of its journal. The
+/// node keeps its name and addresses. `expected` is the report from [`examine`] that the operator
+/// has approved.
 ///
 /// # Errors
-/// If the directory is in use, damaged or no longer matches `expected`, or the disk fails. The directory is then
-/// unchanged.
+/// If the directory is in use, damaged or no longer matches `expected`, or the disk fails. The
+/// directory is then unchanged.
 pub fn recover(
     disk: &Arc<dyn Disk>,
     directory: &Path,

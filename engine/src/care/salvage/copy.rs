@@ -77,8 +77,8 @@ impl Copier {
         name
     }
 
-    /// Adds an entry to an existing tree. An earlier entry with the same key wins, because it was reached from the
-    /// tree's root.
+    /// Adds an entry to an existing tree. An earlier entry with the same key wins, because it was
+    /// reached from the tree's root.
     pub fn take(&mut self, tree: &str, found: FoundItem<'_>) -> Result<(), SalvageError> {
         let (key, value, kind) = match found {
             FoundItem::Entry(_, key, value) => (key, value, TreeKind::Plain),

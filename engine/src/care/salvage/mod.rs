@@ -1,32 +1,37 @@
 //! Copies the readable data of a damaged directory into a new database, and reports the losses.
 //!
-//! Salvage only reads the damaged directory. It builds a state in memory from the data file and the readable frames. It
-//! walks every tree, skipping damaged pages ([`walk`]). It then collects the pages below lost branches ([`orphans`]).
-//! Ordinary transactions write the entries to the new database ([`copy`]), so only keys and values carry over.
+//! Salvage only reads the damaged directory. It builds a state in memory from the data file and the
+//! readable frames. It walks every tree, skipping damaged pages ([`walk`]). It then collects the
+//! pages below lost branches ([`orphans`]). Ordinary transactions write the entries to the new
+//! database ([`copy`]), so only keys and values carry over.
 //!
 //! # Limits
 //!
-//! - A page does not record its tree. Salvage places an orphan by its keys, its height and the content of its leaves.
-//!   An orphan that fits several places, or none, becomes a tree named `lost-page-N`.
-//! - A page in a tree of values does not record its key, and looks like a plain leaf with empty values. If it cannot be
-//!   placed, it becomes a plain tree with the values as keys.
+//! - A page does not record its tree. Salvage places an orphan by its keys, its height and the
+//!   content of its leaves. An orphan that fits several places, or none, becomes a tree named
+//!   `lost-page-N`.
+//! - A page in a tree of values does not record its key, and looks like a plain leaf with empty
+//!   values. If it cannot be placed, it becomes a plain tree with the values as keys.
 //! - A page of a long value does not record its entry. If the entry is lost, so is the value.
 //! - Every entry gets a new version (the id of the transaction that wrote it).
-//! - If frames of an interrupted checkpoint are missing, the data file may mix several states. Each entry then existed
-//!   at some time, but not all at the same time. [`SalvageReport::is_mixture`] reports this.
+//! - If frames of an interrupted checkpoint are missing, the data file may mix several states. Each
+//!   entry then existed at some time, but not all at the same time. [`SalvageReport::is_mixture`]
+//!   reports this.
 //!
 //! # Crash by crash
 //!
-//! The new database is built next to the destination with the suffix `.salvage`, closed, and checked. One rename then
-//! moves it into place, and the parent directory is synced. After an earlier crash, the suffix marks the result as
-//! unfinished. After an error, salvage removes it.
+//! The new database is built next to the destination with the suffix `.salvage`, closed, and
+//! checked. One rename then moves it into place, and the parent directory is synced. After an
+//! earlier crash, the suffix marks the result as unfinished. After an error, salvage removes it.
 //!
-//! While it is built, the folder holds the locked file `salvaging`. The next salvage removes a folder in which that file is
-//! not locked, because its process has died. It never removes a folder without the file, which may be the operator's.
+//! While it is built, the folder holds the locked file `salvaging`. The next salvage removes a
+//! folder in which that file is not locked, because its process has died. It never removes a folder
+//! without the file, which may be the operator's.
 //!
-//! An existing destination may be a mount point, which a rename cannot replace. In that case the database is built in a
-//! folder inside it, and the files are moved up. `node.meta` moves last, after the other names are durable. So the
-//! destination holds either no database or a complete one.
+//! An existing destination may be a mount point, which a rename cannot replace. In that case the
+//! database is built in a folder inside it, and the files are moved up. `node.meta` moves last,
+//! after the other names are durable. So the destination holds either no database or a complete
+//! one.
 
 mod copy;
 mod orphans;
@@ -63,7 +68,8 @@ const MARKER: &str = "salvaging";
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct SalvageReport {
-    /// The log position of the copied state; `None` before the first entry, or if `node.meta` is unreadable.
+    /// The log position of the copied state; `None` before the first entry, or if `node.meta` is
+    /// unreadable.
     pub state_at: Option<LogId>,
     /// The transaction of that state.
     pub txn_id: TxnId,
@@ -97,11 +103,13 @@ pub struct Salvaged {
 pub struct Lost {
     /// The tree; `None` if it is unknown, or all trees are affected.
     pub tree: Option<String>,
-    /// The key under which values are lost, in a multi-value tree: then `from` and `to` are values. `None` if keys are lost.
+    /// The key under which values are lost, in a multi-value tree: then `from` and `to` are values.
+    /// `None` if keys are lost.
     pub key: Option<Vec<u8>>,
     /// The first key that may be lost; `None` if there is no bound.
     pub from: Option<Vec<u8>>,
-    /// The exclusive end of the lost keys; `None` if there is no bound. Equals `from` for a single entry.
+    /// The exclusive end of the lost keys; `None` if there is no bound. Equals `from` for a single
+    /// entry.
     pub to: Option<Vec<u8>>,
     /// The page.
     pub page: Option<PageNumber>,
@@ -172,7 +180,8 @@ impl SalvageReport {
     }
 }
 
-/// Copies the readable data of the directory `from` into a new database in `to`, which must be empty or not exist.
+/// Copies the readable data of the directory `from` into a new database in `to`, which must be
+/// empty or not exist.
 ///
 /// # Errors
 /// See [`SalvageError`]. After an error, `to` is unchanged.
@@ -237,7 +246,8 @@ pub fn salvage_until(
     result.map(|()| report)
 }
 
-/// Creates the folder in which the database is built, with its marker. Returns the lock on the marker.
+/// Creates the folder in which the database is built, with its marker. Returns the lock on the
+/// marker.
 fn mark(disk: &dyn Disk, unfinished: &Path) -> Result<Box<dyn Send + Sync>, SalvageError> {
     create_dir_durable(disk, unfinished)?;
     let marker = unfinished.join(MARKER);
@@ -266,7 +276,8 @@ fn ensure_empty(disk: &dyn Disk, to: &Path) -> Result<(), SalvageError> {
     }
 }
 
-/// Moves the database in `built` into the directory above it, `to`. After a failure it is moved back.
+/// Moves the database in `built` into the directory above it, `to`. After a failure it is moved
+/// back.
 fn move_up(disk: &dyn Disk, built: &Path, to: &Path) -> Result<(), SalvageError> {
     let _lock = take_lock(disk, to)?;
     // Again: another process may have written there while the database was built.

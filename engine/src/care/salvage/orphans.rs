@@ -1,11 +1,12 @@
 //! Salvages orphans: pages that no tree walk reached, because a page above them is lost.
 //!
-//! A *top* is an orphaned leaf or branch that no other orphan refers to. If its height, its first key and the content
-//! of its leaves fit exactly one hole, its entries are copied to that hole's tree. Otherwise it becomes a new tree, of
-//! the kind that its leaves suggest.
+//! A *top* is an orphaned leaf or branch that no other orphan refers to. If its height, its first
+//! key and the content of its leaves fit exactly one hole, its entries are copied to that hole's
+//! tree. Otherwise it becomes a new tree, of the kind that its leaves suggest.
 //!
-//! Tops of trees of values come last, because copying a multi-value tree may reveal the holes that they fit. An orphan
-//! whose parent turns out to be invalid becomes a top in the next round, until none is left.
+//! Tops of trees of values come last, because copying a multi-value tree may reveal the holes that
+//! they fit. An orphan whose parent turns out to be invalid becomes a top in the next round, until
+//! none is left.
 
 use std::collections::HashSet;
 
@@ -260,7 +261,8 @@ fn first_key<S: PageSource + ?Sized>(source: &S, top: PageNumber) -> Option<Vec<
     let mut separator = None;
     for _ in 0..MAX_HEIGHT {
         let Ok(Ok(page)) = read(source, number) else {
-            // The first child is damaged. The separator before the second child is a close estimate.
+            // The first child is damaged. The separator before the second child is a close
+            // estimate.
             return separator;
         };
         if let Ok(leaf) = Node::leaf(&page) {
@@ -281,8 +283,8 @@ struct Leaves<'s, S: ?Sized> {
 }
 
 impl<S: PageSource + ?Sized> Leaves<'_, S> {
-    /// Counts the cells of the leaves below a page. Returns the page's level, derived from the first readable leaf. A
-    /// branch without a readable child gets level 1.
+    /// Counts the cells of the leaves below a page. Returns the page's level, derived from the
+    /// first readable leaf. A branch without a readable child gets level 1.
     fn below(&mut self, number: PageNumber, levels_left: usize) -> Option<u8> {
         if levels_left == 0 || !self.seen.insert(number) {
             return None;

@@ -64,7 +64,8 @@ impl Hole {
             }
     }
 
-    /// Whether the lost leaf may have referred to the orphan as the root of a named tree or of a tree of values.
+    /// Whether the lost leaf may have referred to the orphan as the root of a named tree or of a
+    /// tree of values.
     pub fn may_have_named(&self, top: &Top) -> bool {
         let may_be_values = matches!(top.leaf_kind, None | Some(LeafKind::Bare));
         self.level == 0
@@ -154,7 +155,8 @@ impl CellCounts {
         }
     }
 
-    /// Decides by majority. This tolerates a damaged list, and assumes that plain values rarely look like lists.
+    /// Decides by majority. This tolerates a damaged list, and assumes that plain values rarely
+    /// look like lists.
     pub fn leaf_kind(self) -> Option<LeafKind> {
         match (self.lists, self.bare, self.others) {
             (0, 0, 0) => None,
@@ -165,7 +167,8 @@ impl CellCounts {
     }
 }
 
-/// The roots of the trees of values that a leaf refers to, if it appears to belong to a multi-value tree.
+/// The roots of the trees of values that a leaf refers to, if it appears to belong to a multi-value
+/// tree.
 pub(super) fn roots_of_values(leaf: &Node<'_>) -> Vec<PageNumber> {
     if CellCounts::of(leaf).leaf_kind() != Some(LeafKind::Multi) {
         return Vec::new();

@@ -1,8 +1,8 @@
 //! Walks a tree and skips its damaged pages.
 //!
-//! A page is a *hole* if it is unreadable, has the wrong kind, was already visited, or has keys outside its bounds. The
-//! walk records each hole with the key range that its parents define. In a multi-value tree, it walks each key's tree
-//! of values in the same way.
+//! A page is a *hole* if it is unreadable, has the wrong kind, was already visited, or has keys
+//! outside its bounds. The walk records each hole with the key range that its parents define. In a
+//! multi-value tree, it walks each key's tree of values in the same way.
 
 use calamus_disk::ids::PageNumber;
 
@@ -402,7 +402,8 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
     }
 }
 
-/// Checks that a page's keys are in order and within `bounds`. If not, the page is stale or belongs to another tree.
+/// Checks that a page's keys are in order and within `bounds`. If not, the page is stale or belongs
+/// to another tree.
 fn keys_fit(node: &Node<'_>, bounds: KeyWindow<'_>) -> Result<(), PageDefect> {
     let mut previous: Option<&[u8]> = None;
     for slot in usize::from(!node.is_leaf())..node.count() {

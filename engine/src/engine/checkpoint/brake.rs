@@ -1,10 +1,11 @@
 //! Slows writers to the speed of the running checkpoint.
 //!
-//! A checkpoint frees memory only when it ends. Faster writers would reach the limit early, and then stall for all the
-//! rest of it. So the memory that is left at its start is handed out as it writes its pages: many short waits replace
-//! the long one.
+//! A checkpoint frees memory only when it ends. Faster writers would reach the limit early, and
+//! then stall for all the rest of it. So the memory that is left at its start is handed out as it
+//! writes its pages: many short waits replace the long one.
 //!
-//! The brake delays a batch by at most [`LONGEST_DELAY`], so it never causes an error, even if the checkpoint hangs.
+//! The brake delays a batch by at most [`LONGEST_DELAY`], so it never causes an error, even if the
+//! checkpoint hangs.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,8 @@ use super::PagesWritten;
 
 /// The longest time between two batches that the brake causes.
 pub(crate) const LONGEST_DELAY: Duration = Duration::from_millis(50);
-/// The share of the remaining memory that writers get at once. It exceeds the lag that the pacer allows, so a checkpoint
-/// never pauses while writers wait for it.
+/// The share of the remaining memory that writers get at once. It exceeds the lag that the pacer
+/// allows, so a checkpoint never pauses while writers wait for it.
 const ADVANCE_PERCENT: usize = 15;
 /// The share that follows with the pages. The rest lasts until the checkpoint has ended.
 const EARNED_PERCENT: usize = 80;

@@ -1,31 +1,35 @@
-//! A checkpoint copies applied pages into the data file, in place and without a double-write buffer.
+//! A checkpoint copies applied pages into the data file, in place and without a double-write
+//! buffer.
 //!
 //! # The protocol, crash by crash
 //!
-//! 1. Choose the target `t`: the oldest reader's snapshot, or the applied state if there is no reader. Wait until `t`
-//!    is durable in this node's journal, so that recovery can replay everything that the checkpoint copies.
-//! 2. Make `t` durable in `node.meta`. *Crash before:* the data file is unchanged. Recovery replays from the old
-//!    checkpoint and may stop at any frame.
-//! 3. For each changed page, in page order, write its newest version up to `t`. Zero or punch the free pages. *Crash
-//!    during:* the file is a mixture of page versions up to `t`, some of them torn. Recovery reads `t` from `node.meta`
-//!    and replays every frame from the old checkpoint to `t` without verifying pages. Diffs set bytes, so replay gives
-//!    the same result from any such mixture. Without step 2, recovery might stop before `t` and leave a mixture.
-//! 4. Set the file's length to the page count at `t`, and sync. All free pages are now zero, so equal states have
-//!    identical files.
-//! 5. Record `t` as the finished checkpoint in `node.meta`. *Crash before:* as in step 3. *Crash after:* the data file
-//!    alone holds the state at `t`.
-//! 6. Evict the page versions that the file now holds. Only now may the journal be purged up to `t`.
+//! 1. Choose the target `t`: the oldest reader's snapshot, or the applied state if there is no
+//!    reader. Wait until `t` is durable in this node's journal, so that recovery can replay
+//!    everything that the checkpoint copies.
+//! 2. Make `t` durable in `node.meta`. *Crash before:* the data file is unchanged. Recovery replays
+//!    from the old checkpoint and may stop at any frame.
+//! 3. For each changed page, in page order, write its newest version up to `t`. Zero or punch the
+//!    free pages. *Crash during:* the file is a mixture of page versions up to `t`, some of them
+//!    torn. Recovery reads `t` from `node.meta` and replays every frame from the old checkpoint to
+//!    `t` without verifying pages. Diffs set bytes, so replay gives the same result from any such
+//!    mixture. Without step 2, recovery might stop before `t` and leave a mixture.
+//! 4. Set the file's length to the page count at `t`, and sync. All free pages are now zero, so
+//!    equal states have identical files.
+//! 5. Record `t` as the finished checkpoint in `node.meta`. *Crash before:* as in step 3. *Crash
+//!    after:* the data file alone holds the state at `t`.
+//! 6. Evict the page versions that the file now holds. Only now may the journal be purged up to
+//!    `t`.
 //!
 //! # Failures
 //!
-//! *If step 3 runs out of space,* the checkpoint is abandoned and leaves the same mixture as a crash. No reader sees
-//! the mixture: step 6 has not run, so readers find every touched page in memory, in the written version or in a newer
-//! one that superseded it. No reader can open before `t`, so the next checkpoint reaches at least `t` and writes all
-//! these pages again.
+//! *If step 3 runs out of space,* the checkpoint is abandoned and leaves the same mixture as a
+//! crash. No reader sees the mixture: step 6 has not run, so readers find every touched page in
+//! memory, in the written version or in a newer one that superseded it. No reader can open before
+//! `t`, so the next checkpoint reaches at least `t` and writes all these pages again.
 //!
-//! *A failed sync* is never retried, even if it reports a full disk. The kernel may have dropped the dirty pages, and a
-//! retry would falsely succeed. The engine stops writing to the file and rejects writers. The caller must stop the
-//! node.
+//! *A failed sync* is never retried, even if it reports a full disk. The kernel may have dropped
+//! the dirty pages, and a retry would falsely succeed. The engine stops writing to the file and
+//! rejects writers. The caller must stop the node.
 
 pub(super) mod brake;
 mod pace;
@@ -88,8 +92,8 @@ impl Engine {
     /// Runs a checkpoint now, up to the oldest reader's snapshot.
     ///
     /// # Errors
-    /// After an error for which [`StorageError::is_no_space`] holds, the caller may retry once space is free, unless
-    /// the engine's status reports a failure. Other errors are permanent.
+    /// After an error for which [`StorageError::is_no_space`] holds, the caller may retry once
+    /// space is free, unless the engine's status reports a failure. Other errors are permanent.
     pub fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
         self.core.checkpoint()
     }
@@ -113,8 +117,8 @@ impl Engine {
 }
 
 impl Core {
-    /// Runs a checkpoint at full speed, and speeds up one that is already running. Pauses the scrub, so that the
-    /// scrub's reader does not lower the target.
+    /// Runs a checkpoint at full speed, and speeds up one that is already running. Pauses the
+    /// scrub, so that the scrub's reader does not lower the target.
     pub(crate) fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
         let _awaited = self.bell.await_checkpoint();
         let _scrub_paused = self.scrub.between_pieces();
@@ -223,7 +227,8 @@ impl Core {
         });
         finished.map_err(Unfinished::of_write)?;
 
-        // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies the file against them.
+        // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies
+        // the file against them.
         store.data.written(&pages);
         for (number, _) in &pages {
             store.versions.drop_up_to(*number, target.txn_id);
@@ -251,7 +256,8 @@ impl Core {
     }
 }
 
-/// Nothing derived from a frame may be written outside the journal before the frame is durable on this node.
+/// Nothing derived from a frame may be written outside the journal before the frame is durable on
+/// this node.
 fn wait_until_durable(store: &Store, target: &AppliedState) -> Result<(), StorageError> {
     if store.journal.durable() < target.log_id {
         // The frame was queued before it was applied, so this sync covers it.
@@ -272,8 +278,8 @@ pub(crate) struct PagesWritten {
     pub(crate) all: usize,
 }
 
-/// Steps 3 and 4: writes the pages of `snapshot` to the data file, sets its length, and syncs. Calls `pause` between
-/// writes. Returns each written or zeroed page with its new checksum.
+/// Steps 3 and 4: writes the pages of `snapshot` to the data file, sets its length, and syncs.
+/// Calls `pause` between writes. Returns each written or zeroed page with its new checksum.
 ///
 /// The caller must keep the snapshot registered, and no reader may be older.
 pub(crate) fn write_pages(

@@ -1,16 +1,19 @@
 //! Paces a checkpoint so that it finishes shortly before the next one is due.
 //!
-//! At full speed a checkpoint saturates the disk and delays every commit, and then leaves the disk idle. Spread over
-//! the whole interval, the same writes cost each commit little. The share of pages that should be written by now is the
-//! largest of:
+//! At full speed a checkpoint saturates the disk and delays every commit, and then leaves the disk
+//! idle. Spread over the whole interval, the same writes cost each commit little. The share of
+//! pages that should be written by now is the largest of:
 //! - the journal's growth, relative to three quarters of the checkpoint interval;
-//! - the growth of page versions, relative to the limit at which writers would wait for this checkpoint;
+//! - the growth of page versions, relative to the limit at which writers would wait for this
+//!   checkpoint;
 //! - the elapsed time, relative to [`LONGEST`], for a journal that grows slowly.
 //!
-//! The checkpoint pauses while it is ahead of that share. It also pauses while journal syncs are slower than at its
-//! start, but lags by at most [`LAG_PERMILLE`]. It never pauses while the journal is idle or a caller waits for it.
+//! The checkpoint pauses while it is ahead of that share. It also pauses while journal syncs are
+//! slower than at its start, but lags by at most [`LAG_PERMILLE`]. It never pauses while the
+//! journal is idle or a caller waits for it.
 //!
-//! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and pauses.
+//! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and
+//! pauses.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::Ordering;
@@ -106,7 +109,8 @@ impl Pacer {
             })
     }
 
-    /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after each pause.
+    /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after
+    /// each pause.
     pub(crate) fn pause(
         &mut self,
         written: usize,
@@ -128,10 +132,11 @@ impl Pacer {
     }
 }
 
-/// Pages written between two checks of the pace, 512 KiB. This keeps the delay of a concurrent journal sync short.
+/// Pages written between two checks of the pace, 512 KiB. This keeps the delay of a concurrent
+/// journal sync short.
 const PAGES_PER_CHECK: usize = 64;
-/// Pages written between two syncs, 4 MiB. A single sync of a whole checkpoint would stall the journal for a tenth of a
-/// second.
+/// Pages written between two syncs, 4 MiB. A single sync of a whole checkpoint would stall the
+/// journal for a tenth of a second.
 const PAGES_PER_SYNC: usize = 512;
 /// The same for a spread checkpoint, which has time for more syncs.
 const PAGES_PER_SPREAD_SYNC: usize = 128;
@@ -145,8 +150,8 @@ pub(crate) enum Speed {
     Spread,
 }
 
-/// Syncs and pauses between the writes of one checkpoint, so that the journal has priority on the disk. While it
-/// lives, writers are subject to a [`Brake`].
+/// Syncs and pauses between the writes of one checkpoint, so that the journal has priority on the
+/// disk. While it lives, writers are subject to a [`Brake`].
 pub(crate) struct WriteThrottle<'a> {
     core: &'a Core,
     store: &'a Store,

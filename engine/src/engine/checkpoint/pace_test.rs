@@ -118,7 +118,8 @@ fn the_checkpoint_ends_before_versions_reach_their_limit() {
         end.journal_bytes - START.journal_bytes < 100 * MIB,
         "{end:?}"
     );
-    // Versions grow faster than the disk writes, so the checkpoint runs at full speed once they reach the limit.
+    // Versions grow faster than the disk writes, so the checkpoint runs at full speed once they
+    // reach the limit.
     let (begun, _) = SimulatedLoad {
         version_bytes_per_second: 2 << 30,
         ..steady()
@@ -199,7 +200,8 @@ fn slow_syncs_cause_only_a_bounded_lag() {
         end.time
     );
 
-    // If syncs stay slow, the checkpoint lags by at most a tenth of its pages and still ends in time.
+    // If syncs stay slow, the checkpoint lags by at most a tenth of its pages and still ends in
+    // time.
     let (begun, end) = SimulatedLoad {
         sync: |_| SLOW,
         ..steady()

@@ -1,7 +1,8 @@
 //! The decision table of recovery.
 //!
-//! Opening a directory (`engine/open.rs`) observes the checkpoint and target in `node.meta`, and the extent of the
-//! journal. [`decide`] maps them to one action, such as replaying over an interrupted checkpoint, or to a kind of damage.
+//! Opening a directory (`engine/open.rs`) observes the checkpoint and target in `node.meta`, and
+//! the extent of the journal. [`decide`] maps them to one action, such as replaying over an
+//! interrupted checkpoint, or to a kind of damage.
 
 use calamus_disk::ids::{LogId, LogIndex};
 
@@ -13,7 +14,8 @@ use crate::store::meta::NodeMeta;
 #[deprecated(note = "use `DirectoryDamage` and `LogLength`")]
 pub use {DirectoryDamage as Damage, LogLength as Entries};
 
-/// A position in the log, as the number of entries before it. Position `n` is just after the entry with index `n - 1`.
+/// A position in the log, as the number of entries before it. Position `n` is just after the entry
+/// with index `n - 1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct LogLength(pub u64);
 
@@ -42,14 +44,16 @@ pub struct Observed {
     pub journal_end: LogLength,
     /// The highest commit index in the frames' headers.
     pub committed: LogLength,
-    /// Whether the journal and the checkpoint agree on the chain value; `None` if the journal lacks that frame.
+    /// Whether the journal and the checkpoint agree on the chain value; `None` if the journal lacks
+    /// that frame.
     pub chain_fits_checkpoint: Option<bool>,
     /// The same for the target.
     pub chain_fits_target: Option<bool>,
 }
 
 impl Observed {
-    /// Compares `node.meta` with a journal. `frame_at` returns the journal's log id and chain value at a log id's index.
+    /// Compares `node.meta` with a journal. `frame_at` returns the journal's log id and chain value
+    /// at a log id's index.
     pub(crate) fn new(
         meta: &NodeMeta,
         start: LogEnd,
@@ -58,7 +62,8 @@ impl Observed {
         frame_at: impl Fn(LogId) -> Option<(LogId, u64)>,
     ) -> Self {
         let fits = |state: &AppliedState| match state.log_id {
-            // The chain value identifies the frame, but `node.meta` could still pair it with a wrong log id.
+            // The chain value identifies the frame, but `node.meta` could still pair it with a
+            // wrong log id.
             Some(log_id) => frame_at(log_id).map(|found| found == (log_id, state.chain)),
             None => Some(state.log_end() == LogEnd::EMPTY),
         };
@@ -83,7 +88,8 @@ pub enum Decision {
         /// The end of the frames that are known to be committed.
         commit: LogLength,
     },
-    /// A checkpoint was interrupted. Replay blindly up to `target`, then apply the frames up to `commit`.
+    /// A checkpoint was interrupted. Replay blindly up to `target`, then apply the frames up to
+    /// `commit`.
     FinishCheckpoint {
         /// The target of the interrupted checkpoint.
         target: LogLength,

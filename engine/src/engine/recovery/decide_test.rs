@@ -1,7 +1,7 @@
 use super::decide::{Decision, DirectoryDamage, LogLength, Observed, decide};
 
-/// Tries all 5^5 * 9 combinations of five positions and two chain results. Checks each against the guarantees of
-/// recovery rather than against a copy of the table.
+/// Tries all 5^5 * 9 combinations of five positions and two chain results. Checks each against the
+/// guarantees of recovery rather than against a copy of the table.
 #[test]
 fn every_decision_meets_the_guarantees() {
     let mut cases = 0_u32;
@@ -70,7 +70,8 @@ fn check(observed: &Observed) {
     }
 }
 
-/// Recovery reaches the target and stays within the journal. After the target it applies exactly the committed frames.
+/// Recovery reaches the target and stays within the journal. After the target it applies exactly
+/// the committed frames.
 fn check_commit(observed: &Observed, commit: LogLength) {
     assert!(
         commit >= observed.target && commit <= observed.journal_end,

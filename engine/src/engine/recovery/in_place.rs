@@ -2,16 +2,18 @@
 //!
 //! # Bounding the cost of freed runs
 //!
-//! A run of freed pages takes 8 bytes in a record, but can name four billion pages. A normal apply first rejects a run
-//! beyond the page count of the record's base state ([`Record::check_freed`]). Replay does not always know that count.
+//! A run of freed pages takes 8 bytes in a record, but can name four billion pages. A normal apply
+//! first rejects a run beyond the page count of the record's base state ([`Record::check_freed`]).
+//! Replay does not always know that count.
 //!
-//! - The count is *known* if page 0 has a valid checksum and the txn id that the record builds on. Replay then makes
-//!   the same check. Page 0 cannot tear, because its fields fit one sector and the rest is always zero. But the file's
-//!   version may be newer than the record. Diffs over that version can pair the right txn id with a wrong page count;
-//!   the checksum detects this.
-//! - The count is *unknown* only for records older than the file's page 0. The node that wrote the file has already
-//!   applied and checked those. A page that is neither in the file nor in memory already reads as free, so replay
-//!   stores nothing for it. The file's length therefore bounds the memory, whatever the journal contains.
+//! - The count is *known* if page 0 has a valid checksum and the txn id that the record builds on.
+//!   Replay then makes the same check. Page 0 cannot tear, because its fields fit one sector and
+//!   the rest is always zero. But the file's version may be newer than the record. Diffs over that
+//!   version can pair the right txn id with a wrong page count; the checksum detects this.
+//! - The count is *unknown* only for records older than the file's page 0. The node that wrote the
+//!   file has already applied and checked those. A page that is neither in the file nor in memory
+//!   already reads as free, so replay stores nothing for it. The file's length therefore bounds the
+//!   memory, whatever the journal contains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -22,7 +22,8 @@ use crate::txn::Batch;
 
 /// The offset of the number of freed runs in a record: see [`crate::store::record`].
 const FREED_COUNT_OFFSET: usize = 80;
-/// A run beyond the end of the file. It is short enough that the test ends even if replay visits every page.
+/// A run beyond the end of the file. It is short enough that the test ends even if replay visits
+/// every page.
 const INVALID_RUN: (u32, u32) = (1 << 20, 100_000);
 
 fn directory() -> &'static Path {
@@ -122,8 +123,8 @@ fn blind_replay_rejects_a_record_that_frees_nonexistent_pages() {
     );
 }
 
-/// The file is newer than the records and has already shrunk, so they validly free pages beyond its end. Their diffs
-/// over the newer page 0 pair their txn id with the wrong page count.
+/// The file is newer than the records and has already shrunk, so they validly free pages beyond its
+/// end. Their diffs over the newer page 0 pair their txn id with the wrong page count.
 #[test]
 fn records_older_than_page_0_may_free_pages_beyond_its_end() {
     let (_, engine, _) = engine_and_next_record();

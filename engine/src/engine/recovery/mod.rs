@@ -1,11 +1,12 @@
 //! Recovery turns the files on disk into a state that can be served.
 //!
-//! [`mod@decide`] maps the observed log positions to a named decision. Its table covers every combination, and a test
-//! enumerates them. Unless the directory is damaged, recovery then:
-//! 1. replays *blindly* from the finished checkpoint to the target. The data file may be any mixture of page versions
-//!    up to the target, so replay can neither verify pages nor stop early;
+//! [`mod@decide`] maps the observed log positions to a named decision. Its table covers every
+//! combination, and a test enumerates them. Unless the directory is damaged, recovery then:
+//! 1. replays *blindly* from the finished checkpoint to the target. The data file may be any
+//!    mixture of page versions up to the target, so replay can neither verify pages nor stop early;
 //! 2. verifies the checksum of every page that it touched;
-//! 3. applies the later frames normally, comparing digests, up to the highest commit index in a frame header;
+//! 3. applies the later frames normally, comparing digests, up to the highest commit index in a
+//!    frame header;
 //! 4. leaves the remaining frames to the consensus layer.
 
 pub mod decide;

@@ -1,7 +1,9 @@
-//! Replays the journal over the data file. Recovery, seeding, restore and the offline check share this code.
+//! Replays the journal over the data file. Recovery, seeding, restore and the offline check share
+//! this code.
 //!
-//! Up to the checkpoint's target the replay is *blind*: the file may hold old, new and torn pages, so nothing can be
-//! verified on the way. Diffs set bytes, so the result is the same for any such mixture. Pages are verified at the end.
+//! Up to the checkpoint's target the replay is *blind*: the file may hold old, new and torn pages,
+//! so nothing can be verified on the way. Diffs set bytes, so the result is the same for any such
+//! mixture. Pages are verified at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,8 +43,8 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
     Ok(())
 }
 
-/// Advances `state` over a frame using only its headers, without reading pages. Returns the frame's record unless it is
-/// void. `timeline` is the timeline of the state.
+/// Advances `state` over a frame using only its headers, without reading pages. Returns the frame's
+/// record unless it is void. `timeline` is the timeline of the state.
 pub(crate) fn advance(
     state: &mut AppliedState,
     timeline: Timeline,
@@ -70,8 +72,8 @@ pub(crate) fn advance(
     Ok(None)
 }
 
-/// Reads the timeline of a data file, even a mixture of page versions. The timeline is in the first sector of page 0.
-/// It is the same in every version, because a record of another timeline is void.
+/// Reads the timeline of a data file, even a mixture of page versions. The timeline is in the first
+/// sector of page 0. It is the same in every version, because a record of another timeline is void.
 pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let bad = |what: &str| StorageError::corrupted(data.path(), 0, what);
     let page = data
@@ -85,8 +87,9 @@ const MAX_IMAGES: usize = 4096;
 
 /// Replays records over a data file that may be any mixture of page versions.
 ///
-/// Replay verifies nothing, because a page in the file may be torn. It may flush at any time to bound its memory: it
-/// writes only versions up to the target, so a crash leaves the same kind of mixture as the interrupted checkpoint.
+/// Replay verifies nothing, because a page in the file may be torn. It may flush at any time to
+/// bound its memory: it writes only versions up to the target, so a crash leaves the same kind of
+/// mixture as the interrupted checkpoint.
 pub(crate) struct BlindReplay<'d> {
     data: &'d DataFile,
     images: BTreeMap<PageNumber, Image>,
@@ -132,8 +135,8 @@ impl<'d> BlindReplay<'d> {
     }
 }
 
-/// Replays from the finished checkpoint to the target, then verifies the resulting state and every touched page.
-/// Returns the view at the target and the pages that are not flushed yet.
+/// Replays from the finished checkpoint to the target, then verifies the resulting state and every
+/// touched page. Returns the view at the target and the pages that are not flushed yet.
 pub(crate) fn replay_blindly(
     data: &DataFile,
     journal: &Journal,

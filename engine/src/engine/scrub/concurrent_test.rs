@@ -68,7 +68,8 @@ impl DiskInFront for Hooked {
     }
 }
 
-/// Runs checkpoints, writes and file truncations immediately before and after each of the scrub's reads.
+/// Runs checkpoints, writes and file truncations immediately before and after each of the scrub's
+/// reads.
 #[test]
 fn a_checkpoint_around_any_read_causes_no_false_alarm() {
     let hook = Hook::default();

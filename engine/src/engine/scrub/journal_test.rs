@@ -57,9 +57,9 @@ fn flipped_bits_in_the_journal_are_located() {
     }
 }
 
-/// The disk acknowledges a write that it loses or misplaces. A running node finds that, and repairs it from memory and
-/// from other nodes' frames. Without the repair, the next start reports damage, except in the last group, which looks
-/// unwritten.
+/// The disk acknowledges a write that it loses or misplaces. A running node finds that, and repairs
+/// it from memory and from other nodes' frames. Without the repair, the next start reports damage,
+/// except in the last group, which looks unwritten.
 #[test]
 fn a_lost_or_misdirected_write_of_the_journal_is_found_while_the_node_runs() {
     let mut repaired = 0;
@@ -134,8 +134,8 @@ fn a_lost_or_misdirected_write_of_the_journal_is_found_while_the_node_runs() {
     assert!(repaired > 10, "{repaired} blocks were rebuilt");
 }
 
-/// Blocks and headers differ between nodes, so they are rebuilt from memory. Only the attested position in a group
-/// block may differ from the original.
+/// Blocks and headers differ between nodes, so they are rebuilt from memory. Only the attested
+/// position in a group block may differ from the original.
 #[test]
 fn blocks_and_headers_are_rebuilt() {
     let (sim, engine) = filled();

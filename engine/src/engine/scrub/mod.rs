@@ -1,11 +1,12 @@
 //! The scrub continuously reads all of a node's files at a low rate, and verifies them.
 //!
-//! It finds damage that appears after a read has verified a page, and damage in data that is never read. It covers
-//! pages, the journal's frames and blocks, and the slots of `node.meta` and `vote`. It also finds *stale* pages, whose
-//! own checksum is valid, by comparing them with the expected checksums that [`crate::store`] keeps.
+//! It finds damage that appears after a read has verified a page, and damage in data that is never
+//! read. It covers pages, the journal's frames and blocks, and the slots of `node.meta` and `vote`.
+//! It also finds *stale* pages, whose own checksum is valid, by comparing them with the expected
+//! checksums that [`crate::store`] keeps.
 //!
-//! The scrub bypasses the page cache, because the next start reads from the disk. If the file system does not support
-//! that, damage in a cached page shows only after the kernel evicts it.
+//! The scrub bypasses the page cache, because the next start reads from the disk. If the file
+//! system does not support that, damage in a cached page shows only after the kernel evicts it.
 //!
 //! # No false alarms
 //!
@@ -15,44 +16,50 @@
 //! 3. reads the piece, and verifies the selected pages;
 //! 4. drops the reader.
 //!
-//! A selected page cannot change in the file before step 4. While the reader is open, a checkpoint has a target `t <=
-//! s` and writes only versions up to `t`. The page has no such version, and all new versions are above `s`. Its
-//! expected checksum is current too, because a checkpoint publishes checksums before it evicts versions. If step 3 came
-//! before step 2, the scrub could compare bytes from before a checkpoint with checksums from after it. An expired
-//! reader still holds checkpoints back until it is dropped.
+//! A selected page cannot change in the file before step 4. While the reader is open, a checkpoint
+//! has a target `t <= s` and writes only versions up to `t`. The page has no such version, and all
+//! new versions are above `s`. Its expected checksum is current too, because a checkpoint publishes
+//! checksums before it evicts versions. If step 3 came before step 2, the scrub could compare bytes
+//! from before a checkpoint with checksums from after it. An expired reader still holds checkpoints
+//! back until it is dropped.
 //!
 //! # Effect on checkpoints
 //!
-//! The scrub's reader can lower the target of a background checkpoint; the next one catches up. A caller of
-//! [`Engine::checkpoint`] relies on the result, so that call waits for the current piece and then pauses the scrub.
+//! The scrub's reader can lower the target of a background checkpoint; the next one catches up. A
+//! caller of [`Engine::checkpoint`] relies on the result, so that call waits for the current piece
+//! and then pauses the scrub.
 //!
 //! # Time to detection
 //!
-//! A pass takes `max(scrub_pass, bytes / scrub_bytes_per_second)` (see [`EngineOptions`](super::EngineOptions)), and up
-//! to a tenth more while the journal is busy. A running node finds damage within that time.
-//! [`ScrubStatus::expected_pass`] reports it.
+//! A pass takes `max(scrub_pass, bytes / scrub_bytes_per_second)` (see
+//! [`EngineOptions`](super::EngineOptions)), and up to a tenth more while the journal is busy. A
+//! running node finds damage within that time. [`ScrubStatus::expected_pass`] reports it.
 //!
-//! Nothing on disk records the progress, and the digest needs all pages in one process. So every start begins a new pass,
-//! and that first pass takes at most an hour, as far as `scrub_bytes_per_second` allows.
+//! Nothing on disk records the progress, and the digest needs all pages in one process. So every
+//! start begins a new pass, and that first pass takes at most an hour, as far as
+//! `scrub_bytes_per_second` allows.
 //!
-//! The expected checksum of a page is known only once this process has written or read the page. So the first pass
-//! initially trusts a page that was stale *before* the start. At the end of the pass, the checksums of all pages must
-//! add up to the digest of the finished checkpoint. If they do not, some page is stale, but the scrub cannot tell which
+//! The expected checksum of a page is known only once this process has written or read the page. So
+//! the first pass initially trusts a page that was stale *before* the start. At the end of the
+//! pass, the checksums of all pages must add up to the digest of the finished checkpoint. If they
+//! do not, some page is stale, but the scrub cannot tell which
 //! ([`DamagedPart::State`](crate::store::damage::DamagedPart)).
 //!
 //! # Limits
 //!
-//! - If the disk acknowledges the journal's last group and then loses it, the scrub finds that only while the node
-//!   keeps running. After a restart, the group looks as if it was never written.
-//! - After a restart, the loss of the same writes from both slots of `node.meta` or `vote` is undetectable.
-//! - The kernel may evict a mapped page and read it back damaged. Without `recheck_pages`, readers see those bytes
-//!   until the scrub's next visit.
+//! - If the disk acknowledges the journal's last group and then loses it, the scrub finds that only
+//!   while the node keeps running. After a restart, the group looks as if it was never written.
+//! - After a restart, the loss of the same writes from both slots of `node.meta` or `vote` is
+//!   undetectable.
+//! - The kernel may evict a mapped page and read it back damaged. Without `recheck_pages`, readers
+//!   see those bytes until the scrub's next visit.
 //!
 //! # Handling of damage
 //!
-//! Damage is registered ([`Engine::damaged`]), logged and counted. A damaged page is no longer served. The scrub itself
-//! rewrites slots and the journal's blocks and headers from memory, and zeroes free pages. Other pages and frames need
-//! a copy from another node: see [`Engine::repair_page`] and [`Engine::repair_frame`].
+//! Damage is registered ([`Engine::damaged`]), logged and counted. A damaged page is no longer
+//! served. The scrub itself rewrites slots and the journal's blocks and headers from memory, and
+//! zeroes free pages. Other pages and frames need a copy from another node: see
+//! [`Engine::repair_page`] and [`Engine::repair_frame`].
 
 mod pace;
 mod pass;
@@ -103,8 +110,9 @@ pub struct ScrubReport {
     pub bytes: u64,
     /// Damaged parts found during the pass, by the scrub or by readers.
     pub found: u64,
-    /// Whether the pages match the digest of the finished checkpoint. Also `false` if the comparison was impossible,
-    /// because a damaged page has no known checksum or a checkpoint ran out of space.
+    /// Whether the pages match the digest of the finished checkpoint. Also `false` if the
+    /// comparison was impossible, because a damaged page has no known checksum or a checkpoint ran
+    /// out of space.
     pub proven: bool,
     /// When it ended.
     pub finished_at: Option<SystemTime>,
@@ -122,8 +130,8 @@ pub struct ScrubStatus {
     pub passes: u64,
     /// The last complete pass.
     pub last: Option<ScrubReport>,
-    /// The duration of a pass at the configured pace, which bounds the time to detect damage. `None` if the background
-    /// scrub is disabled.
+    /// The duration of a pass at the configured pace, which bounds the time to detect damage.
+    /// `None` if the background scrub is disabled.
     pub expected_pass: Option<Duration>,
 }
 

@@ -1,7 +1,8 @@
 //! Paces the scrub so that a pass takes the configured time and stays within the maximum rate.
 //!
-//! The scrub pauses while the journal or a checkpoint is writing, unless it already lags by [`LAG_PERMILLE`]. It runs
-//! at full speed if a caller waits for the pass. [`ScrubPace`] decides from samples alone.
+//! The scrub pauses while the journal or a checkpoint is writing, unless it already lags by
+//! [`LAG_PERMILLE`]. It runs at full speed if a caller waits for the pass. [`ScrubPace`] decides
+//! from samples alone.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const FIRST_PASS: Duration = Duration::from_secs(3600);
 
 /// The target duration of the pass that follows `passes` complete ones since the start.
 ///
-/// Every start begins a new pass. The first is short, so that a node which restarts every night still completes it.
+/// Every start begins a new pass. The first is short, so that a node which restarts every night
+/// still completes it.
 pub(crate) fn target_after(passes: u64, configured: Duration) -> Duration {
     if passes == 0 {
         configured.min(FIRST_PASS)
@@ -44,7 +46,8 @@ pub(crate) struct ScrubPace {
 }
 
 impl ScrubPace {
-    /// Spreads `total_bytes` over the `target` duration, or longer if `max_rate` (bytes per second) requires it.
+    /// Spreads `total_bytes` over the `target` duration, or longer if `max_rate` (bytes per second)
+    /// requires it.
     pub(crate) fn new(total_bytes: u64, target: Duration, max_rate: u64) -> Self {
         let shortest = u128::from(total_bytes) * 1_000_000_000 / u128::from(max_rate.max(1));
         let shortest = Duration::from_nanos(u64::try_from(shortest).unwrap_or(u64::MAX));

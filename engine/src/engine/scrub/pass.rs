@@ -19,8 +19,8 @@ use crate::tree::page::{PAGE_BYTES, Page};
 const PIECE_PAGES: u32 = 128;
 /// Bytes of journal per read.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The most pages that the digest check reads while it blocks checkpoints. These are the pages that the pass skipped
-/// because they had a version in memory.
+/// The most pages that the digest check reads while it blocks checkpoints. These are the pages that
+/// the pass skipped because they had a version in memory.
 const PROOF_PAGES: usize = 4096;
 
 /// How often a pass that waits for a checkpoint checks for cancellation.
@@ -88,8 +88,8 @@ fn pages(
     Ok(())
 }
 
-/// Verifies the piece that starts at `first`. Returns its page count, or `None` at the end of the file. [`super`]
-/// explains the order of the steps.
+/// Verifies the piece that starts at `first`. Returns its page count, or `None` at the end of the
+/// file. [`super`] explains the order of the steps.
 fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
     let _piece = core.scrub.between_pieces();
     let reader = store.readers.open();
@@ -135,7 +135,8 @@ fn verify_single_page(store: &Store, number: PageNumber) {
     }
 }
 
-/// Whether the pages match the digest of the finished checkpoint. Waits for a running checkpoint and blocks new ones.
+/// Whether the pages match the digest of the finished checkpoint. Waits for a running checkpoint
+/// and blocks new ones.
 fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, PassError> {
     let _maintenance = loop {
         if let Some(guard) = core.maintenance.try_lock_for(CANCEL_POLL_INTERVAL) {
@@ -167,8 +168,9 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
         return Ok(true);
     }
     let what = format!(
-        "the pages in the file have the digest {digest}, and the checkpoint at txn {} has {}: a page holds an old content. \
-         If this node is part of a cluster, remove its directory and let it join again",
+        "the pages in the file have the digest {digest}, and the checkpoint at txn {} has {}: a \
+         page holds an old content. If this node is part of a cluster, remove its directory and \
+         let it join again",
         meta.checkpoint.txn_id, meta.checkpoint.digest
     );
     let error = StorageError::corrupted(store.data.path(), 0, what);
@@ -179,8 +181,8 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     Ok(false)
 }
 
-/// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is damaged or belongs
-/// to another state.
+/// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is
+/// damaged or belongs to another state.
 pub(super) fn page_count(
     store: &Store,
     checkpointed: calamus_disk::ids::TxnId,
@@ -264,7 +266,8 @@ fn slots(core: &Core, store: &Store) -> Result<(), StorageError> {
     for scrubbed in [meta, vote] {
         match scrubbed {
             Ok(bad) => found.extend(bad),
-            // A write to the file has failed. Its content is unknown, and the engine has already stopped.
+            // A write to the file has failed. Its content is unknown, and the engine has already
+            // stopped.
             Err(StorageError::Poisoned(_)) => {}
             Err(error) => return Err(error),
         }

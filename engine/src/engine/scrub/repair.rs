@@ -4,21 +4,25 @@
 //!
 //! The engine does not trust the sender.
 //! - *A page with a known checksum* ([`crate::store`]): the copy must have that checksum.
-//! - *A page with an unknown checksum,* damaged before this process first read it: the digest of the finished
-//!   checkpoint is a sum over all pages. After one scrub pass all other pages are known, and the copy must contribute
-//!   exactly the difference. If several pages are unknown, the engine keeps their copies until it can check them
-//!   together.
-//! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole log before it.
+//! - *A page with an unknown checksum,* damaged before this process first read it: the digest of
+//!   the finished checkpoint is a sum over all pages. After one scrub pass all other pages are
+//!   known, and the copy must contribute exactly the difference. If several pages are unknown, the
+//!   engine keeps their copies until it can check them together.
+//! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole
+//!   log before it.
 //!
 //! # Writing a page
 //!
-//! The engine blocks checkpoints, overwrites the page in place, and syncs. It then reads the page back from the disk,
-//! verifies it, and removes it from the damage register. It writes no other page or file.
+//! The engine blocks checkpoints, overwrites the page in place, and syncs. It then reads the page
+//! back from the disk, verifies it, and removes it from the damage register. It writes no other
+//! page or file.
 //!
-//! *A crash* leaves the page repaired, unchanged or torn. A torn page fails its checksum. Recovery needs no special
-//! case: the copy is the page at the finished checkpoint, which the file may hold during any checkpoint.
+//! *A crash* leaves the page repaired, unchanged or torn. A torn page fails its checksum. Recovery
+//! needs no special case: the copy is the page at the finished checkpoint, which the file may hold
+//! during any checkpoint.
 //!
-//! A reader that holds a mapped slice of the damaged page sees the bytes change. The journal rewrites frames itself.
+//! A reader that holds a mapped slice of the damaged page sees the bytes change. The journal
+//! rewrites frames itself.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
@@ -48,7 +52,8 @@ pub enum RepairError {
     },
     /// The copy is another version of the page, or is forged.
     #[error(
-        "this is another version of page {page}: its checksum is {found:016x}; try a copy from another node"
+        "this is another version of page {page}: its checksum is {found:016x}; try a copy from \
+         another node"
     )]
     OtherVersion {
         /// The page.
@@ -58,10 +63,12 @@ pub enum RepairError {
     },
     /// The expected checksum of the page is not known yet.
     #[error(
-        "the checksum of page {0} is unknown until the scrub has read all other pages; retry after the next pass"
+        "the checksum of page {0} is unknown until the scrub has read all other pages; retry \
+         after the next pass"
     )]
     NotKnownYet(PageNumber),
-    /// The copy is kept until the other damaged pages have copies too. They can only be verified together.
+    /// The copy is kept until the other damaged pages have copies too. They can only be verified
+    /// together.
     #[error("page {0} is kept until the other damaged pages have copies too")]
     Kept(PageNumber),
     /// The frame differs from this node's frame, or has been purged.
@@ -97,10 +104,12 @@ impl Engine {
         self.core.store().data.register().counts()
     }
 
-    /// Durably replaces a damaged page with `bytes`, if they match its expected checksum or the digest.
+    /// Durably replaces a damaged page with `bytes`, if they match its expected checksum or the
+    /// digest.
     ///
     /// # Errors
-    /// If the copy is rejected, or the disk fails. After [`RepairError::Storage`] the page is still damaged.
+    /// If the copy is rejected, or the disk fails. After [`RepairError::Storage`] the page is still
+    /// damaged.
     pub fn repair_page(&self, number: PageNumber, bytes: &[u8]) -> Result<(), RepairError> {
         let core = &self.core;
         let _maintenance = core.maintenance.lock();
@@ -161,8 +170,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns this node's copies of a page from memory and from the data file, newest first. A node that repairs the
-    /// page selects one by its checksum.
+    /// Returns this node's copies of a page from memory and from the data file, newest first. A
+    /// node that repairs the page selects one by its checksum.
     ///
     /// # Errors
     /// If the disk fails.
@@ -194,7 +203,8 @@ impl Engine {
         } else if let Ok(Some(page)) = store.data.read_unverified(number)
             && checksum::verify(number, &page)
         {
-            // A checkpoint may be overwriting this older copy, but the checksum shows that it is whole.
+            // A checkpoint may be overwriting this older copy, but the checksum shows that it is
+            // whole.
             copies.push(page);
         }
         Ok(copies)
@@ -210,7 +220,8 @@ fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
     })
 }
 
-/// Repairs a page with an unknown checksum, once this copy and the earlier ones complete the digest.
+/// Repairs a page with an unknown checksum, once this copy and the earlier ones complete the
+/// digest.
 fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), RepairError> {
     let meta = core.meta.lock().value;
     let not_known = Err(RepairError::NotKnownYet(number));

@@ -137,7 +137,8 @@ fn copies_of_unread_pages_are_verified_by_the_digest() {
     check(&engine);
 }
 
-/// Cuts the power at every operation of a repair. A page that is still damaged can be repaired again.
+/// Cuts the power at every operation of a repair. A page that is still damaged can be repaired
+/// again.
 #[test]
 fn a_power_cut_during_a_repair_leaves_the_page_correct_or_rejected() {
     let (sim, engine) = filled();
@@ -284,7 +285,8 @@ fn only_the_expected_frame_is_accepted() {
     check(&reopened(&sim));
 }
 
-/// Cuts the power at every operation of a frame's repair. The journal then opens intact or reports the damage.
+/// Cuts the power at every operation of a frame's repair. The journal then opens intact or reports
+/// the damage.
 #[test]
 fn a_power_cut_in_the_repair_of_a_frame_loses_no_other() {
     let (sim, engine) = filled();
@@ -346,8 +348,8 @@ fn a_power_cut_in_the_repair_of_a_frame_loses_no_other() {
     );
 }
 
-/// A follower cannot apply any part of a frame that changes a damaged page. It first needs the leader's copy of the
-/// page from before that frame.
+/// A follower cannot apply any part of a frame that changes a damaged page. It first needs the
+/// leader's copy of the page from before that frame.
 #[test]
 fn a_frame_that_changes_a_damaged_page_applies_after_the_repair() {
     let (_, leader) = filled();

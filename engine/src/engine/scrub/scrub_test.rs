@@ -209,8 +209,8 @@ pub(super) fn leaf_of(engine: &Engine) -> u32 {
     (2..page_count).find(holds).expect("a tree has leaves")
 }
 
-/// Loses or misdirects one write of a checkpoint at a time. The stale page has a valid checksum, but the scrub must
-/// find it.
+/// Loses or misdirects one write of a checkpoint at a time. The stale page has a valid checksum,
+/// but the scrub must find it.
 #[test]
 fn an_old_page_is_found_whichever_write_was_lost_or_misdirected() {
     let mut found = 0;

@@ -1,4 +1,5 @@
-//! Bad sectors and erased pages. Reads and partial writes of a bad block fail until the whole block is rewritten.
+//! Bad sectors and erased pages. Reads and partial writes of a bad block fail until the whole block
+//! is rewritten.
 
 use std::collections::BTreeSet;
 use std::io::IoSlice;

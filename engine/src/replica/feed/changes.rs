@@ -1,7 +1,7 @@
 //! Decodes the operations of a frame, with their values.
 //!
-//! Decoding copies keys, but not values that are stored in pages. A contiguous value is a slice of the frame. A value
-//! that spans a run of pages is assembled on request.
+//! Decoding copies keys, but not values that are stored in pages. A contiguous value is a slice of
+//! the frame. A value that spans a run of pages is assembled on request.
 
 use std::ops::Bound;
 
@@ -17,7 +17,8 @@ use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 /// The value bytes in each page of a run.
 const RUN_PAGE_BYTES: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
 
-/// A frame with its decoded changes. The reader's [`FeedPlace`](super::FeedPlace) decides whether they are void.
+/// A frame with its decoded changes. The reader's [`FeedPlace`](super::FeedPlace) decides whether
+/// they are void.
 #[derive(Clone, Debug)]
 pub struct FrameChanges {
     frame: Frame,
@@ -229,8 +230,8 @@ impl FrameChanges {
         self.record.as_ref().map(|(header, ..)| header)
     }
 
-    /// The last `count` changes. Use it to get the result of [`FeedPlace::take`](super::FeedPlace::take) again after
-    /// that borrow has ended.
+    /// The last `count` changes. Use it to get the result of
+    /// [`FeedPlace::take`](super::FeedPlace::take) again after that borrow has ended.
     ///
     /// # Panics
     /// If there are fewer than `count` changes.

@@ -51,8 +51,8 @@ fn inline_span_and_run_values_are_decoded() {
             .map(|at| (at as u8).wrapping_mul(31) ^ seed)
             .collect::<Vec<_>>()
     };
-    // A value overwritten in the same batch is stored inline, a value in a leaf as a span, and a large value as a run.
-    // One page of a run holds 8,176 bytes.
+    // A value overwritten in the same batch is stored inline, a value in a leaf as a span, and a
+    // large value as a run. One page of a run holds 8,176 bytes.
     let puts: Vec<(&'static [u8], Vec<u8>)> = vec![
         (b"again", large(1, 20_000)),
         (b"again", b"short".to_vec()),

@@ -7,16 +7,18 @@
 //! ```
 //!
 //! Contract:
-//! - A reader gets every transaction after its txn id, exactly once and in order. If the journal no longer holds them,
-//!   it gets an error with the oldest available position.
-//! - The feed shows only frames that are committed, and applied and durable on this node. They come from
-//!   [`Engine::tail`](crate::Engine::tail) or [`Engine::committed_frames`](crate::Engine::committed_frames).
-//! - A void record yields no changes. The feed uses the same rule as apply: a record counts only if its base txn id,
-//!   digest and timeline match the current state. So a reader tracks that state, starting from one of the store's
-//!   marks.
+//! - A reader gets every transaction after its txn id, exactly once and in order. If the journal no
+//!   longer holds them, it gets an error with the oldest available position.
+//! - The feed shows only frames that are committed, and applied and durable on this node. They come
+//!   from [`Engine::tail`](crate::Engine::tail) or
+//!   [`Engine::committed_frames`](crate::Engine::committed_frames).
+//! - A void record yields no changes. The feed uses the same rule as apply: a record counts only if
+//!   its base txn id, digest and timeline match the current state. So a reader tracks that state,
+//!   starting from one of the store's marks.
 //! - Readers do not pin the journal. A slow reader gets an error once its next frame is purged.
 //!
-//! The feed stores nothing on disk. After a restart, a reader finds its position again from its txn id.
+//! The feed stores nothing on disk. After a restart, a reader finds its position again from its txn
+//! id.
 
 mod changes;
 mod place;

@@ -26,8 +26,8 @@ pub struct FeedPlace {
 pub enum FeedError {
     /// The next transaction has been purged from the journal.
     #[error(
-        "the journal of this node starts after txn {oldest} and no longer holds the changes after txn {after}; \
-         try another node, or start from a copy of the data"
+        "the journal of this node starts after txn {oldest} and no longer holds the changes after \
+         txn {after}; try another node, or start from a copy of the data"
     )]
     NotHeld {
         /// The reader's last transaction.
@@ -35,7 +35,8 @@ pub enum FeedError {
         /// The oldest txn id after which a reader can resume.
         oldest: TxnId,
     },
-    /// The frame does not follow the previous one, for example because the node was seeded with a different history.
+    /// The frame does not follow the previous one, for example because the node was seeded with a
+    /// different history.
     #[error("frame {next} does not follow the previous frame; start from a copy of the data")]
     OtherHistory {
         /// The expected frame.
@@ -65,7 +66,8 @@ impl FeedPlace {
         self.timeline
     }
 
-    /// Advances over the next frame, and returns the changes that are new to the reader. A void record has none.
+    /// Advances over the next frame, and returns the changes that are new to the reader. A void
+    /// record has none.
     ///
     /// # Errors
     /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
@@ -90,8 +92,8 @@ impl FeedPlace {
 }
 
 impl Engine {
-    /// Returns the position of a reader that has all transactions up to `after`. If this node has not reached `after`
-    /// yet, the feed skips transactions until it does.
+    /// Returns the position of a reader that has all transactions up to `after`. If this node has
+    /// not reached `after` yet, the feed skips transactions until it does.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -120,12 +122,14 @@ impl Engine {
     /// This call may block: the first call after a start can read the whole journal.
     ///
     /// # Errors
-    /// [`FeedError::NotHeld`] if the next transaction has been purged. Also fails if the journal cannot be read.
+    /// [`FeedError::NotHeld`] if the next transaction has been purged. Also fails if the journal
+    /// cannot be read.
     pub fn feed_after(&self, after: TxnId) -> Result<FeedPlace, FeedError> {
         let store = self.core.store();
         let timeline = self.timeline();
         loop {
-            // The applied state is never before the start of the journal, so it always gives a usable mark.
+            // The applied state is never before the start of the journal, so it always gives a
+            // usable mark.
             let applied = Mark::of(&store.head.lock().view.applied);
             store.marks.add(applied);
             let first = store.journal.first_kept().next_index();
@@ -164,11 +168,13 @@ impl Engine {
         }
     }
 
-    /// Reads about `max_bytes` of frames from `place`, and at least one if any is available. Returns only frames that
-    /// are committed, and applied and durable on this node. Does not wait for new frames.
+    /// Reads about `max_bytes` of frames from `place`, and at least one if any is available.
+    /// Returns only frames that are committed, and applied and durable on this node. Does not wait
+    /// for new frames.
     ///
     /// # Errors
-    /// [`FeedError::NotHeld`] if the frames have been purged. Also fails if the journal cannot be read.
+    /// [`FeedError::NotHeld`] if the frames have been purged. Also fails if the journal cannot be
+    /// read.
     pub fn committed_frames(
         &self,
         place: &FeedPlace,

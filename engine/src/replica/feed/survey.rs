@@ -1,14 +1,16 @@
 //! Reconstructs the states in the older part of the journal by walking backwards.
 //!
-//! Walking forwards is impossible: whether a record is void depends on the state before it, and the state before the
-//! journal's first frame is not stored. Walking backwards starts from a known applied state. The record that produced
-//! that state carries its txn id and digest, and that record's base is the previous state. All records in between were
-//! void.
+//! Walking forwards is impossible: whether a record is void depends on the state before it, and the
+//! state before the journal's first frame is not stored. Walking backwards starts from a known
+//! applied state. The record that produced that state carries its txn id and digest, and that
+//! record's base is the previous state. All records in between were void.
 //!
-//! Two records that produce the same txn id and digest are identical, because the digest covers page 0, which holds the
-//! batch's wall time. So if a record was proposed twice, it does not matter which copy is chosen.
+//! Two records that produce the same txn id and digest are identical, because the digest covers
+//! page 0, which holds the batch's wall time. So if a record was proposed twice, it does not matter
+//! which copy is chosen.
 //!
-//! The walk proceeds in steps, only as far back as a reader needs. It keeps only record headers in memory.
+//! The walk proceeds in steps, only as far back as a reader needs. It keeps only record headers in
+//! memory.
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
@@ -22,8 +24,8 @@ const STEP_FRAMES: u64 = 2048;
 /// How much of the journal is read at a time, in bytes.
 const READ_BYTES: usize = 4 << 20;
 
-/// Adds a mark one step before the `oldest` mark, in a journal that starts at `first`. Does nothing if a concurrent
-/// purge removes those frames.
+/// Adds a mark one step before the `oldest` mark, in a journal that starts at `first`. Does nothing
+/// if a concurrent purge removes those frames.
 pub(super) fn add_earlier_mark(
     store: &Store,
     first: LogIndex,

@@ -3,48 +3,57 @@
 //! ```text
 //! manifest, pages..., pages done(target), frames..., done
 //! ```
-//! On request, frames are also interleaved with the pages ([`SeedSource::frames_beside`]). A full backup stores the
-//! same stream.
+//! On request, frames are also interleaved with the pages ([`SeedSource::frames_beside`]). A full
+//! backup stores the same stream.
 //!
-//! This module is for replication and is not covered by the [stability promise](crate#what-is-stable).
+//! This module is for replication and is not covered by the [stability
+//! promise](crate#what-is-stable).
 //!
 //! # Copying a file that changes
 //!
-//! - The source pins its journal *before* it reads the last finished checkpoint `c`. Then it copies the pages up to the
-//!   file's length at that moment. Each page has some version from `c` on, and may be torn by a running checkpoint.
-//!   Pages beyond that length were allocated after `c`, so the frames hold their full images.
-//! - After the last page, the source reads the newest checkpoint target. No copied page is newer than that target. It
-//!   then sends the frames from `c` to the target.
-//! - The receiver now has a mixture of page versions between `c` and the target, and every frame in between. A crash
-//!   during a checkpoint leaves the same. So the receiver opens the copy as a new generation with the normal recovery,
-//!   and verifies every page checksum and the digest.
-//! - Only then does one slot write switch to the new generation. A crash leaves either generation current, and the next
-//!   start removes the other.
+//! - The source pins its journal *before* it reads the last finished checkpoint `c`. Then it copies
+//!   the pages up to the file's length at that moment. Each page has some version from `c` on, and
+//!   may be torn by a running checkpoint. Pages beyond that length were allocated after `c`, so the
+//!   frames hold their full images.
+//! - After the last page, the source reads the newest checkpoint target. No copied page is newer
+//!   than that target. It then sends the frames from `c` to the target.
+//! - The receiver now has a mixture of page versions between `c` and the target, and every frame in
+//!   between. A crash during a checkpoint leaves the same. So the receiver opens the copy as a new
+//!   generation with the normal recovery, and verifies every page checksum and the digest.
+//! - Only then does one slot write switch to the new generation. A crash leaves either generation
+//!   current, and the next start removes the other.
 //!
-//! The pin has a size limit. If the receiver is too slow, the source fails instead of filling its disk, and the
-//! receiver starts again. Interleaved frames let the pin advance.
+//! The pin has a size limit. If the receiver is too slow, the source fails instead of filling its
+//! disk, and the receiver starts again. Interleaved frames let the pin advance.
 //!
 //! # Resuming from another node
 //!
-//! - Each chunk of pages carries the checkpoint target read *after* those pages. So the receiver always knows `c`, an
-//!   upper bound `target` for its page versions, and its last frame with the chain value.
-//! - Another source can resume under three conditions. Its journal continues from that frame and chain value, which
-//!   proves a common history. It has `target` applied and durable, so its frames reach far enough. If pages are
-//!   missing, its finished checkpoint is not before `c`, so its pages are not too old.
-//! - The receiver again ends with page versions between `c` and the newest target of any source, and with all frames up
-//!   to that target or beyond. Nothing is sent twice.
-//! - With interleaved frames, the new source's journal need not reach back to `c`, only to the last frame received.
-//! - A source that cannot resume returns [`SeedError::CannotResume`]. The receiver keeps its data for another source.
+//! - Each chunk of pages carries the checkpoint target read *after* those pages. So the receiver
+//!   always knows `c`, an upper bound `target` for its page versions, and its last frame with the
+//!   chain value.
+//! - Another source can resume under three conditions. Its journal continues from that frame and
+//!   chain value, which proves a common history. It has `target` applied and durable, so its frames
+//!   reach far enough. If pages are missing, its finished checkpoint is not before `c`, so its
+//!   pages are not too old.
+//! - The receiver again ends with page versions between `c` and the newest target of any source,
+//!   and with all frames up to that target or beyond. Nothing is sent twice.
+//! - With interleaved frames, the new source's journal need not reach back to `c`, only to the last
+//!   frame received.
+//! - A source that cannot resume returns [`SeedError::CannotResume`]. The receiver keeps its data
+//!   for another source.
 //!
-//! If a verified generation has become too old, it can receive more frames ([`VerifiedSeed::reopen`]). Verification may
-//! have replayed frames into its data file. That is harmless, because recovery can be repeated.
+//! If a verified generation has become too old, it can receive more frames
+//! ([`VerifiedSeed::reopen`]). Verification may have replayed frames into its data file. That is
+//! harmless, because recovery can be repeated.
 //!
 //! # Receivers never remove each other's files
 //!
-//! - An engine has one receiver at a time. The receiver holds a permit and passes it to its [`VerifiedSeed`]. Until
-//!   that is switched in or dropped, a second receiver gets [`SeedError::Busy`]. This also holds if the task was
-//!   cancelled while another thread still uses the receiver.
-//! - A receiver builds in a new directory, numbered above the generation in `node.meta` and all generations on disk.
+//! - An engine has one receiver at a time. The receiver holds a permit and passes it to its
+//!   [`VerifiedSeed`]. Until that is switched in or dropped, a second receiver gets
+//!   [`SeedError::Busy`]. This also holds if the task was cancelled while another thread still uses
+//!   the receiver.
+//! - A receiver builds in a new directory, numbered above the generation in `node.meta` and all
+//!   generations on disk.
 //! - A dropped receiver removes its generation, unless `node.meta` may already refer to it.
 
 mod manifest;
@@ -118,7 +127,8 @@ impl SeedChunk {
     }
 }
 
-/// Checks that frames form one log, and computes the state after them from their headers, without reading pages.
+/// Checks that frames form one log, and computes the state after them from their headers, without
+/// reading pages.
 ///
 /// Seeding, backups, restores and verification all check their frames with it.
 pub(crate) struct StateTracker {
@@ -157,7 +167,8 @@ pub enum SeedError {
     Stream(String),
     /// The stream belongs to another database.
     #[error(
-        "the seed belongs to database {found}, but this node has {expected}; seed it from its own cluster"
+        "the seed belongs to database {found}, but this node has {expected}; seed it from its own \
+         cluster"
     )]
     OtherDatabase {
         /// This node's database id.
@@ -167,7 +178,8 @@ pub enum SeedError {
     },
     /// The receiver was too slow, and the source released its pin on the journal.
     #[error(
-        "the unsent journal grew beyond {hold_bytes} bytes because the receiver was too slow; start again"
+        "the unsent journal grew beyond {hold_bytes} bytes because the receiver was too slow; \
+         start again"
     )]
     TooSlow {
         /// The size limit of the pin.

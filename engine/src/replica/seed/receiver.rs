@@ -1,6 +1,7 @@
 //! The receiving side of seeding: fills a new generation, verifies it, and switches to it.
 //!
-//! Only the switch changes the node's state or blocks other work. Until then the node keeps using its old generation.
+//! Only the switch changes the node's state or blocks other work. Until then the node keeps using
+//! its old generation.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -27,11 +28,12 @@ use crate::tree::page::{PAGE_BYTES, Page};
 /// Free space is checked again after this many bytes of frames. The smallest segment holds them.
 const SPACE_CHECK_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
 
-/// Builds a new generation from a seed stream. Dropping it before the switch removes that generation.
+/// Builds a new generation from a seed stream. Dropping it before the switch removes that
+/// generation.
 ///
-/// The switch is one write of `node.meta`. If that write fails, the next start may read either generation. Both are
-/// complete, so both are kept, and the old one accepts no more writes. The next start makes its choice durable, opens
-/// that generation, and removes the other.
+/// The switch is one write of `node.meta`. If that write fails, the next start may read either
+/// generation. Both are complete, so both are kept, and the old one accepts no more writes. The
+/// next start makes its choice durable, opens that generation, and removes the other.
 pub struct SeedReceiver {
     core: Arc<Core>,
     generation: Generation,
@@ -47,8 +49,8 @@ pub struct SeedReceiver {
     _permit: SeedPermit,
 }
 
-/// A counter that shows that a receiver is making progress. It grows with each chunk received and with the frames and
-/// pages verified. Clones share the counter.
+/// A counter that shows that a receiver is making progress. It grows with each chunk received and
+/// with the frames and pages verified. Clones share the counter.
 #[derive(Clone, Default, Debug)]
 pub struct SeedProgress(Arc<AtomicU64>);
 
@@ -98,7 +100,8 @@ struct PartialSeed {
 }
 
 impl Engine {
-    /// Starts receiving a new generation. The node's state is untouched until [`VerifiedSeed::switch`].
+    /// Starts receiving a new generation. The node's state is untouched until
+    /// [`VerifiedSeed::switch`].
     ///
     /// # Errors
     /// [`SeedError::Busy`] if this engine already has a receiver. Also fails if the disk does.
@@ -215,8 +218,8 @@ impl SeedReceiver {
         Ok(())
     }
 
-    /// Prepares for a resumed stream, which may come from another source and has no manifest. Returns the position to
-    /// resume from, or `None` if nothing usable was received.
+    /// Prepares for a resumed stream, which may come from another source and has no manifest.
+    /// Returns the position to resume from, or `None` if nothing usable was received.
     pub fn resume(&mut self) -> Option<SeedResume> {
         let seed = match std::mem::replace(&mut self.phase, SeedPhase::Broken) {
             SeedPhase::Pages(seed) | SeedPhase::Frames(seed) | SeedPhase::Complete(seed) => seed,
@@ -290,8 +293,8 @@ impl SeedReceiver {
         })
     }
 
-    /// Fails if the seed would take space that this node's accepted writes need. The total size of the frames is
-    /// unknown in advance, so the check is repeated as they arrive.
+    /// Fails if the seed would take space that this node's accepted writes need. The total size of
+    /// the frames is unknown in advance, so the check is repeated as they arrive.
     fn check_space(&self, page_count: u32) -> Result<(), SeedError> {
         let store = self.core.store();
         let space = self.core.space(&store);
@@ -300,7 +303,8 @@ impl SeedReceiver {
         match space.free_bytes {
             Some(free) if free < wanted => {
                 let what = format!(
-                    "the seed may need {wanted} bytes, but only {free} are free: free some disk space"
+                    "the seed may need {wanted} bytes, but only {free} are free: free some disk \
+                     space"
                 );
                 let error = std::io::Error::new(std::io::ErrorKind::StorageFull, what);
                 Err(StorageError::io(&self.home, 0, "seed", &error).into())
@@ -322,8 +326,8 @@ impl SeedReceiver {
         self.verify()?.switch()
     }
 
-    /// Opens the new generation, replays its frames and verifies every page. The time this takes grows with the
-    /// database. The node's state is untouched.
+    /// Opens the new generation, replays its frames and verifies every page. The time this takes
+    /// grows with the database. The node's state is untouched.
     pub fn verify(mut self) -> Result<VerifiedSeed, SeedError> {
         let SeedPhase::Complete(seed) = std::mem::replace(&mut self.phase, SeedPhase::Broken)
         else {
@@ -418,8 +422,8 @@ impl SeedReceiver {
         Ok(tracker.state)
     }
 
-    /// Makes the new generation current. Later frames of the same history are copied from the old journal, because this
-    /// node may have acknowledged them to a leader.
+    /// Makes the new generation current. Later frames of the same history are copied from the old
+    /// journal, because this node may have acknowledged them to a leader.
     fn switch(
         &mut self,
         store: Store,
@@ -432,7 +436,8 @@ impl SeedReceiver {
         store.journal.enable_retries(self.core.reserve.clone());
         store.journal.limit_room(self.core.sizes().segment_bytes);
         let old = self.core.store();
-        // Holding this lock until the switch ensures that no frame enters the old journal after the copy.
+        // Holding this lock until the switch ensures that no frame enters the old journal after the
+        // copy.
         let mut current = self.core.store.exclusive();
         let applied = store.readers.newest().applied.clone();
         let old_applied = old.readers.newest().applied.log_id;
@@ -454,7 +459,8 @@ impl SeedReceiver {
                 append_checked(&store.journal, vec![frame.clone()])
             })?;
         }
-        // Even if the update fails, `node.meta` may refer to the new generation, so it must be kept.
+        // Even if the update fails, `node.meta` may refer to the new generation, so it must be
+        // kept.
         self.finished = true;
         let update = || {
             self.core
@@ -507,7 +513,8 @@ impl VerifiedSeed {
         receiver.switch(store, &checkpoint, &target)
     }
 
-    /// Turns the seed back into a receiver, to append more frames. [`SeedReceiver::resume`] returns the position.
+    /// Turns the seed back into a receiver, to append more frames. [`SeedReceiver::resume`] returns
+    /// the position.
     ///
     /// # Errors
     /// If the disk fails. The received data is then discarded.
@@ -553,8 +560,8 @@ impl Drop for SeedReceiver {
     }
 }
 
-/// Stops the old generation after a failed switch. The next start may read the new generation, which would lack any
-/// write acknowledged from now on.
+/// Stops the old generation after a failed switch. The next start may read the new generation,
+/// which would lack any write acknowledged from now on.
 fn stop(core: &Core, old: &Store, error: &StorageError) {
     // `Core::fail` would take the store lock, which the caller holds.
     core.failed.lock().get_or_insert_with(|| error.clone());

@@ -138,8 +138,8 @@ fn begin(engine: &Engine) -> SeedSource {
         .frames_beside()
 }
 
-/// The stream is interrupted after each chunk in turn, resumed, and interrupted again. No page is sent twice, even when
-/// no journal reaches back to the start of the stream.
+/// The stream is interrupted after each chunk in turn, resumed, and interrupted again. No page is
+/// sent twice, even when no journal reaches back to the start of the stream.
 #[test]
 fn a_stream_interrupted_anywhere_resumes_from_another_replica() {
     let mut cuts = 0;
@@ -356,7 +356,8 @@ fn a_source_that_cannot_take_over_says_why() {
     pair.assert_becomes_equal(&target);
 }
 
-/// A page may be newer than the last frame received. The next source must have reached that page's version.
+/// A page may be newer than the last frame received. The next source must have reached that page's
+/// version.
 #[test]
 fn a_replica_that_lags_takes_over_when_it_has_caught_up() {
     let mut pair = ReplicaPair::new();

@@ -170,7 +170,8 @@ fn a_damaged_stream_is_rejected_and_leaves_the_old_state() {
                 unreachable!("matched above")
             };
             *bytes = flipped.into();
-            // The damage is harmless if a later frame overwrites it. The state must then be correct.
+            // The damage is harmless if a later frame overwrites it. The state must then be
+            // correct.
             let fresh = create(&disk(), &home.path().join(format!("f{index}-{part}")), 3);
             if feed(&fresh, chunks).is_ok() {
                 let read = fresh.read();
@@ -424,8 +425,8 @@ fn a_source_that_is_itself_seeded_fails() {
     {}
 }
 
-/// The write of `node.meta` fails. After a kill or a power cut, the next start may read either generation. It must be
-/// intact and hold every acknowledged write.
+/// The write of `node.meta` fails. After a kill or a power cut, the next start may read either
+/// generation. It must be intact and hold every acknowledged write.
 #[test]
 fn after_a_switch_that_failed_one_generation_opens() {
     let sim = SimDisk::new(1);

@@ -12,8 +12,8 @@ use crate::journal::LogEnd;
 use crate::store::{AppliedState, Store, offset_of};
 use crate::tree::page::PAGE_BYTES;
 
-/// Streams this node's database. It competes with writers only for disk bandwidth, and pins the journal that it needs,
-/// up to a limit.
+/// Streams this node's database. It competes with writers only for disk bandwidth, and pins the
+/// journal that it needs, up to a limit.
 pub struct SeedSource {
     core: Arc<Core>,
     store: Arc<Store>,
@@ -26,7 +26,8 @@ pub struct SeedSource {
     pages_sent: u64,
     /// The next frame to send.
     next_frame: LogIndex,
-    /// The frames must reach at least this entry, because an earlier source may have sent data up to it.
+    /// The frames must reach at least this entry, because an earlier source may have sent data up
+    /// to it.
     at_least: Option<LogId>,
     until_applied: bool,
     interleave: bool,
@@ -34,8 +35,8 @@ pub struct SeedSource {
     frames_turn: u8,
 }
 
-/// The most chunks of frames between two reads of pages. Sending frames early lets another source resume. The limit
-/// keeps a heavy write load from starving the pages.
+/// The most chunks of frames between two reads of pages. Sending frames early lets another source
+/// resume. The limit keeps a heavy write load from starving the pages.
 const FRAMES_TURN: u8 = 3;
 
 enum SourcePhase {
@@ -45,8 +46,8 @@ enum SourcePhase {
     Finished,
 }
 
-/// The position of an interrupted stream. Any node with the same history can resume it; see the [module
-/// documentation](crate::replica::seed).
+/// The position of an interrupted stream. Any node with the same history can resume it; see the
+/// [module documentation](crate::replica::seed).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SeedResume {
     /// The finished checkpoint that the pages started from.
@@ -89,8 +90,8 @@ impl SeedResume {
 }
 
 impl Engine {
-    /// Starts a stream of the whole database. It pins up to `hold_bytes` of journal; a stream that needs more fails
-    /// with [`SeedError::TooSlow`].
+    /// Starts a stream of the whole database. It pins up to `hold_bytes` of journal; a stream that
+    /// needs more fails with [`SeedError::TooSlow`].
     #[doc(hidden)]
     pub fn seed_source(&self, hold_bytes: u64) -> Result<SeedSource, SeedError> {
         // The checkpoint and the store must belong to the same generation.
@@ -98,7 +99,8 @@ impl Engine {
         let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
         let (pin, checkpoint) = Pin::after_checkpoint(&self.core, &store, "seeding", hold_bytes);
-        // The file may have grown since the checkpoint. If it has shrunk, the frames restore any page that is needed.
+        // The file may have grown since the checkpoint. If it has shrunk, the frames restore any
+        // page that is needed.
         let bytes = store.data.bytes()?;
         let page_count =
             u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).expect("page numbers are 32 bits");
@@ -115,7 +117,8 @@ impl Engine {
     /// Resumes an interrupted stream. The manifest is not sent again.
     ///
     /// # Errors
-    /// [`SeedError::CannotResume`] if this node lacks data that the stream needs. Also fails if the disk does.
+    /// [`SeedError::CannotResume`] if this node lacks data that the stream needs. Also fails if the
+    /// disk does.
     pub fn resume_seed_source(
         &self,
         from: SeedResume,
@@ -174,7 +177,8 @@ impl Engine {
             ));
         }
         let stable = durable_and_applied(&store).previous;
-        // If the target is purged here, the chain value of a later frame has already proved the common history.
+        // If the target is purged here, the chain value of a later frame has already proved the
+        // common history.
         let diverged = target
             .and_then(|log_id| store.journal.log_id(log_id.index))
             .is_some_and(|here| Some(here) != target);
@@ -282,8 +286,8 @@ impl SeedSource {
         &self.checkpoint
     }
 
-    /// An upper bound for the versions of all pages copied so far: the newest checkpoint target, or the bound of the
-    /// resumed stream if that is later.
+    /// An upper bound for the versions of all pages copied so far: the newest checkpoint target, or
+    /// the bound of the resumed stream if that is later.
     ///
     /// # Errors
     /// [`SeedError::Switched`] if this node was itself seeded meanwhile.
@@ -291,16 +295,16 @@ impl SeedSource {
         Ok(self.newest_target()?.log_id.max(self.at_least))
     }
 
-    /// Extends the stream beyond the checkpoint target, to the last frame that is applied and durable after the last
-    /// page is read.
+    /// Extends the stream beyond the checkpoint target, to the last frame that is applied and
+    /// durable after the last page is read.
     #[must_use]
     pub fn until_applied(mut self) -> Self {
         self.until_applied = true;
         self
     }
 
-    /// Interleaves frames with the pages as they are committed, which releases the journal early. Implies
-    /// [`Self::until_applied`].
+    /// Interleaves frames with the pages as they are committed, which releases the journal early.
+    /// Implies [`Self::until_applied`].
     #[must_use]
     pub fn frames_beside(self) -> Self {
         Self {
@@ -313,8 +317,8 @@ impl SeedSource {
     /// Returns the next chunk, of at most about `max_bytes`, or `None` at the end.
     ///
     /// # Errors
-    /// [`SeedError::TooSlow`] if the pin exceeded its limit, [`SeedError::Switched`] if this node was itself seeded.
-    /// Also fails if the disk does.
+    /// [`SeedError::TooSlow`] if the pin exceeded its limit, [`SeedError::Switched`] if this node
+    /// was itself seeded. Also fails if the disk does.
     pub fn next(&mut self, max_bytes: usize) -> Result<Option<SeedChunk>, SeedError> {
         loop {
             if let Some(chunk) = self.ready.pop_front() {
@@ -369,7 +373,8 @@ impl SeedSource {
             return self.end_pages();
         }
         if self.store.data.bytes()? <= offset_of(PageNumber(next)) {
-            // The file has shrunk, or is shorter than the previous source's. All remaining pages are free.
+            // The file has shrunk, or is shorter than the previous source's. All remaining pages
+            // are free.
             self.phase = SourcePhase::Pages {
                 next: self.page_count,
             };
@@ -403,7 +408,8 @@ impl SeedSource {
             }
         }
         if self.ready.is_empty() {
-            // All these pages are free. A keep-alive lets each side notice whether the other is still connected.
+            // All these pages are free. A keep-alive lets each side notice whether the other is
+            // still connected.
             self.ready.push_back(SeedChunk::Frames(Vec::new()));
         }
         self.phase = SourcePhase::Pages { next: next + count };
@@ -420,7 +426,8 @@ impl SeedSource {
     }
 
     fn end_pages(&mut self) -> Result<(), SeedError> {
-        // No copied page is newer than the target, because a checkpoint makes its target durable before writing pages.
+        // No copied page is newer than the target, because a checkpoint makes its target durable
+        // before writing pages.
         let target = self.newest_target()?;
         let mut end = target.log_end();
         if self.until_applied || self.at_least > end.previous {

@@ -346,7 +346,8 @@ fn runs_are_found_fast_in_a_hundred_gigabytes_of_single_holes() {
     }
     assert!(model.allocate(3) > page_count);
     let words = searched(&model) - before;
-    // Each search resumes where the last one of its class ended, so together they scan a quarter of the file once.
+    // Each search resumes where the last one of its class ended, so together they scan a quarter of
+    // the file once.
     let once = u64::from(page_count / 4 / 64 + 2 * (B / 64));
     assert!(
         words <= once + holes.len() as u64 * 16,

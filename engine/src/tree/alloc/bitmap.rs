@@ -8,8 +8,8 @@
 //!  +--------+-----+---------+----------------------------------+
 //! ```
 //!
-//! Group g starts at page g * 65408, and its first page is its bitmap. Group 0 starts with the superblock, so its
-//! bitmap is page 1. The superblock and the bitmaps count as allocated.
+//! Group g starts at page g * 65408, and its first page is its bitmap. Group 0 starts with the
+//! superblock, so its bitmap is page 1. The superblock and the bitmaps count as allocated.
 
 use std::ops::Range;
 
@@ -114,8 +114,8 @@ pub(super) struct RunSearch {
     pub(super) words: u32,
 }
 
-/// Finds `count` consecutive clear bits, starting at bit `from`. Also records the first run of `note` bits, where `note
-/// <= count`.
+/// Finds `count` consecutive clear bits, starting at bit `from`. Also records the first run of
+/// `note` bits, where `note <= count`.
 pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> RunSearch {
     let mut search = RunSearch {
         found: None,

@@ -3,18 +3,21 @@
 //! A *group* is the pages that one bitmap covers. A *run* is a sequence of consecutive pages.
 //!
 //! Invariants:
-//! - A run lies within one group, and the lowest free run is chosen. The file grows only if no group has space, by
-//!   exactly the missing pages (plus a bitmap page at the start of a group).
+//! - A run lies within one group, and the lowest free run is chosen. The file grows only if no
+//!   group has space, by exactly the missing pages (plus a bitmap page at the start of a group).
 //! - All bits at and beyond the page count are clear.
 //! - The allocator writes only to bitmap pages, and only the bytes whose bits change.
-//! - Its choices depend on the bitmaps alone. [`Allocator::load`] rebuilds its in-memory state from them.
+//! - Its choices depend on the bitmaps alone. [`Allocator::load`] rebuilds its in-memory state from
+//!   them.
 //!
-//! A 24-byte summary per group keeps allocation fast in large, fragmented files. A file of 100 GB has 187 groups, so
-//! its summaries take 4.5 KB. A bitmap is searched only if its summary allows the run. The summary holds:
-//! - An upper bound of the longest free run. A failed search makes it exact, and freeing raises it. A search can
-//!   therefore fail only after an allocation shortened a run, so failures never outnumber successes.
-//! - For each power of two up to 128, the lowest page where a free run of that length may start. Searches for long runs
-//!   thus skip the small holes below it.
+//! A 24-byte summary per group keeps allocation fast in large, fragmented files. A file of 100 GB
+//! has 187 groups, so its summaries take 4.5 KB. A bitmap is searched only if its summary allows
+//! the run. The summary holds:
+//! - An upper bound of the longest free run. A failed search makes it exact, and freeing raises it.
+//!   A search can therefore fail only after an allocation shortened a run, so failures never
+//!   outnumber successes.
+//! - For each power of two up to 128, the lowest page where a free run of that length may start.
+//!   Searches for long runs thus skip the small holes below it.
 
 #[cfg(test)]
 mod alloc_test;
@@ -114,8 +117,8 @@ impl Summary {
         }
     }
 
-    /// Records that `count` pages at `start` were freed. `below` and `above` are the lengths of the adjacent free runs,
-    /// capped at [`LAST_CLASS_PAGES`].
+    /// Records that `count` pages at `start` were freed. `below` and `above` are the lengths of the
+    /// adjacent free runs, capped at [`LAST_CLASS_PAGES`].
     fn note_freed(&mut self, start: u32, count: u32, below: u32, above: u32) {
         self.allocated -= count;
         // A capped run is at most as long as the previous longest run.
@@ -131,7 +134,8 @@ impl Summary {
             .longest
             .max(joined)
             .min(PAGES_PER_GROUP - self.allocated);
-        // If `below` was capped, that run was already in every class, so `begins` already covers its start.
+        // If `below` was capped, that run was already in every class, so `begins` already covers
+        // its start.
         let begin = (start - below) as u16;
         let length = below + count + above;
         for (class, begins) in self.begins.iter_mut().enumerate() {
@@ -201,7 +205,8 @@ impl Allocator {
     /// Those of `pages`; "storage full" when the page numbers are exhausted.
     ///
     /// # Panics
-    /// If `count` is 0 or exceeds [`MAX_RUN_PAGES`], or `page_count` differs from the allocator's count.
+    /// If `count` is 0 or exceeds [`MAX_RUN_PAGES`], or `page_count` differs from the allocator's
+    /// count.
     pub fn allocate<P: BitmapPages + ?Sized>(
         &mut self,
         pages: &mut P,
@@ -309,10 +314,11 @@ impl Allocator {
         Ok(())
     }
 
-    /// Removes free pages from the end of the file and returns their number. Called at the end of a batch.
+    /// Removes free pages from the end of the file and returns their number. Called at the end of a
+    /// batch.
     ///
-    /// A last group that contains only its bitmap is removed too. The content of `pages` at and beyond the new page
-    /// count becomes meaningless.
+    /// A last group that contains only its bitmap is removed too. The content of `pages` at and
+    /// beyond the new page count becomes meaningless.
     pub fn trim_tail<P: BitmapPages + ?Sized>(
         &mut self,
         pages: &mut P,

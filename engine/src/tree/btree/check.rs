@@ -12,7 +12,8 @@ use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
 /// Receives the findings of a check.
 pub(crate) trait TreeVisitor {
-    /// Reports a run of pages as part of the tree. If the visitor returns `false`, the check skips the run.
+    /// Reports a run of pages as part of the tree. If the visitor returns `false`, the check skips
+    /// the run.
     fn reach(&mut self, first: PageNumber, count: u32) -> bool;
     /// Reports an entry. `value` is set for inline values of a plain tree.
     fn entry(&mut self, page: PageNumber, key: &[u8], version: TxnId, value: Option<&[u8]>);
@@ -54,7 +55,8 @@ struct TreeCheck<'c, 'v, S: ?Sized, V: ?Sized> {
     pages: u64,
 }
 
-/// Checks a tree. Damage is reported to the visitor. Only other failures, such as I/O errors, are returned.
+/// Checks a tree. Damage is reported to the visitor. Only other failures, such as I/O errors, are
+/// returned.
 pub(crate) fn check_tree<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -120,7 +122,8 @@ fn walk<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
 }
 
 impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V> {
-    /// Counts a run and reads its first page. Returns `None` if the run is rejected or the page is damaged.
+    /// Counts a run and reads its first page. Returns `None` if the run is rejected or the page is
+    /// damaged.
     fn reach(&mut self, first: PageNumber, count: u32) -> Result<Option<PageRef<'c>>, ReadError> {
         self.pages += u64::from(count);
         if !self.visitor.reach(first, count) {

@@ -1,5 +1,5 @@
-//! The fill factor after random changes. Without spilling before splits and dividing leaves between siblings, the worst
-//! of these workloads leaves pages half empty.
+//! The fill factor after random changes. Without spilling before splits and dividing leaves between
+//! siblings, the worst of these workloads leaves pages half empty.
 
 use calamus_disk::ids::TxnId;
 use rand::rngs::StdRng;

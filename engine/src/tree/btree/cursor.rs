@@ -1,11 +1,12 @@
 //! Traversing a tree in both directions.
 //!
-//! A cursor holds only its current leaf. It looks the branches up again at the end of each leaf, about once per hundred
-//! entries. This keeps a cursor small, and an idle cursor retains a single page.
+//! A cursor holds only its current leaf. It looks the branches up again at the end of each leaf,
+//! about once per hundred entries. This keeps a cursor small, and an idle cursor retains a single
+//! page.
 //!
-//! Leaves are scattered over the file, so a scan of a large tree would miss the CPU cache at every leaf. While a cursor
-//! steps through one leaf, it therefore prefetches the next, a few cache lines per entry. It only prefetches pages that
-//! are available without I/O.
+//! Leaves are scattered over the file, so a scan of a large tree would miss the CPU cache at every
+//! leaf. While a cursor steps through one leaf, it therefore prefetches the next, a few cache lines
+//! per entry. It only prefetches pages that are available without I/O.
 
 use std::ops::Range;
 
@@ -22,8 +23,9 @@ use crate::tree::raw::{CACHE_LINE_BYTES, prefetch_line};
 
 /// A position in a tree.
 ///
-/// A new cursor is unpositioned: `next` moves to the first entry, and `previous` to the last. A cursor that ran off one
-/// end returns to the entry at that end when it reverses. After an error it is unpositioned.
+/// A new cursor is unpositioned: `next` moves to the first entry, and `previous` to the last. A
+/// cursor that ran off one end returns to the entry at that end when it reverses. After an error it
+/// is unpositioned.
 pub struct Cursor<'a, S: PageSource + ?Sized> {
     source: &'a S,
     tree: TreeState,
@@ -288,7 +290,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         damaged(self.source, number, damage)
     }
 
-    /// Checks the tree's kind and height, and returns its root. The cursor is unpositioned until a descent succeeds.
+    /// Checks the tree's kind and height, and returns its root. The cursor is unpositioned until a
+    /// descent succeeds.
     fn begin(&mut self) -> Result<Option<PageNumber>, ReadError> {
         self.reset();
         self.tree.kind.require(TreeKind::Plain)?;
@@ -306,7 +309,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         }
     }
 
-    /// Descends from page `number` at `depth` to a leaf, following the child that `choose` picks in each branch.
+    /// Descends from page `number` at `depth` to a leaf, following the child that `choose` picks in
+    /// each branch.
     #[inline]
     fn descend(
         &mut self,
@@ -358,7 +362,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         self.select(edge_slot(self.leaf_entries))
     }
 
-    /// Descends to the leaf for `key`, and returns the result of the binary search in it. `None` in an empty tree.
+    /// Descends to the leaf for `key`, and returns the result of the binary search in it. `None` in
+    /// an empty tree.
     fn descend_to(&mut self, key: &[u8]) -> Result<Option<Result<usize, usize>>, ReadError> {
         let Some(root) = self.begin()? else {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! Reading damaged pages never panics. It may return wrong answers, because checksums are the job of the store. The
-//! whole-file check finds every flipped bit.
+//! Reading damaged pages never panics. It may return wrong answers, because checksums are the job
+//! of the store. The whole-file check finds every flipped bit.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -2,9 +2,9 @@
 //!
 //! Keys that arrive in ascending order skip the descent: [`append`] writes to the cached last leaf.
 //!
-//! In a split, the left page keeps its number and its cells do not move. The right page is new and packed. At the right
-//! edge of the tree the left page stays full, so that ordered loading fills pages. Elsewhere [`super::SplitPolicy`]
-//! divides the bytes.
+//! In a split, the left page keeps its number and its cells do not move. The right page is new and
+//! packed. At the right edge of the tree the left page stays full, so that ordered loading fills
+//! pages. Elsewhere [`super::SplitPolicy`] divides the bytes.
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
@@ -50,7 +50,8 @@ impl<'v> NewValue<'v> {
 
 /// Inserts or replaces an entry. Returns the version of the replaced entry.
 ///
-/// The new value overwrites the old one in place if it is no longer, or if it needs no more overflow pages.
+/// The new value overwrites the old one in place if it is no longer, or if it needs no more
+/// overflow pages.
 ///
 /// # Panics
 /// If the entry fails [`check_entry`], or the tree is not plain.
@@ -76,7 +77,8 @@ pub struct Put {
     at_edge: bool,
 }
 
-/// Like [`insert`], but also returns the position. If the key is the new maximum, caches the last leaf in `edge`.
+/// Like [`insert`], but also returns the position. If the key is the new maximum, caches the last
+/// leaf in `edge`.
 pub fn insert_with_last_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -104,7 +106,8 @@ pub(super) fn insert_value<S: PageStore + ?Sized>(
     put_entry(store, values, value, NewValue::Bytes(&[]), version).map(|put| put.previous)
 }
 
-/// Like [`insert`], with a value of zeros. The caller finds it with [`locate`](super::locate) and fills it in.
+/// Like [`insert`], with a value of zeros. The caller finds it with [`locate`](super::locate) and
+/// fills it in.
 pub fn reserve<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -134,7 +137,8 @@ fn put_entry<S: PageStore + ?Sized>(
         .map(|root| descend_branches(store, root, tree, key))
         .transpose()?;
     if let Some(path) = &mut path {
-        // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at every step.
+        // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at
+        // every step.
         store.prepare_write(path.leaf().page)?;
         if path.search_leaf(store, key)? {
             let (old_version, payload) = replace_payload(store, tree, path.leaf(), key, value)?;
@@ -209,8 +213,8 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
     Ok(())
 }
 
-/// Inserts a cell at the end of `path`. A full leaf tries to move cells to a sibling before it splits. The last leaf
-/// splits at once, because ordered loading fills its pages anyway.
+/// Inserts a cell at the end of `path`. A full leaf tries to move cells to a sibling before it
+/// splits. The last leaf splits at once, because ordered loading fills its pages anyway.
 fn put_in_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -265,7 +269,8 @@ fn write_payload<'v, S: PageStore + ?Sized>(
     ))
 }
 
-/// Frees or reuses the run of the entry at `leaf`, writes the new value's run, and returns the old version.
+/// Frees or reuses the run of the entry at `leaf`, writes the new value's run, and returns the old
+/// version.
 fn replace_payload<'v, S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -385,8 +390,8 @@ pub enum Appended {
     NotAtEdge,
 }
 
-/// Appends an entry to the cached last leaf, if its key is the new maximum and the entry fits. Otherwise nothing
-/// changes, and the caller falls back to [`insert`].
+/// Appends an entry to the cached last leaf, if its key is the new maximum and the entry fits.
+/// Otherwise nothing changes, and the caller falls back to [`insert`].
 ///
 /// # Panics
 /// As [`insert`].

@@ -1,19 +1,20 @@
-//! B+trees over pages. A tree accesses pages only through [`PageSource`] and [`PageStore`], so they may come from the
-//! mapped data file, from versions in memory, or from a test's `HashMap`.
+//! B+trees over pages. A tree accesses pages only through [`PageSource`] and [`PageStore`], so they
+//! may come from the mapped data file, from versions in memory, or from a test's `HashMap`.
 //!
-//! Every successful operation preserves these invariants. After an error, the caller rolls the whole change back.
+//! Every successful operation preserves these invariants. After an error, the caller rolls the
+//! whole change back.
 //! - All leaves have the same depth, and exactly one reference points to each page.
 //! - Keys ascend strictly within a page, and lie within the bounds set by its ancestors.
 //! - No page is empty, and a root branch has at least two children. An empty tree has no pages.
 //! - In a multi-value tree, each key has at least one value, and its values ascend strictly.
 //! - Pages have no sibling links, so a change stays on the path to a leaf.
 //!
-//! The fill factor is a goal, not an invariant: pages are at least a quarter full, and a removal does not leave three
-//! adjacent leaves that would fit into two. The exceptions are the right edge of the tree, and branches whose long keys
-//! leave no space for a new separator.
+//! The fill factor is a goal, not an invariant: pages are at least a quarter full, and a removal
+//! does not leave three adjacent leaves that would fit into two. The exceptions are the right edge
+//! of the tree, and branches whose long keys leave no space for a new separator.
 //!
-//! Unused bytes of a page keep their old content. Reading a damaged page returns [`StorageError::Corrupted`] and never
-//! panics.
+//! Unused bytes of a page keep their old content. Reading a damaged page returns
+//! [`StorageError::Corrupted`] and never panics.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -94,8 +95,8 @@ pub const MAX_KEY_BYTES: usize = 2048;
 /// The longest value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 
-/// The maximum height of a tree. A file has at most 2^32 pages, and each level at least doubles the page count, except
-/// with very long keys.
+/// The maximum height of a tree. A file has at most 2^32 pages, and each level at least doubles the
+/// page count, except with very long keys.
 pub const MAX_HEIGHT: usize = 32;
 
 /// Why a key or a value is invalid.
@@ -113,7 +114,8 @@ pub enum KeyError {
     ValueTooLong(usize),
 }
 
-/// Checks the lengths of a key and its value. The operations of this module panic on entries that fail this check.
+/// Checks the lengths of a key and its value. The operations of this module panic on entries that
+/// fail this check.
 pub fn check_entry(key: &[u8], value_bytes: usize) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Empty),
@@ -153,7 +155,8 @@ pub enum ReadError {
     Storage(#[from] StorageError),
     /// The reader was expired to free memory: open a new one.
     #[error(
-        "this reader was expired to free memory, after it held its snapshot for too long; open a new one"
+        "this reader was expired to free memory, after it held its snapshot for too long; open a \
+         new one"
     )]
     Expired,
     /// The operation does not support trees of this kind.
@@ -168,7 +171,8 @@ fn describe_kind(kind: TreeKind) -> &'static str {
     match kind {
         TreeKind::Plain => "the tree has one value under each key; read it with `get` or a cursor",
         TreeKind::Multi => {
-            "the tree has many values under a key; read its keys with `keys`, and the values of one with `values`"
+            "the tree has many values under a key; read its keys with `keys`, and the values of \
+             one with `values`"
         }
     }
 }
@@ -191,8 +195,8 @@ pub trait PageSource: AsPageSource {
     /// [`StorageError::Corrupted`].
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError>;
 
-    /// Returns the page if that needs no I/O, verification or waiting. Only for prefetching: `None` does not mean that
-    /// there is no page.
+    /// Returns the page if that needs no I/O, verification or waiting. Only for prefetching: `None`
+    /// does not mean that there is no page.
     fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         #[expect(deprecated, reason = "a source may implement only the old name")]
         self.page_at_hand(number)
@@ -235,12 +239,13 @@ pub trait PageStore: PageSource {
     ) -> Result<&mut [u8], ReadError> {
         Ok(&mut self.page_mut(number)?.bytes_mut()[part])
     }
-    /// Announces a write to a page, so that the store can make its copy before the caller reads the page.
+    /// Announces a write to a page, so that the store can make its copy before the caller reads the
+    /// page.
     fn prepare_write(&mut self, _number: PageNumber) -> Result<(), ReadError> {
         Ok(())
     }
-    /// Returns a page that the caller rewrites completely. It is zeroed after the checksum; the old content is not
-    /// copied.
+    /// Returns a page that the caller rewrites completely. It is zeroed after the checksum; the old
+    /// content is not copied.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         let page = self.page_mut(number)?;
         page.bytes_mut()[8..].fill(0);

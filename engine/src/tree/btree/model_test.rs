@@ -1,6 +1,8 @@
-//! Random operations on a tree and on a `BTreeMap` must agree; after each run the whole-file check must be clean.
+//! Random operations on a tree and on a `BTreeMap` must agree; after each run the whole-file check
+//! must be clean.
 //!
-//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest seed.
+//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest
+//! seed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -49,8 +51,8 @@ enum PlainOperation {
     Destroy,
 }
 
-/// Short keys, long keys, lengths around every limit, or keys with a long common prefix. The last need long separators,
-/// which makes the tree deep.
+/// Short keys, long keys, lengths around every limit, or keys with a long common prefix. The last
+/// need long separators, which makes the tree deep.
 #[derive(Clone, Copy, Debug)]
 enum KeyShape {
     Short,

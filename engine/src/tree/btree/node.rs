@@ -1,7 +1,7 @@
 //! The layout of a tree page, and how one page is read and changed.
 //!
-//! Slots grow up from the header, and cells grow down from the end. A slot holds the offset of a cell and the head of
-//! its key. Slots are in key order; cells are in any order.
+//! Slots grow up from the header, and cells grow down from the end. A slot holds the offset of a
+//! cell and the head of its key. Slots are in key order; cells are in any order.
 //!
 //! ```text
 //! 0            16                          cells start                              8192
@@ -29,19 +29,21 @@
 //!               +----------+------------+------+
 //! ```
 //!
-//! - Heads sort like their keys. A search scans the compact slot array and reads only the cells whose head matches,
-//!   because in a large tree each cell access is a cache miss. ("Poor man's normalized keys": Graefe, *Modern B-Tree
-//!   Techniques*, 2011, 3.6.)
-//! - `dead bytes` counts the unused bytes after `cells start`. Neither they nor the gap are cleared, because every
-//!   changed byte goes into the journal.
-//! - A value moves to an overflow run if its cell would exceed a quarter of the body and the reference is shorter than
-//!   the value. At least three cells therefore fit into any page.
+//! - Heads sort like their keys. A search scans the compact slot array and reads only the cells
+//!   whose head matches, because in a large tree each cell access is a cache miss. ("Poor man's
+//!   normalized keys": Graefe, *Modern B-Tree Techniques*, 2011, 3.6.)
+//! - `dead bytes` counts the unused bytes after `cells start`. Neither they nor the gap are
+//!   cleared, because every changed byte goes into the journal.
+//! - A value moves to an overflow run if its cell would exceed a quarter of the body and the
+//!   reference is shorter than the value. At least three cells therefore fit into any page.
 //! - In a multi-value tree the payload is a [`super::multi::payload`], and bit 15 is never set.
 //! - The height of the tree determines whether a page must be a leaf or a branch.
-//! - Page content is untrusted. Every access checks the bytes it uses, and damage is an error, not a panic.
+//! - Page content is untrusted. Every access checks the bytes it uses, and damage is an error, not
+//!   a panic.
 //!
-//! A change touches as few bytes as possible. A new cell goes into the gap, or else into a hole between cells.
-//! Compaction is the last resort, and does not move cells that are already in position.
+//! A change touches as few bytes as possible. A new cell goes into the gap, or else into a hole
+//! between cells. Compaction is the last resort, and does not move cells that are already in
+//! position.
 
 use std::ops::{Bound, Range};
 
@@ -119,7 +121,8 @@ pub(crate) fn separator<'k>(left: &[u8], right: &'k [u8]) -> &'k [u8] {
     &right[..(common + 1).min(right.len())]
 }
 
-/// The zero-padded prefix of a key. Distinct heads, read as big-endian numbers, sort like their keys.
+/// The zero-padded prefix of a key. Distinct heads, read as big-endian numbers, sort like their
+/// keys.
 #[must_use]
 #[inline]
 pub(super) fn head_of(key: &[u8]) -> [u8; HEAD_BYTES] {
@@ -382,7 +385,8 @@ impl<'p> Node<'p> {
         Ok(Err(low))
     }
 
-    /// The slots that a key range covers: the entries of a leaf, or the children of a branch that may overlap it.
+    /// The slots that a key range covers: the entries of a leaf, or the children of a branch that
+    /// may overlap it.
     pub(super) fn slots_in(
         &self,
         start: Bound<&[u8]>,
@@ -624,7 +628,8 @@ fn compact(page: &mut Page, layout: &Layout) {
     set_u16(page, DEAD_BYTES_OFFSET, 0);
 }
 
-/// Allocates `bytes` for a cell, and leaves `slot_bytes` in the gap. The caller has checked the free space.
+/// Allocates `bytes` for a cell, and leaves `slot_bytes` in the gap. The caller has checked the
+/// free space.
 fn allocate_cell(page: &mut Page, bytes: usize, slot_bytes: usize) -> Result<usize, PageDefect> {
     let view = node(page)?;
     if view.gap_bytes() < bytes + slot_bytes {
@@ -733,8 +738,8 @@ pub(crate) fn remove(page: &mut Page, slots: Range<usize>) -> Result<(), PageDef
     Ok(())
 }
 
-/// Replaces the cell in `slot`, in place if the new cell is no longer. Returns `false` and changes nothing if it does
-/// not fit.
+/// Replaces the cell in `slot`, in place if the new cell is no longer. Returns `false` and changes
+/// nothing if it does not fit.
 pub(crate) fn replace(page: &mut Page, slot: usize, cell: &Cell<'_>) -> Result<bool, PageDefect> {
     let view = node(page)?;
     let offset = view.offset(slot)?;
@@ -763,7 +768,8 @@ pub(crate) fn set_child(page: &mut Page, slot: usize, child: PageNumber) -> Resu
     Ok(())
 }
 
-/// Removes children from a branch. The new first child loses its key, because slot 0 has no lower bound.
+/// Removes children from a branch. The new first child loses its key, because slot 0 has no lower
+/// bound.
 pub(crate) fn remove_children(page: &mut Page, slots: Range<usize>) -> Result<(), PageDefect> {
     remove(page, slots)?;
     let view = node(page)?;

@@ -65,8 +65,9 @@ pub(crate) fn reserve_run<S: PageStore + ?Sized>(
     Ok(first)
 }
 
-/// Reuses a run of `pages` pages for a value that needs no more. Zeroes the needed pages without copying them, and
-/// frees the rest. Every needed page becomes dirty, because a record contains each written value in full.
+/// Reuses a run of `pages` pages for a value that needs no more. Zeroes the needed pages without
+/// copying them, and frees the rest. Every needed page becomes dirty, because a record contains
+/// each written value in full.
 pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     store: &mut S,
     first: PageNumber,
@@ -145,7 +146,8 @@ impl Holding {
         Ok(Self { owned, values })
     }
 
-    /// Frees the pages of an entry in leaf `number`, and subtracts its pages and values from the tree's counts.
+    /// Frees the pages of an entry in leaf `number`, and subtracts its pages and values from the
+    /// tree's counts.
     pub(super) fn release<S: PageStore + ?Sized>(
         self,
         store: &mut S,

@@ -178,7 +178,8 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
     }
 }
 
-/// A double-ended iterator over the entries of a range, in key order. It ends after the first error.
+/// A double-ended iterator over the entries of a range, in key order. It ends after the first
+/// error.
 #[must_use = "iterators are lazy"]
 pub struct Entries<'a, S: PageSource + ?Sized> {
     front: Range<'a, S>,
@@ -215,7 +216,8 @@ impl<'a, S: PageSource + ?Sized> Entries<'a, S> {
         } else {
             (&self.back, &self.front)
         };
-        // Each end rests on the entry that it yielded last, so the iteration ends when the two meet.
+        // Each end rests on the entry that it yielded last, so the iteration ends when the two
+        // meet.
         let found = moved.map(|found| {
             found && (other.state != CursorState::AtEntry || other.key() != this.key())
         });
@@ -244,8 +246,8 @@ impl<S: PageSource + ?Sized> DoubleEndedIterator for Entries<'_, S> {
     }
 }
 
-/// Counts the entries between two bounds. Only the two boundary leaves are searched; the leaves between them contribute
-/// their slot counts.
+/// Counts the entries between two bounds. Only the two boundary leaves are searched; the leaves
+/// between them contribute their slot counts.
 pub fn count_range<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -309,8 +311,9 @@ pub struct RangePart {
     pub next: Option<Vec<u8>>,
 }
 
-/// Finds the first part of a range: at most `keys` keys, and at most `pages` pages plus those of its last key. Both
-/// limits are needed, because one key may own a thousand pages. The part of a non-empty range has at least one key.
+/// Finds the first part of a range: at most `keys` keys, and at most `pages` pages plus those of
+/// its last key. Both limits are needed, because one key may own a thousand pages. The part of a
+/// non-empty range has at least one key.
 ///
 /// Only the leaves of the part are read, so the cost does not depend on the length of the range.
 pub fn first_part<S: PageSource + ?Sized>(

@@ -11,7 +11,8 @@ use super::{PageRef, PageSource, Range, ReadError, TreeState, count_range, inser
 
 type RangeModel = BTreeMap<Vec<u8>, usize>;
 
-/// Keys in steps of three, of up to four bytes, so that many have a prefix in common; long values make more levels.
+/// Keys in steps of three, of up to four bytes, so that many have a prefix in common; long values
+/// make more levels.
 fn tree(keys: u32, value_bytes: usize) -> (TestStore, TreeState, RangeModel) {
     let mut store = TestStore::new();
     let mut tree = TreeState::default();

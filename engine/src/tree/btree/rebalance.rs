@@ -1,12 +1,16 @@
 //! Merging sparse pages, from a leaf upwards.
 //!
-//! An empty page is freed. For a page that is less than about two thirds full, the first possible step is taken:
-//! 1. Merge it with a sibling. The cells of the smaller page move, because moved cells go into the journal.
+//! An empty page is freed. For a page that is less than about two thirds full, the first possible
+//! step is taken:
+//! 1. Merge it with a sibling. The cells of the smaller page move, because moved cells go into the
+//!    journal.
 //! 2. Divide a leaf between both siblings, so that three adjacent leaves become two.
-//! 3. Below a quarter, take cells from the fuller sibling, unless the parent has no space for the new separator.
+//! 3. Below a quarter, take cells from the fuller sibling, unless the parent has no space for the
+//!    new separator.
 //!
-//! A full leaf also tries to move cells to a sibling before it splits: see [`spill_to_sibling`]. Under random puts, deletes
-//! and length changes, this and step 2 raise the fill factor of leaves from 43–57 % to 70–80 %.
+//! A full leaf also tries to move cells to a sibling before it splits: see [`spill_to_sibling`].
+//! Under random puts, deletes and length changes, this and step 2 raise the fill factor of leaves
+//! from 43–57 % to 70–80 %.
 
 use calamus_disk::ids::PageNumber;
 
@@ -113,7 +117,8 @@ impl Siblings {
         })
     }
 
-    /// Replaces the separator in the parent. Returns `false` and changes nothing if the key does not fit.
+    /// Replaces the separator in the parent. Returns `false` and changes nothing if the key does
+    /// not fit.
     fn set_separator<S: PageStore + ?Sized>(
         &self,
         store: &mut S,
@@ -166,7 +171,8 @@ struct Neighbours {
     own: usize,
     left: Option<usize>,
     right: Option<usize>,
-    /// The lengths of the separators on both sides of the page. A merge of branches moves the separator down.
+    /// The lengths of the separators on both sides of the page. A merge of branches moves the
+    /// separator down.
     lifted: (usize, usize),
 }
 
@@ -248,11 +254,12 @@ fn join<S: PageStore + ?Sized>(
     Ok(())
 }
 
-/// The fill limit when a leaf is divided between its siblings. It leaves space for the next few entries.
+/// The fill limit when a leaf is divided between its siblings. It leaves space for the next few
+/// entries.
 const FULL_ENOUGH_BYTES: usize = BODY_BYTES / 32 * 31;
 
-/// Divides the leaf at `slot` of `parent` between its siblings, which use `left` and `right` bytes. Returns `false` and
-/// changes nothing if that is impossible.
+/// Divides the leaf at `slot` of `parent` between its siblings, which use `left` and `right` bytes.
+/// Returns `false` and changes nothing if that is impossible.
 fn divide<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -292,8 +299,8 @@ fn divide<S: PageStore + ?Sized>(
     Ok(true)
 }
 
-/// Evens out a full leaf with its emptier sibling, if that sibling is at most three quarters full. This writes fewer
-/// bytes than the new page of a split. Returns `false` if no cell moved.
+/// Evens out a full leaf with its emptier sibling, if that sibling is at most three quarters full.
+/// This writes fewer bytes than the new page of a split. Returns `false` if no cell moved.
 pub(super) fn spill_to_sibling<S: PageStore + ?Sized>(
     store: &mut S,
     path: &[Step],
@@ -357,8 +364,8 @@ fn merge<S: PageStore + ?Sized>(
     subtract(store, pair.parent, &mut tree.pages, 1)
 }
 
-/// The number of cells to move so that both pages become about equally full. `sizes` starts with the cell nearest to
-/// the receiving page. At least `keep` cells stay.
+/// The number of cells to move so that both pages become about equally full. `sizes` starts with
+/// the cell nearest to the receiving page. At least `keep` cells stay.
 fn count_to_take(from_bytes: usize, to_bytes: usize, keep: usize, sizes: &[usize]) -> usize {
     let mut taken_bytes = 0;
     let mut taken = 0;
@@ -380,7 +387,8 @@ fn sizes(node: &Node<'_>) -> Result<Vec<usize>, PageDefect> {
         .collect()
 }
 
-/// Moves cells from the left page to the right until both are about equally full. Returns `false` if no cell moved.
+/// Moves cells from the left page to the right until both are about equally full. Returns `false`
+/// if no cell moved.
 fn take_from_left<S: PageStore + ?Sized>(
     store: &mut S,
     pair: &Siblings,
@@ -413,8 +421,8 @@ fn take_from_left<S: PageStore + ?Sized>(
     Ok(true)
 }
 
-/// Moves `count` cells from the right page to the left, or by default enough to even them out. Returns `false` if no
-/// cell moved.
+/// Moves `count` cells from the right page to the left, or by default enough to even them out.
+/// Returns `false` if no cell moved.
 fn take_from_right<S: PageStore + ?Sized>(
     store: &mut S,
     pair: &Siblings,

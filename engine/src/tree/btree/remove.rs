@@ -1,7 +1,7 @@
 //! Removing an entry, a range or a whole tree.
 //!
-//! Removing a range changes only the paths to its two ends, and rebalances them once. Subtrees inside the range are
-//! read to find the pages that they own, and are freed without being written.
+//! Removing a range changes only the paths to its two ends, and rebalances them once. Subtrees
+//! inside the range are read to find the pages that they own, and are freed without being written.
 
 use std::ops::{Bound, Range};
 
@@ -157,7 +157,8 @@ fn prune<S: PageStore + ?Sized>(
     } else if slots.is_empty() {
         return Err(damaged(store, number, PageDefect("keys out of order")));
     } else {
-        // Only the first and the last child can survive. `slots` shrinks to the children that are freed.
+        // Only the first and the last child can survive. `slots` shrinks to the children that are
+        // freed.
         let first = slots.start;
         let last = slots.end - 1;
         for slot in first..=last {
@@ -192,7 +193,8 @@ fn prune<S: PageStore + ?Sized>(
     Ok(false)
 }
 
-/// Frees the pages that some entries of a leaf own, and subtracts the entries from the tree's counts.
+/// Frees the pages that some entries of a leaf own, and subtracts the entries from the tree's
+/// counts.
 fn free_held<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -222,7 +224,8 @@ fn free_held<S: PageStore + ?Sized>(
     subtract(store, number, &mut tree.entries, slots.len() as u64)
 }
 
-/// Decreases one of a tree's counts. Counts come from disk, so an underflow is reported as damage of page `number`.
+/// Decreases one of a tree's counts. Counts come from disk, so an underflow is reported as damage
+/// of page `number`.
 pub(super) fn subtract<S: PageStore + ?Sized>(
     store: &S,
     number: PageNumber,

@@ -87,7 +87,8 @@ impl TestStore {
         trimmed
     }
 
-    /// Returns a complete state: a tree of trees that lists `trees`, a superblock, and all checksums.
+    /// Returns a complete state: a tree of trees that lists `trees`, a superblock, and all
+    /// checksums.
     pub(crate) fn sealed(&self, trees: &[(&str, TreeState)]) -> Self {
         let mut sealed = self.clone();
         let mut of_trees = TreeState::default();

@@ -35,7 +35,8 @@ pub enum ValueLocation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Step {
     pub(super) page: PageNumber,
-    /// In a branch, the child that the descent followed. In a leaf, the entry or its insertion point.
+    /// In a branch, the child that the descent followed. In a leaf, the entry or its insertion
+    /// point.
     pub(super) slot: u16,
 }
 
@@ -220,8 +221,8 @@ fn location_of(page: PageNumber, cell: &LeafCell<'_>) -> ValueLocation {
     }
 }
 
-/// Like [`locate`], but first tries the position where the entry was inserted. The page must still belong to this tree,
-/// which holds if no page was freed since.
+/// Like [`locate`], but first tries the position where the entry was inserted. The page must still
+/// belong to this tree, which holds if no page was freed since.
 pub fn locate_at<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,

@@ -1,7 +1,7 @@
 //! Moving the pages of a tree from the end of the file to lower free pages, one leaf at a time.
 //!
-//! A page records neither its tree nor its parent, so the owner of the file's last page cannot be looked up. A tree
-//! traversal, however, finds each page together with its only reference.
+//! A page records neither its tree nor its parent, so the owner of the file's last page cannot be
+//! looked up. A tree traversal, however, finds each page together with its only reference.
 
 use calamus_disk::ids::PageNumber;
 
@@ -29,8 +29,8 @@ pub struct SettleLimits {
 pub struct SettlePlace {
     /// A key in the leaf. The empty key means the first leaf.
     pub key: Vec<u8>,
-    /// Selects a leaf in the tree of values under `key`; the empty value means its first leaf. `None` selects the leaf
-    /// of the main tree.
+    /// Selects a leaf in the tree of values under `key`; the empty value means its first leaf.
+    /// `None` selects the leaf of the main tree.
     pub value: Option<Vec<u8>>,
 }
 
@@ -52,8 +52,9 @@ pub struct Settled {
     pub next: Option<SettlePlace>,
 }
 
-/// Moves the leaf at `place`, its ancestors and its overflow runs, if they lie at or beyond `limits.end` and lower
-/// pages are free. The traversal visits a tree of values after the leaf that refers to it.
+/// Moves the leaf at `place`, its ancestors and its overflow runs, if they lie at or beyond
+/// `limits.end` and lower pages are free. The traversal visits a tree of values after the leaf that
+/// refers to it.
 pub fn settle_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -116,7 +117,8 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
     })
 }
 
-/// Settles a leaf in the tree of values at the end of `path`. If that tree no longer exists, only advances.
+/// Settles a leaf in the tree of values at the end of `path`. If that tree no longer exists, only
+/// advances.
 fn settle_values<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &TreeState,
@@ -215,7 +217,8 @@ fn replace_reference<S: PageStore + ?Sized>(
     Ok(())
 }
 
-/// Moves the overflow runs of a leaf. Returns the number of pages moved, and whether the leaf is finished.
+/// Moves the overflow runs of a leaf. Returns the number of pages moved, and whether the leaf is
+/// finished.
 fn settle_runs<S: PageStore + ?Sized>(
     store: &mut S,
     leaf: PageNumber,

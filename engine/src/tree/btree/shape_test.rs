@@ -209,7 +209,8 @@ fn small_changes_touch_few_bytes() {
         put += store.changed_since(&before).0;
     }
     assert!(replaced / rounds <= 108);
-    // This includes merges, where the test store zeroes the freed page. A record would not contain those bytes.
+    // This includes merges, where the test store zeroes the freed page. A record would not contain
+    // those bytes.
     assert!(
         removed / rounds <= 700,
         "{} bytes for removing an entry",

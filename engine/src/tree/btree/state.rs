@@ -8,16 +8,16 @@
 //!  +--------+--------+------+--------+-----------+----------+----------+
 //! ```
 //!
-//! Root 0, the superblock's page number, means an empty tree; all other fields except the kind are then zero. Kind 0 is
-//! a plain tree, which does not count `values`. Kind 1 is a multi-value tree.
+//! Root 0, the superblock's page number, means an empty tree; all other fields except the kind are
+//! then zero. Kind 0 is a plain tree, which does not count `values`. Kind 1 is a multi-value tree.
 
 use calamus_disk::ids::{NEVER_REACHED, PageNumber};
 use calamus_disk::le::{u32_at, u64_at};
 
 use super::{MAX_HEIGHT, ReadError};
 
-/// Whether a tree has one value or many per key. The enum is exhaustive, because each kind has its own operations and a
-/// program could not use an unknown kind.
+/// Whether a tree has one value or many per key. The enum is exhaustive, because each kind has its
+/// own operations and a program could not use an unknown kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
 pub enum TreeKind {

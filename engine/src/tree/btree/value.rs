@@ -98,8 +98,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Loads a value that occupies a single overflow page, so that [`Self::as_slice`] returns it. Other values are
-    /// unchanged.
+    /// Loads a value that occupies a single overflow page, so that [`Self::as_slice`] returns it.
+    /// Other values are unchanged.
     pub fn load(self) -> Result<Self, ReadError> {
         match self.0 {
             ValueBytes::Run {

@@ -1,7 +1,8 @@
 //! XXH3-64 of one page, with AVX2.
 //!
-//! Every node hashes every changed page. `xxhash-rust` picks its instructions at compile time, so a portable build gets
-//! only SSE2. This loop also prefetches the caller's next page, which would otherwise take longer to load than to hash.
+//! Every node hashes every changed page. `xxhash-rust` picks its instructions at compile time, so a
+//! portable build gets only SSE2. This loop also prefetches the caller's next page, which would
+//! otherwise take longer to load than to hash.
 
 use std::arch::x86_64::*;
 

@@ -1,7 +1,8 @@
 //! Page checksums, and the digest of a whole state.
 //!
-//! The digest is the sum modulo 2^128 of XXH3-128(page number, checksum) over all allocated pages. Updating a sum costs
-//! one subtraction and one addition per changed page, whatever the size of the database.
+//! The digest is the sum modulo 2^128 of XXH3-128(page number, checksum) over all allocated pages.
+//! Updating a sum costs one subtraction and one addition per changed page, whatever the size of the
+//! database.
 
 use calamus_disk::ids::PageNumber;
 

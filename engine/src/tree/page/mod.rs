@@ -8,8 +8,9 @@
 //!  +--------+-----+------+-----------+-------------+------------+------------------------+
 //! ```
 //!
-//! `checksum` is the XXH3-64 of bytes 8.., seeded with the page number, so a misplaced page fails verification. Only
-//! tree pages use the fields after `flags`; elsewhere they are zero. A free page is all zeros.
+//! `checksum` is the XXH3-64 of bytes 8.., seeded with the page number, so a misplaced page fails
+//! verification. Only tree pages use the fields after `flags`; elsewhere they are zero. A free page
+//! is all zeros.
 //!
 //! This module is for tools and tests, and is not [stable](crate#what-is-stable).
 

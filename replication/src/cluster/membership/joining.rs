@@ -39,13 +39,15 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
     {
         if !request.replace {
             return Err(NodeError::Refused(format!(
-                "{} is a member already, as raft id {id:016x}: choose another name, or say that this node replaces it",
+                "{} is a member already, as raft id {id:016x}: choose another name, or say that \
+                 this node replaces it",
                 request.name
             )));
         }
         if removal::is_alive(&core.peers, RaftId(*id), node).await {
             return Err(NodeError::Refused(format!(
-                "{} still answers at {}, as raft id {id:016x}: stop it before another node replaces it",
+                "{} still answers at {}, as raft id {id:016x}: stop it before another node \
+                 replaces it",
                 request.name, node.address
             )));
         }
@@ -61,7 +63,8 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
         replaces: None,
     };
     tracing::info!(name = %info.name, raft_id = request.raft_id, address = %info.address, aim = ?info.aim, "a node joins");
-    // A voter stays until its successor is promoted. A member without a vote goes now, as no promotion may follow.
+    // A voter stays until its successor is promoted. A member without a vote goes now, as no
+    // promotion may follow.
     let changes = vec![
         Change::RemoveNodes(lost_learners),
         Change::AddNodes(BTreeMap::from([(request.raft_id, info)])),
@@ -71,8 +74,8 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
 
 /// Updates a member's address or aim. The caller holds the membership lock.
 ///
-/// A move or a repeated join keeps the current aim. A node that has moved does not know its aim, and an operator may
-/// have changed the aim since the first join.
+/// A move or a repeated join keeps the current aim. A node that has moved does not know its aim,
+/// and an operator may have changed the aim since the first join.
 async fn set_node(
     core: &Core,
     membership: &Membership,
@@ -92,13 +95,15 @@ async fn set_node(
         .filter(|_| !moved && !request.replace)
         .unwrap_or(known.aim);
     if moved {
-        // A leader that has moved is alive by definition, so the liveness check does not apply to it.
+        // A leader that has moved is alive by definition, so the liveness check does not apply to
+        // it.
         let moved_itself = id == core.peers.this().0 && request.address == *core.own_address;
         if !moved_itself
             && removal::is_alive_except_at(&core.peers, RaftId(id), known, &request.address).await
         {
             return Err(NodeError::Refused(format!(
-                "{} still answers at {}, as raft id {id:016x}: two nodes of one directory must not run",
+                "{} still answers at {}, as raft id {id:016x}: two nodes of one directory must \
+                 not run",
                 known.name, known.address
             )));
         }
@@ -146,8 +151,8 @@ fn check_name(name: &str) -> Result<(), String> {
         || !name.chars().all(allowed)
     {
         return Err(format!(
-            "a node name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, and no dot in front; `{}` is not \
-             one",
+            "a node name has 1 to {MAX_NAME_BYTES} letters, digits, `-`, `_` and `.`, and no dot \
+             in front; `{}` is not one",
             name.escape_default()
         ));
     }

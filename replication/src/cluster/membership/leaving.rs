@@ -1,9 +1,10 @@
 //! Removes members and demotes voters.
 //!
-//! A change commits only with a quorum of both the old and the new voters. If too few of the new voters are alive, it
-//! would block the log, and force cannot help. A forced change therefore removes the dead voters as well. This is an
-//! ordinary Raft change, so it loses no commit and allows no second leader. It reduces redundancy, and the removed
-//! nodes must be wiped before they rejoin.
+//! A change commits only with a quorum of both the old and the new voters. If too few of the new
+//! voters are alive, it would block the log, and force cannot help. A forced change therefore
+//! removes the dead voters as well. This is an ordinary Raft change, so it loses no commit and
+//! allows no second leader. It reduces redundancy, and the removed nodes must be wiped before they
+//! rejoin.
 //!
 //! | live old voters | remaining voters | decision |
 //! | --- | --- | --- |
@@ -96,7 +97,8 @@ pub(crate) async fn observe(
         change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
         return done;
     }
-    // Removals and demotions need separate changes: a leader that finishes a change treats all former voters alike.
+    // Removals and demotions need separate changes: a leader that finishes a change treats all
+    // former voters alike.
     let dead = dead_voters_to_remove(core, membership, &request.name, &voters, forced).await?;
     if !dead.is_empty() {
         tracing::warn!(
@@ -117,7 +119,8 @@ pub(crate) async fn observe(
         0 => error,
         // The first change is committed, so the error must not claim that nothing changed.
         _ => NodeError::Unknown(format!(
-            "{out} voters that do not answer were taken out, and must be wiped to come back; {} still votes: {error}",
+            "{out} voters that do not answer were taken out, and must be wiped to come back; {} \
+             still votes: {error}",
             request.name
         )),
     })?;
@@ -133,14 +136,16 @@ fn is_forced(cluster: ClusterId, typed: &str) -> Result<bool, NodeError> {
         return Ok(true);
     }
     Err(NodeError::Invalid(format!(
-        "this is cluster {cluster}, and what was typed out to force the change is {typed:?}: nothing is forced"
+        "this is cluster {cluster}, and what was typed out to force the change is {typed:?}: \
+         nothing is forced"
     )))
 }
 
-/// Checks that a live quorum remains without `out`. If not, a forced request returns the dead voters to remove too.
+/// Checks that a live quorum remains without `out`. If not, a forced request returns the dead
+/// voters to remove too.
 ///
-/// The voters are probed now, because a node that has just died still has a recent response, and a change that cannot
-/// commit blocks all later entries.
+/// The voters are probed now, because a node that has just died still has a recent response, and a
+/// change that cannot commit blocks all later entries.
 pub(super) async fn dead_voters_to_remove(
     core: &Core,
     membership: &Membership,
@@ -172,8 +177,9 @@ pub(super) async fn dead_voters_to_remove(
         RemovalCheck::Allowed => return Ok(BTreeSet::new()),
         RemovalCheck::NeedsForce(dead) if forced => return Ok(dead),
         RemovalCheck::NeedsForce(dead) => format!(
-            "without {name} only {} of the {left} voters that are left answer, which is no quorum: bring back {} first; or \
-             force it with the id of the cluster, then {} are taken out too, and have to be wiped before they come back",
+            "without {name} only {} of the {left} voters that are left answer, which is no \
+             quorum: bring back {} first; or force it with the id of the cluster, then {} are \
+             taken out too, and have to be wiped before they come back",
             left - dead.len(),
             named(&dead),
             named(&dead),
@@ -182,12 +188,14 @@ pub(super) async fn dead_voters_to_remove(
             format!("{name} is the last voter: no node could lead without it")
         }
         RemovalCheck::NoLiveVoterLeft => format!(
-            "without {name} none of the {left} voters that are left answers: {name} may be the only one with all that was \
-             acknowledged; bring another back first; this cannot be forced"
+            "without {name} none of the {left} voters that are left answers: {name} may be the \
+             only one with all that was acknowledged; bring another back first; this cannot be \
+             forced"
         ),
         RemovalCheck::NoQuorum => format!(
-            "only {} of {} voters answer, which is no quorum: no change can be committed, so that nothing can be forced; \
-             bring nodes back; if they are permanently lost, `calamus cluster recover` makes a new cluster of what is left",
+            "only {} of {} voters answer, which is no quorum: no change can be committed, so that \
+             nothing can be forced; bring nodes back; if they are permanently lost, `calamus \
+             cluster recover` makes a new cluster of what is left",
             live.len(),
             voters.len()
         ),

@@ -11,21 +11,26 @@
 //!
 //! # Rules
 //!
-//! - A node joins as a learner. If its aim is to vote, it is promoted once it has caught up, and never earlier, because
-//!   quorums rely on its log. The membership stores each node's aim.
-//! - Two raft ids share a name only while one replaces the other. One change promotes the new node and removes the old
-//!   one, so a dead node never enlarges the quorum and a lost log never counts again. Replacement under a different
-//!   name works the same way.
-//! - A raft id belongs to one directory and is never reused. A removed node needs a new directory to rejoin.
-//! - A member may be listed before its node exists. That node claims the raft id, once, before it creates its directory.
-//! - A node can be replaced under its name, or change its address, only if its raft id no longer responds at the old
-//!   address. The exception is a leader that reports its own move. On explicit request, a node with a different name
-//!   may replace a live member, which is then notified, and a live member's entry may get another address.
-//! - A change that would leave no live quorum is rejected. With force, it removes the dead voters too.
-//! - An error from openraft means *nothing was changed* only if the membership is still the same. Both steps of a
-//!   change return the same errors, but after the first step the change is in progress.
-//! - The next leader finishes an interrupted joint change. Former voters stay members if their aim is no longer to
-//!   vote, and are removed otherwise. One change never mixes both kinds.
+//! - A node joins as a learner. If its aim is to vote, it is promoted once it has caught up, and
+//!   never earlier, because quorums rely on its log. The membership stores each node's aim.
+//! - Two raft ids share a name only while one replaces the other. One change promotes the new node
+//!   and removes the old one, so a dead node never enlarges the quorum and a lost log never counts
+//!   again. Replacement under a different name works the same way.
+//! - A raft id belongs to one directory and is never reused. A removed node needs a new directory
+//!   to rejoin.
+//! - A member may be listed before its node exists. That node claims the raft id, once, before it
+//!   creates its directory.
+//! - A node can be replaced under its name, or change its address, only if its raft id no longer
+//!   responds at the old address. The exception is a leader that reports its own move. On explicit
+//!   request, a node with a different name may replace a live member, which is then notified, and a
+//!   live member's entry may get another address.
+//! - A change that would leave no live quorum is rejected. With force, it removes the dead voters
+//!   too.
+//! - An error from openraft means *nothing was changed* only if the membership is still the same.
+//!   Both steps of a change return the same errors, but after the first step the change is in
+//!   progress.
+//! - The next leader finishes an interrupted joint change. Former voters stay members if their aim
+//!   is no longer to vote, and are removed otherwise. One change never mixes both kinds.
 
 mod joining;
 mod leaving;
@@ -65,7 +70,8 @@ pub(crate) struct ChangeProgress {
     pub(crate) lag: u64,
 }
 
-/// Lists the members by name. In a joint membership, only nodes in both voter sets are listed as voters.
+/// Lists the members by name. In a joint membership, only nodes in both voter sets are listed as
+/// voters.
 #[must_use]
 pub fn members(membership: &Membership) -> Vec<Member> {
     let mut sets = membership.get_joint_config().iter();
@@ -158,7 +164,8 @@ pub fn of_one(id: RaftId, info: NodeInfo) -> Membership {
         .expect("one voter, which is a node")
 }
 
-/// The encoded membership of a new cluster with only this node. A restore writes it instead of bootstrapping.
+/// The encoded membership of a new cluster with only this node. A restore writes it instead of
+/// bootstrapping.
 #[must_use]
 pub fn of_node_alone(identity: &NodeIdentity) -> Bytes {
     let info = NodeInfo {
@@ -194,8 +201,8 @@ fn ensure_leader(core: &Core) -> Result<Term, NodeError> {
     }
 }
 
-/// Runs a change under the membership lock. Without the lock, the promotion task could mistake the joint membership
-/// between the two steps for an abandoned one.
+/// Runs a change under the membership lock. Without the lock, the promotion task could mistake the
+/// joint membership between the two steps for an abandoned one.
 async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
     let _lock = core.membership_lock.lock().await;
     change_locked(core, change, former).await

@@ -1,6 +1,7 @@
 //! Promotes learners to voters, automatically or on request.
 //!
-//! The membership stores each node's aim, so a new leader continues the promotions of its predecessor.
+//! The membership stores each node's aim, so a new leader continues the promotions of its
+//! predecessor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,8 +69,8 @@ async fn aim_to_vote(
 
 /// Whether `seen` is the newest membership, committed and not joint.
 ///
-/// openraft publishes a new membership before its full metrics. Those alone could still show the previous membership
-/// as settled, and a change that has only begun would be reported as done.
+/// openraft publishes a new membership before its full metrics. Those alone could still show the
+/// previous membership as settled, and a change that has only begun would be reported as done.
 fn is_settled(core: &Core, seen: &Membership) -> bool {
     let metrics = core.metrics();
     let newest = &metrics.membership_config;
@@ -88,8 +89,8 @@ fn lag(core: &Core, id: u64) -> u64 {
         .min(last)
 }
 
-/// Replaces a member with a node of another name. The new node joins as a learner, and its promotion removes the old
-/// member in the same change, so the number of voters never grows.
+/// Replaces a member with a node of another name. The new node joins as a learner, and its
+/// promotion removes the old member in the same change, so the number of voters never grows.
 pub(crate) async fn replace(
     core: &Core,
     request: &ReplaceRequest,
@@ -107,7 +108,8 @@ pub(crate) async fn replace(
     }
     if new.name == request.old {
         return Err(NodeError::Refused(format!(
-            "a node that has the name {} takes its place by itself when it joins; start it with --join",
+            "a node that has the name {} takes its place by itself when it joins; start it with \
+             --join",
             new.name
         )));
     }
@@ -142,7 +144,8 @@ pub(crate) async fn replace(
     }
     if !membership.voter_ids().any(|id| id == old_id) {
         return Err(NodeError::Refused(format!(
-            "{} does not vote, but its replacement would: remove it, and let the new node join in the same role",
+            "{} does not vote, but its replacement would: remove it, and let the new node join in \
+             the same role",
             request.old
         )));
     }
@@ -180,7 +183,8 @@ async fn check_old(
         return Ok(());
     }
     Err(NodeError::Refused(format!(
-        "{} answers at {}: stop it first, or say that it is to be replaced although it lives (--old-may-be-alive)",
+        "{} answers at {}: stop it first, or say that it is to be replaced although it lives \
+         (--old-may-be-alive)",
         node.name, node.address
     )))
 }
@@ -223,7 +227,8 @@ async fn add_replacement(
     .await
 }
 
-/// Promotes learners and finishes joint memberships, while this node leads. Runs until the core stops.
+/// Promotes learners and finishes joint memberships, while this node leads. Runs until the core
+/// stops.
 pub(crate) async fn promote_learners(core: Core) {
     let mut tick = tokio::time::interval(PROMOTION_TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -247,7 +252,8 @@ pub(crate) async fn promote_learners(core: Core) {
     }
 }
 
-/// Derives the fate of the former voters in a joint membership that an earlier leader did not finish.
+/// Derives the fate of the former voters in a joint membership that an earlier leader did not
+/// finish.
 fn former(membership: &Membership) -> FormerVoters {
     let sets = membership.get_joint_config();
     let (Some(old), Some(new)) = (sets.first(), sets.last()) else {

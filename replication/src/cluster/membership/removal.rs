@@ -1,16 +1,17 @@
 //! Probes whether a member is alive, and lets a node find out that it was removed.
 //!
-//! Before a node is replaced or changes its address, its raft id must no longer respond. Otherwise two processes would
-//! claim one name. The probe tries both the address in the membership and any discovered address.
+//! Before a node is replaced or changes its address, its raft id must no longer respond. Otherwise
+//! two processes would claim one name. The probe tries both the address in the membership and any
+//! discovered address.
 //!
-//! A removed node usually misses the entry that removes it, and keeps campaigning. A leader with a live quorum
-//! therefore rejects vote and read index requests from non-members, and includes the log id of its committed
-//! membership. The node accepts this notice only if its own membership contains it and is older. That rules out a newly
-//! added node and a stale leader.
+//! A removed node usually misses the entry that removes it, and keeps campaigning. A leader with a
+//! live quorum therefore rejects vote and read index requests from non-members, and includes the
+//! log id of its committed membership. The node accepts this notice only if its own membership
+//! contains it and is older. That rules out a newly added node and a stale leader.
 //!
-//! If the node does receive the entry, it sees that one committed membership contains it and a later one does not. Raft
-//! ids are never added twice, so this is conclusive. Absence alone is not, because a new node replays all earlier
-//! memberships.
+//! If the node does receive the entry, it sees that one committed membership contains it and a
+//! later one does not. Raft ids are never added twice, so this is conclusive. Absence alone is not,
+//! because a new node replays all earlier memberships.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub(super) async fn is_alive(peers: &Peers, id: RaftId, node: &NodeInfo) -> bool
     is_alive_except_at(peers, id, node, "").await
 }
 
-/// Like [`is_alive`], but ignores the process that advertises `address`. The old address may be an alias of that one.
+/// Like [`is_alive`], but ignores the process that advertises `address`. The old address may be an
+/// alias of that one.
 pub(super) async fn is_alive_except_at(
     peers: &Peers,
     id: RaftId,
@@ -78,13 +80,14 @@ async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
 /// The message for a node that is no longer a member.
 pub(crate) fn text(id: RaftId) -> String {
     format!(
-        "raft id {:016x} was removed or replaced, and takes no part any more; to come back: end this node, remove its \
-         directory, and start it with its --name and --join",
+        "raft id {:016x} was removed or replaced, and takes no part any more; to come back: end \
+         this node, remove its directory, and start it with its --name and --join",
         id.0
     )
 }
 
-/// Rejects `id` if this node leads a live quorum and its committed membership does not contain `id`.
+/// Rejects `id` if this node leads a live quorum and its committed membership does not contain
+/// `id`.
 pub(crate) fn check_member(core: &Core, id: RaftId) -> Result<(), Status> {
     let Some(as_of) = core.missing_in_committed(id.0) else {
         return Ok(());
@@ -95,7 +98,8 @@ pub(crate) fn check_member(core: &Core, id: RaftId) -> Result<(), Status> {
     Err(types::removed_status(text(id), as_of))
 }
 
-/// Watches removal notices and the local membership for this node's removal. Runs until the core stops.
+/// Watches removal notices and the local membership for this node's removal. Runs until the core
+/// stops.
 pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
     let mut was_member = core.is_committed_member();
     async move {

@@ -1,18 +1,21 @@
-//! Members that are listed before their node exists, and changes of a member's entry that keep its raft id.
+//! Members that are listed before their node exists, and changes of a member's entry that keep its
+//! raft id.
 //!
 //! An *unstarted* member has a random raft id that no directory has yet, an address, and the name
-//! [`unstarted_name`]. To Raft, and to a node of an earlier version, it is a member that does not answer. A new node
-//! *claims* it: the node asks the leader to give the entry its name, and then creates its directory with that raft id.
+//! [`unstarted_name`]. To Raft, and to a node of an earlier version, it is a member that does not
+//! answer. A new node *claims* it: the node asks the leader to give the entry its name, and then
+//! creates its directory with that raft id.
 //!
 //! # Why a raft id still belongs to one directory
 //!
-//! - A claim succeeds only while the entry has its unstarted name, and it changes that name. The leader checks this
-//!   under the membership lock, in its newest membership. No change gives the name back. So at most one claim commits.
-//! - A node uses the raft id only after the answer that *its* claim has committed. A claim is not idempotent: if the
-//!   answer is lost, the repeated claim is refused. The raft id then stays unused, and the node replaces it like a node
-//!   that has lost its directory.
-//! - Before the claim, nothing has voted or acknowledged under that raft id. So an empty log breaks no promise, even if
-//!   the member is a voter.
+//! - A claim succeeds only while the entry has its unstarted name, and it changes that name. The
+//!   leader checks this under the membership lock, in its newest membership. No change gives the
+//!   name back. So at most one claim commits.
+//! - A node uses the raft id only after the answer that *its* claim has committed. A claim is not
+//!   idempotent: if the answer is lost, the repeated claim is refused. The raft id then stays
+//!   unused, and the node replaces it like a node that has lost its directory.
+//! - Before the claim, nothing has voted or acknowledged under that raft id. So an empty log breaks
+//!   no promise, even if the member is a voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +38,8 @@ pub fn is_unstarted(member: &Member) -> bool {
     member.name == unstarted_name(member.raft_id)
 }
 
-/// Refuses an unstarted member at the address of another member, because a new node finds its entry by the address.
+/// Refuses an unstarted member at the address of another member, because a new node finds its entry
+/// by the address.
 pub(super) fn check_new(membership: &Membership, request: &AddRequest) -> Result<(), NodeError> {
     if request.name == unstarted_name(request.raft_id) {
         check_address_is_free(membership, request)?;
@@ -54,7 +58,8 @@ fn check_address_is_free(membership: &Membership, request: &AddRequest) -> Resul
     }
 }
 
-/// Whether a replacement keeps the raft id: it claims an unstarted member, or gives a member another address.
+/// Whether a replacement keeps the raft id: it claims an unstarted member, or gives a member
+/// another address.
 pub(super) fn keeps_raft_id(
     membership: &Membership,
     request: &ReplaceRequest,

@@ -1,5 +1,5 @@
-//! Backups as a seed source. They supply the pages of a full backup and the frames of its increments. A node supplies
-//! the remaining frames.
+//! Backups as a seed source. They supply the pages of a full backup and the frames of its
+//! increments. A node supplies the remaining frames.
 
 use std::ops::ControlFlow;
 
@@ -36,10 +36,12 @@ impl SeedArchive {
         &self.name
     }
 
-    /// Passes the newest backup chain to `on_piece`, resuming after `received`; see [`Backups::seed`]. Blocks.
+    /// Passes the newest backup chain to `on_piece`, resuming after `received`; see
+    /// [`Backups::seed`]. Blocks.
     ///
     /// # Errors
-    /// If the location is unreachable, the chain belongs to another cluster, or it does not match `received`.
+    /// If the location is unreachable, the chain belongs to another cluster, or it does not match
+    /// `received`.
     pub fn seed(
         &self,
         received: Option<&SeedResume>,

@@ -1,5 +1,5 @@
-//! The generation that a seeding fills. A blocking thread feeds chunks to the engine's receiver. The data survives an
-//! interrupted stream, and is verified once it is complete.
+//! The generation that a seeding fills. A blocking thread feeds chunks to the engine's receiver.
+//! The data survives an interrupted stream, and is verified once it is complete.
 //!
 //! Memory use is bounded by a few buffered chunks, each at most one message in size.
 
@@ -44,8 +44,8 @@ enum Content {
     Gone,
 }
 
-/// The target, timeout and progress callback of a seeding. `progress` gets the received and total bytes after each
-/// chunk, and periodically while the verification advances.
+/// The target, timeout and progress callback of a seeding. `progress` gets the received and total
+/// bytes after each chunk, and periodically while the verification advances.
 pub(crate) struct SeedMonitor<'w> {
     pub(crate) at_least: LogId,
     /// A source fails if it sends nothing for this long.
@@ -67,7 +67,8 @@ impl Filling {
     /// Acquires the engine's only seed receiver.
     ///
     /// # Errors
-    /// [`SeedingError::Busy`] while another seeding holds it, even an abandoned one. Also disk errors.
+    /// [`SeedingError::Busy`] while another seeding holds it, even an abandoned one. Also disk
+    /// errors.
     pub(crate) async fn begin(engine: &Engine) -> Result<Self, SeedingError> {
         let engine = engine.clone();
         let taken = blocking(move || engine.seed_receiver()).await?;
@@ -160,7 +161,8 @@ impl Filling {
     /// Feeds a stream until it ends. Returns whether the seed is complete and reaches the target.
     ///
     /// # Errors
-    /// If the stream fails or `interrupted` resolves first. The seeding can resume unless [`Self::is_gone`].
+    /// If the stream fails or `interrupted` resolves first. The seeding can resume unless
+    /// [`Self::is_gone`].
     pub(crate) async fn feed(
         &mut self,
         stream: impl Stream<Item = Result<SeedChunk, SeedingError>>,
@@ -223,7 +225,8 @@ impl Filling {
                 }
                 _ => false,
             };
-            // A closed channel means that the engine rejected a chunk. The feeding thread returns the error.
+            // A closed channel means that the engine rejected a chunk. The feeding thread returns
+            // the error.
             if sender.send(chunk).await.is_err() || done {
                 return Ok(done);
             }

@@ -1,19 +1,22 @@
 //! Carries out a leader's instruction to seed this node.
 //!
-//! One instruction runs at a time, for as long as its leader stays connected and is not outvoted. Received data is kept
-//! for the next instruction. Verification and installation cannot be interrupted, so another leader gets `UNAVAILABLE`
-//! meanwhile and backs off. Until the generation is passed to the core, the live data is untouched. After that, the
-//! core completes the switch on its own.
+//! One instruction runs at a time, for as long as its leader stays connected and is not outvoted.
+//! Received data is kept for the next instruction. Verification and installation cannot be
+//! interrupted, so another leader gets `UNAVAILABLE` meanwhile and backs off. Until the generation
+//! is passed to the core, the live data is untouched. After that, the core completes the switch on
+//! its own.
 //!
-//! Sources are tried in order. If one fails after making progress, the next pass starts from the first source again.
-//! This terminates because every such pass adds data. If all sources report that they cannot resume, the data is
-//! dropped and the seeding restarts, at most once per instruction. An unresponsive source postpones that restart for a
-//! few instructions.
+//! Sources are tried in order. If one fails after making progress, the next pass starts from the
+//! first source again. This terminates because every such pass adds data. If all sources report
+//! that they cannot resume, the data is dropped and the seeding restarts, at most once per
+//! instruction. An unresponsive source postpones that restart for a few instructions.
 //!
-//! A disk may hold the database only once. The seeding then never fits, so the node stops its consensus with
-//! [`NO_SPACE_FOR_TWO_COPIES`]. It cannot remove its files itself: its votes and acknowledgements rely on them.
+//! A disk may hold the database only once. The seeding then never fits, so the node stops its
+//! consensus with [`NO_SPACE_FOR_TWO_COPIES`]. It cannot remove its files itself: its votes and
+//! acknowledgements rely on them.
 //!
-//! The leader receives progress reports during both the transfer and the verification, and times out without them.
+//! The leader receives progress reports during both the transfer and the verification, and times
+//! out without them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -42,9 +45,11 @@ use crate::types::{self, RaftVote, TypeConfig};
 
 /// The number of received bytes between two progress reports.
 const REPORT_BYTES: u64 = 8 << 20;
-/// The minimum number of reports per stall limit while there is progress, so that the leader does not time out.
+/// The minimum number of reports per stall limit while there is progress, so that the leader does
+/// not time out.
 const REPORTS: u32 = 4;
-/// After this many consecutive instructions that could not resume, unresponsive sources no longer postpone a restart.
+/// After this many consecutive instructions that could not resume, unresponsive sources no longer
+/// postpone a restart.
 const REFUSALS: u64 = 3;
 /// The number of backup chunks buffered for the receiver.
 const CHUNKS_WAITING: usize = 1;
@@ -164,8 +169,9 @@ impl Job {
         let was_dropped = filling.is_gone() && filling.total() > 0;
         if has_data && was_dropped && self.engine.fits_only_in_place(filling.total()) {
             let why = format!(
-                "{NO_SPACE_FOR_TWO_COPIES}: this node lags too far and must be seeded with {} MiB. Its own files are \
-                 outdated; it rejoins without them once the other nodes have a quorum",
+                "{NO_SPACE_FOR_TWO_COPIES}: this node lags too far and must be seeded with {} \
+                 MiB. Its own files are outdated; it rejoins without them once the other nodes \
+                 have a quorum",
                 filling.total() >> 20
             );
             self.core.shutdown(&why).await;

@@ -1,4 +1,5 @@
-//! Seeding: streams the pages and frames of a live database to a new or lagging node, in bounded memory.
+//! Seeding: streams the pages and frames of a live database to a new or lagging node, in bounded
+//! memory.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -10,38 +11,41 @@
 //! | `archive` | backups as a source |
 //! | `wire` | chunks as gRPC messages |
 //!
-//! The leader instructs a follower to seed itself up to at least some log id, and lists sources (`InstallSnapshot`).
-//! The follower streams from them (`Seed`) into a new generation. The current generation is untouched, so a crash
-//! leaves only a partial directory, which the engine removes.
+//! The leader instructs a follower to seed itself up to at least some log id, and lists sources
+//! (`InstallSnapshot`). The follower streams from them (`Seed`) into a new generation. The current
+//! generation is untouched, so a crash leaves only a partial directory, which the engine removes.
 //!
-//! openraft learns of the generation only after it is complete, replayed and verified page by page. The core then
-//! grants no vote and acknowledges no append until the switch, so all slow or fallible work must come first. The switch
-//! itself is one slot write, done by the state machine.
+//! openraft learns of the generation only after it is complete, replayed and verified page by page.
+//! The core then grants no vote and acknowledges no append until the switch, so all slow or
+//! fallible work must come first. The switch itself is one slot write, done by the state machine.
 //!
-//! The snapshot metadata, including the membership, comes from the new generation. It can be newer than the leader's,
-//! because frames are streamed until the end. The leader resumes from the older position, and the follower skips the
-//! entries that it has.
+//! The snapshot metadata, including the membership, comes from the new generation. It can be newer
+//! than the leader's, because frames are streamed until the end. The leader resumes from the older
+//! position, and the follower skips the entries that it has.
 //!
 //! # Sources
 //!
-//! All nodes have identical pages, so any node can be a source, and followers relieve the leader. A source sends only
-//! applied and durable data, which is committed regardless of leader changes. It first waits until it has applied
-//! `at_least`.
+//! All nodes have identical pages, so any node can be a source, and followers relieve the leader. A
+//! source sends only applied and durable data, which is committed regardless of leader changes. It
+//! first waits until it has applied `at_least`.
 //!
-//! A source that stalls, disconnects or contributed to a failed verification is tried last until the seeding completes,
-//! even across instructions. A source with a damaged page or a hung disk therefore cannot block the others.
+//! A source that stalls, disconnects or contributed to a failed verification is tried last until
+//! the seeding completes, even across instructions. A source with a damaged page or a hung disk
+//! therefore cannot block the others.
 //!
 //! # Resuming
 //!
-//! Received data outlives both its source and its leader. The next source or instruction resumes from it, even after
-//! verification; the engine's seed module explains why that is correct. The data is dropped only if no source can
-//! resume, or after [`NodeConfig::seed_keep`](crate::options::NodeConfig) without an instruction.
+//! Received data outlives both its source and its leader. The next source or instruction resumes
+//! from it, even after verification; the engine's seed module explains why that is correct. The
+//! data is dropped only if no source can resume, or after
+//! [`NodeConfig::seed_keep`](crate::options::NodeConfig) without an instruction.
 //!
 //! # Leader changes
 //!
-//! An instruction ends when this node's vote exceeds the leader's, because that leader may have vanished silently. The
-//! data may also contain entries of a later term than the instruction. openraft treats that as a broken invariant, so
-//! such a generation waits for the next leader's instruction.
+//! An instruction ends when this node's vote exceeds the leader's, because that leader may have
+//! vanished silently. The data may also contain entries of a later term than the instruction.
+//! openraft treats that as a broken invariant, so such a generation waits for the next leader's
+//! instruction.
 
 pub mod archive;
 pub(crate) mod filling;
@@ -61,8 +65,9 @@ pub use crate::raft::state_machine::Seeded;
 pub use order::SeedFrom;
 pub(crate) use wire::{from_wire, resume_to_wire};
 
-/// Begins the reason with which a node stops its consensus when its disk cannot hold a seed beside its outdated files.
-/// The caller may then remove those files, and let the node join again under a new raft id.
+/// Begins the reason with which a node stops its consensus when its disk cannot hold a seed beside
+/// its outdated files. The caller may then remove those files, and let the node join again under a
+/// new raft id.
 pub const NO_SPACE_FOR_TWO_COPIES: &str = "the disk has no space for a second copy of the database";
 
 /// Why a seeding failed or was interrupted.

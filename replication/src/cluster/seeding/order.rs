@@ -1,5 +1,5 @@
-//! The order in which a node tries seed sources: the operator's preference first, then the leader's ranking from
-//! `raft::snapshot`.
+//! The order in which a node tries seed sources: the operator's preference first, then the leader's
+//! ranking from `raft::snapshot`.
 
 use std::sync::Arc;
 

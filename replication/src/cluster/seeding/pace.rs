@@ -35,7 +35,8 @@ impl Pace {
         self.streams.load(Ordering::Relaxed)
     }
 
-    /// Reserves `bytes` and returns how long to wait before sending them. Unused capacity does not accumulate.
+    /// Reserves `bytes` and returns how long to wait before sending them. Unused capacity does not
+    /// accumulate.
     #[must_use]
     pub fn wait(&self, bytes: u64, now: Instant) -> Duration {
         self.limiter

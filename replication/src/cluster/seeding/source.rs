@@ -1,4 +1,5 @@
-//! Serves a seed stream. A blocking thread reads it, as fast as the receiver and the rate limit allow.
+//! Serves a seed stream. A blocking thread reads it, as fast as the receiver and the rate limit
+//! allow.
 //!
 //! Each receiver costs the memory of two chunks plus the transport's window.
 
@@ -88,8 +89,8 @@ fn refusal(error: &SeedError) -> Status {
     }
 }
 
-/// The receiver stores every frame after the checkpoint beside the pages. The checkpoint distance of a large disk can
-/// exceed a small receiver's whole disk.
+/// The receiver stores every frame after the checkpoint beside the pages. The checkpoint distance
+/// of a large disk can exceed a small receiver's whole disk.
 fn shorten_the_log(engine: &Engine) {
     if engine.status().checkpoint_lag_bytes > MOST_LAG_BYTES
         && let Err(error) = engine.checkpoint()
@@ -111,8 +112,8 @@ fn begin(
             .frames_beside());
     };
     let resume = resume_from_wire(engine, resume).map_err(Status::invalid_argument)?;
-    // The remaining pages must not be older than those already copied. Checkpoint if that helps; otherwise the engine
-    // rejects the request.
+    // The remaining pages must not be older than those already copied. Checkpoint if that helps;
+    // otherwise the engine rejects the request.
     let old = engine.checkpointed().log_id < resume.checkpoint.log_id;
     if old
         && resume.next_page.0 < resume.page_count

@@ -1,8 +1,8 @@
 //! The state of this node's seeding. At most one runs at a time.
 //!
 //! If a seeding loses its leader or all its sources, its data is kept for
-//! [`NodeConfig::seed_keep`](crate::options::NodeConfig), so that the next one can resume. Shutdown drops the data at
-//! once, because it keeps the directory locked.
+//! [`NodeConfig::seed_keep`](crate::options::NodeConfig), so that the next one can resume. Shutdown
+//! drops the data at once, because it keeps the directory locked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ pub struct Seeding {
     preferred: watch::Sender<SeedFrom>,
     /// The raft ids of sources that failed.
     failed_sources: Mutex<BTreeSet<u64>>,
-    /// The number of consecutive instructions that made no progress because a source could not resume.
+    /// The number of consecutive instructions that made no progress because a source could not
+    /// resume.
     refused: AtomicU64,
     on_installed: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
 }
@@ -86,7 +87,8 @@ impl Running {
         self.0.failed_sources.lock().contains(&source)
     }
 
-    /// Counts another failure to resume if `again` is set, and resets the count otherwise. Returns the count.
+    /// Counts another failure to resume if `again` is set, and resets the count otherwise. Returns
+    /// the count.
     pub(crate) fn refused(&self, again: bool) -> u64 {
         if again {
             return self.0.refused.fetch_add(1, Ordering::Relaxed) + 1;
@@ -144,7 +146,8 @@ impl Drop for Running {
 }
 
 impl Seeding {
-    /// The bytes that the running seeding has received, and the size of the source's data file (0 until known).
+    /// The bytes that the running seeding has received, and the size of the source's data file (0
+    /// until known).
     #[must_use]
     pub fn progress(&self) -> Option<(u64, u64)> {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);

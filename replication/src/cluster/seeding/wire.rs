@@ -1,4 +1,5 @@
-//! Converts seed chunks and resume positions to and from gRPC messages. Received messages are untrusted.
+//! Converts seed chunks and resume positions to and from gRPC messages. Received messages are
+//! untrusted.
 
 use calamus_disk::ids::{PageNumber, TxnId};
 use calamus_engine::replica::Engine;

@@ -7,9 +7,10 @@ use super::RunError;
 use crate::error::{TxnError, reason};
 use crate::layer::LayerError;
 
-const OTHER_KIND: &str = "the tree is of the other kind: add_value, remove_value, remove_values, get_values, has_value and \
-                          lacks_value need a multi-value tree, and put, get, scan, add, put_next and a guard on the \
-                          value need a plain one; use another operation or tree";
+const OTHER_KIND: &str = "the tree is of the other kind: add_value, remove_value, remove_values, \
+                          get_values, has_value and lacks_value need a multi-value tree, and put, \
+                          get, scan, add, put_next and a guard on the value need a plain one; use \
+                          another operation or tree";
 
 /// A failure of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +41,8 @@ impl Fault {
         self
     }
 
-    /// Prefixes the message with the list ("operation" or "otherwise"), the index and the kind of the operation.
+    /// Prefixes the message with the list ("operation" or "otherwise"), the index and the kind of
+    /// the operation.
     pub(super) fn at_operation(mut self, list: &str, at: usize, kind: &str) -> Self {
         self.text = format!("{list} {at} ({kind}): {}", self.text);
         self

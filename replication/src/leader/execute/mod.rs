@@ -2,13 +2,14 @@
 //!
 //! - Guards and operations see the newest staged state and the transaction's own earlier writes.
 //! - A failed transaction is rolled back without affecting the rest of the batch.
-//! - [`run`] leaves a successful transaction open, so that the merger can still roll it back, for example if the record
-//!   becomes too large.
+//! - [`run`] leaves a successful transaction open, so that the merger can still roll it back, for
+//!   example if the record becomes too large.
 //!
 //! For guards, a missing key has version 0 and equals no value. A missing tree has no keys.
 //!
-//! `put`, `add`, `put_next` and `add_value` create a missing tree, unless `tree_must_exist` is set. `create_tree` and `drop_tree`
-//! report whether they changed anything. All other operations fail on a missing tree.
+//! `put`, `add`, `put_next` and `add_value` create a missing tree, unless `tree_must_exist` is set.
+//! `create_tree` and `drop_tree` report whether they changed anything. All other operations fail on
+//! a missing tree.
 
 mod fault;
 pub mod range;
@@ -110,7 +111,8 @@ impl RunError {
     }
 }
 
-/// Begins a transaction on the batch and runs it. Leaves it open on success and rolls it back on failure.
+/// Begins a transaction on the batch and runs it. Leaves it open on success and rolls it back on
+/// failure.
 ///
 /// The request must have passed [`validate()`].
 ///
@@ -220,8 +222,8 @@ const MAX_PASSED_OVER: usize = 10_000;
 
 /// Bounds the response size and the skipped keys of a transaction.
 ///
-/// The response must fit in one message, or a committed transaction could never be reported. Every result is therefore
-/// counted during execution, including the results of writes.
+/// The response must fit in one message, or a committed transaction could never be reported. Every
+/// result is therefore counted during execution, including the results of writes.
 struct ResultBudget {
     /// The remaining response size, in bytes.
     left: usize,
@@ -265,8 +267,9 @@ impl ResultBudget {
             return Ok(());
         }
         let text = format!(
-            "more than {MAX_PASSED_OVER} keys with the prefix {} are shorter or longer than a numbered one, and sort \
-             between its numbers; number under a prefix that nothing else uses",
+            "more than {MAX_PASSED_OVER} keys with the prefix {} are shorter or longer than a \
+             numbered one, and sort between its numbers; number under a prefix that nothing else \
+             uses",
             key_text(prefix)
         );
         Err(Fault::new(reason::BAD_OPERATION, text))
@@ -275,8 +278,9 @@ impl ResultBudget {
 
 /// Runs a list of operations. `list` names it in errors.
 ///
-/// In a shared batch, the transaction is aborted as soon as the record might overflow, and is retried in the next
-/// batch. As the first transaction of a batch, only memory limits it, and sealing checks the real record size.
+/// In a shared batch, the transaction is aborted as soon as the record might overflow, and is
+/// retried in the next batch. As the first transaction of a batch, only memory limits it, and
+/// sealing checks the real record size.
 fn run_all(
     batch: &mut Batch,
     list: &str,
@@ -531,8 +535,8 @@ fn numbered(prefix: &[u8], number: u64) -> Bytes {
     Bytes::from(key)
 }
 
-/// The highest number under the prefix, or 0. Keys of another length sort between the numbered keys and must be
-/// skipped, so the budget limits them. Longer keys are skipped one number at a time.
+/// The highest number under the prefix, or 0. Keys of another length sort between the numbered keys
+/// and must be skipped, so the budget limits them. Longer keys are skipped one number at a time.
 fn last_number(batch: &Batch, put: &PutNext, budget: &mut ResultBudget) -> Result<u64, Fault> {
     let length = put.prefix.len() + NUMBER_BYTES;
     let Some(mut cursor) = batch.cursor(&put.tree)? else {

@@ -1,7 +1,7 @@
 //! Converts client key ranges to engine bounds, for transactions, scans and watches.
 //!
-//! A range is either `start <= k < end`, where an empty `end` means no upper bound, or a prefix with empty `start` and
-//! `end`. A range with `start == end` is valid and empty.
+//! A range is either `start <= k < end`, where an empty `end` means no upper bound, or a prefix
+//! with empty `start` and `end`. A range with `start == end` is valid and empty.
 
 use std::ops::Bound;
 
@@ -51,7 +51,8 @@ impl KeyRange {
         }
         if !range.prefix.is_empty() {
             if !range.start.is_empty() || !range.end.is_empty() {
-                let text = "it has a prefix and a start or end too; give either a prefix, or start and end";
+                let text = "it has a prefix and a start or end too; give either a prefix, or start and \
+                     end";
                 return Err((reason::BAD_RANGE, text.to_owned()));
             }
             return Ok(Self {
@@ -93,7 +94,8 @@ impl KeyRange {
         (start, self.end().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
-    /// Splits the range so that the second part starts at `key`, which must be greater than the start.
+    /// Splits the range so that the second part starts at `key`, which must be greater than the
+    /// start.
     #[must_use]
     pub fn split_at(&self, key: Bytes) -> (Range, Range) {
         let between = |start, end| Range {

@@ -1,5 +1,5 @@
-//! Validates a transaction without reading any tree. Validation runs once, on the caller's task, before the transaction
-//! is queued. Execution relies on it.
+//! Validates a transaction without reading any tree. Validation runs once, on the caller's task,
+//! before the transaction is queued. Execution relies on it.
 //!
 //! | limit | value |
 //! | --- | --- |
@@ -39,7 +39,8 @@ pub struct Limits {
     pub key_bytes: usize,
     /// A value, in bytes.
     pub value_bytes: usize,
-    /// A transaction, in bytes: keys, values and tree names, plus a fixed overhead per guard and operation.
+    /// A transaction, in bytes: keys, values and tree names, plus a fixed overhead per guard and
+    /// operation.
     pub txn_bytes: usize,
     /// The results, in bytes: the data read, plus a small overhead per operation.
     pub result_bytes: usize,
@@ -87,7 +88,8 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
     if limits.system_trees && !sessions::is_session_operation(request) {
         let mut all = request.operations.iter().chain(&request.otherwise);
         if all.any(|operation| matches!(operation.kind, Some(Kind::Session(_)))) {
-            let text = "a session operation must be the only operation in its transaction; nothing was changed";
+            let text = "a session operation must be the only operation in its transaction; nothing was \
+                 changed";
             return Err(TxnError::invalid(reason::BAD_OPERATION, text));
         }
     }
@@ -100,7 +102,8 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
         return Err(TxnError::invalid(
             reason::TXN_TOO_LARGE,
             format!(
-                "the transaction has {bytes} bytes and the limit is {limit}; split it; nothing was changed"
+                "the transaction has {bytes} bytes and the limit is {limit}; split it; nothing \
+                 was changed"
             ),
         ));
     }
@@ -210,7 +213,8 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
     Ok(OVERHEAD_BYTES + bytes)
 }
 
-/// Session operations are allowed only in internal transactions, which a node builds from the session RPCs.
+/// Session operations are allowed only in internal transactions, which a node builds from the
+/// session RPCs.
 fn check_session(operation: &SessionOperation, limits: &Limits) -> Result<usize, Rejection> {
     match &operation.kind {
         Some(SessionKind::Resolve(resolve)) if limits.system_trees => {
@@ -307,7 +311,8 @@ fn check_member(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
         return Ok(value.len());
     }
     let text = format!(
-        "the value has {} bytes; the values of a multi-value tree are sorted like keys, so give 1 to {} bytes",
+        "the value has {} bytes; the values of a multi-value tree are sorted like keys, so give 1 \
+         to {} bytes",
         value.len(),
         limits.key_bytes
     );
@@ -331,7 +336,8 @@ fn check_limit(limit: u32) -> Result<(), Rejection> {
         return Ok(());
     }
     let text = format!(
-        "its limit of {limit} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a lower one"
+        "its limit of {limit} is more than {MAX_SCAN_ENTRIES}, the most in a transaction; take a \
+         lower one"
     );
     Err((reason::BAD_OPERATION, text))
 }

@@ -84,7 +84,8 @@ pub(super) fn get(
     }))
 }
 
-/// Moves to the value at which a walk through `range` begins. That value may lie beyond the range's other end.
+/// Moves to the value at which a walk through `range` begins. That value may lie beyond the range's
+/// other end.
 fn seek<S: PageSource>(
     cursor: &mut ValuesCursor<'_, S>,
     range: &KeyRange,

@@ -1,4 +1,5 @@
-//! The batches in flight ([`Chain`]), and the read-only answers that depend on them ([`HeldAnswers`]).
+//! The batches in flight ([`Chain`]), and the read-only answers that depend on them
+//! ([`HeldAnswers`]).
 //!
 //! ```text
 //!              first outcome that is not "applied"
@@ -8,22 +9,23 @@
 //!        only one batch is in flight until it is applied
 //! ```
 //!
-//! Batches from an earlier term do not block staging. The leader's first entry of the new term is applied before it
-//! stages, so all earlier entries are decided.
+//! Batches from an earlier term do not block staging. The leader's first entry of the new term is
+//! applied before it stages, so all earlier entries are decided.
 //!
 //! # Read-only answers
 //!
-//! A transaction that changes nothing has no log entry, but it was evaluated on staged state. Its answer is held until
-//! both conditions are met:
+//! A transaction that changes nothing has no log entry, but it was evaluated on staged state. Its
+//! answer is held until both conditions are met:
 //! - The newest batch that it saw is applied, and therefore all earlier batches are too.
-//! - A quorum round that began after the evaluation has confirmed the term. Otherwise, another leader might have
-//!   committed newer data.
+//! - A quorum round that began after the evaluation has confirmed the term. Otherwise, another
+//!   leader might have committed newer data.
 //!
 //! At most one round runs at a time. Answers evaluated meanwhile share the next round.
 //!
-//! If either condition fails, the client gets *not committed*, which is always true because nothing was proposed. A
-//! retry that repeats the answer of an earlier copy gets *unknown* instead. If a session remembered the failed answer,
-//! the session forgets it, and retries that wait for it fail too.
+//! If either condition fails, the client gets *not committed*, which is always true because nothing
+//! was proposed. A retry that repeats the answer of an earlier copy gets *unknown* instead. If a
+//! session remembered the failed answer, the session forgets it, and retries that wait for it fail
+//! too.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -73,7 +75,8 @@ impl Chain {
         self.of(term).next_back().map(|batch| batch.number)
     }
 
-    /// Whether another batch may be proposed in `term`, given the limits on batches and record bytes in flight.
+    /// Whether another batch may be proposed in `term`, given the limits on batches and record
+    /// bytes in flight.
     pub(super) fn has_capacity(&self, term: Term, batches: usize, bytes: usize) -> bool {
         let batches = if self.on_probation { 1 } else { batches.max(1) };
         let (count, sum) = self
@@ -117,7 +120,8 @@ impl Chain {
         self.in_flight.push_back(batch);
     }
 
-    /// Removes and returns any batch that has an outcome. A refusal can arrive before the outcome of an earlier batch.
+    /// Removes and returns any batch that has an outcome. A refusal can arrive before the outcome
+    /// of an earlier batch.
     pub(super) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Option<(InFlight, Proposed)> {
         for place in 0..self.in_flight.len() {
             if let Poll::Ready(outcome) = Pin::new(&mut self.in_flight[place].outcome).poll(cx) {
@@ -231,9 +235,11 @@ impl HeldAnswers {
         }
     }
 
-    /// Fails the answers that saw a batch which may not have been applied. Returns the session answers to forget.
+    /// Fails the answers that saw a batch which may not have been applied. Returns the session
+    /// answers to forget.
     pub(super) fn not_applied(&mut self, number: BatchNumber) -> Vec<SessionTxn> {
-        let text = "the transaction read a write that was not committed; nothing was changed, send it again";
+        let text = "the transaction read a write that was not committed; nothing was changed, send it \
+             again";
         self.fail_where(
             |group| group.saw == Some(number),
             &TxnError::not_committed(reason::REFUSED, text),

@@ -81,7 +81,8 @@ async fn batches_are_staged_ahead_of_the_quorum_and_acknowledged_when_applied() 
     assert_eq!(rig.consensus.engine.staged().batches, 0);
 }
 
-/// The consensus may refuse one proposal and accept the next, which then builds on state that never existed.
+/// The consensus may refuse one proposal and accept the next, which then builds on state that never
+/// existed.
 #[tokio::test]
 async fn n_refused_and_n_plus_1_accepted_loses_nothing() {
     let mut rig = ChainRig::new();
@@ -205,7 +206,8 @@ async fn leading_again_starts_from_the_applied_state() {
     assert_eq!(rig.read("b").await, None);
 }
 
-/// An entry with an unknown outcome may still be in the log, and be applied under the next batch's txn id.
+/// An entry with an unknown outcome may still be in the log, and be applied under the next batch's
+/// txn id.
 #[tokio::test]
 async fn the_first_batch_after_a_break_goes_alone() {
     let mut rig = ChainRig::new();

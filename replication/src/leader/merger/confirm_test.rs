@@ -92,8 +92,8 @@ async fn an_answer_from_a_refused_frame_is_not_given() {
     consensus.proposals(2).await;
     let refused = client(&merger, txn(vec![put("t", "k", "never")]));
     consensus.proposals(3).await;
-    // The guard sees the staged key before the refusal is reported. Its quorum round succeeds, so it waits only for the
-    // outcome of that batch.
+    // The guard sees the staged key before the refusal is reported. Its quorum round succeeds, so
+    // it waits only for the outcome of that batch.
     let guarded = TxnRequest {
         guards: vec![exists("t", "k", true)],
         ..txn(vec![get("t", "k")])

@@ -85,7 +85,8 @@ impl Rig {
             .lease_id
     }
 
-    /// Lets time pass, and tries to end the lease after each tenth of a second. Returns whether it lives.
+    /// Lets time pass, and tries to end the lease after each tenth of a second. Returns whether it
+    /// lives.
     async fn survives(&self, id: u64, millis: u64) -> bool {
         for _ in 0..millis / 100 {
             self.uptime.fetch_add(100, Ordering::SeqCst);

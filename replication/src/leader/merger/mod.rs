@@ -1,30 +1,36 @@
-//! The leader's merger: executes queued transactions in batches, proposes each batch as a record, and answers clients.
+//! The leader's merger: executes queued transactions in batches, proposes each batch as a record,
+//! and answers clients.
 //!
-//! One task, the worker, does all of this, so only the inbox needs a lock. It is a task rather than a thread because
-//! two thread switches cost an eighth of a write's latency on two cores. Long batches move to a blocking thread.
+//! One task, the worker, does all of this, so only the inbox needs a lock. It is a task rather than
+//! a thread because two thread switches cost an eighth of a write's latency on two cores. Long
+//! batches move to a blocking thread.
 //!
 //! # Rules
 //!
-//! 1. **The merger never waits to fill a batch.** A batch takes the queued transactions, up to a byte limit.
-//!    Transactions accumulate naturally while the pipeline is full.
-//! 2. **Proposals form a chain.** Each record builds on the previous one, but the consensus may refuse one and accept
-//!    the next. At the first outcome other than *applied*, the merger drops all staged state. It waits for the
-//!    remaining outcomes and a quorum round, then restarts from the applied state.
-//! 3. **The first batch of a chain is proposed alone.** An earlier proposal with an unknown outcome may still commit,
-//!    under the same txn ids. A second batch would then build on the wrong transaction with the right id, and only its
-//!    base digest would void it. Once the first batch is applied or void, all earlier entries are decided.
-//! 4. **Outcomes are never guessed.** *Applied* means committed. A *refused* record was never appended, and a *void*
-//!    record deterministically changed nothing on any node, so both mean not committed. Everything else, including a
-//!    timeout, is unknown.
-//! 5. **A transaction that changes nothing proposes nothing.** This covers failed guards, reads and execution errors.
-//!    Its answer waits until the state that it saw is committed and a quorum round has confirmed the term.
+//! 1. **The merger never waits to fill a batch.** A batch takes the queued transactions, up to a
+//!    byte limit. Transactions accumulate naturally while the pipeline is full.
+//! 2. **Proposals form a chain.** Each record builds on the previous one, but the consensus may
+//!    refuse one and accept the next. At the first outcome other than *applied*, the merger drops
+//!    all staged state. It waits for the remaining outcomes and a quorum round, then restarts from
+//!    the applied state.
+//! 3. **The first batch of a chain is proposed alone.** An earlier proposal with an unknown outcome
+//!    may still commit, under the same txn ids. A second batch would then build on the wrong
+//!    transaction with the right id, and only its base digest would void it. Once the first batch
+//!    is applied or void, all earlier entries are decided.
+//! 4. **Outcomes are never guessed.** *Applied* means committed. A *refused* record was never
+//!    appended, and a *void* record deterministically changed nothing on any node, so both mean not
+//!    committed. Everything else, including a timeout, is unknown.
+//! 5. **A transaction that changes nothing proposes nothing.** This covers failed guards, reads and
+//!    execution errors. Its answer waits until the state that it saw is committed and a quorum
+//!    round has confirmed the term.
 //! 6. **Wall time only timestamps records.** Sessions and leases expire by the monotonic clock.
-//! 7. **A transaction is too large only if it does not fit alone.** Otherwise it starts the next batch. If sealing
-//!    finds a record too large, nothing was proposed or answered yet, and its transactions run again one by one.
-//! 8. **A session transaction runs only if it has no known outcome**; see `sessions`. A read-only answer is remembered
-//!    before it is sent.
-//! 9. **Space is checked after execution**, because only then is it known whether a transaction grows the database. If
-//!    a quorum lacks the space, only that transaction is rolled back.
+//! 7. **A transaction is too large only if it does not fit alone.** Otherwise it starts the next
+//!    batch. If sealing finds a record too large, nothing was proposed or answered yet, and its
+//!    transactions run again one by one.
+//! 8. **A session transaction runs only if it has no known outcome**; see `sessions`. A read-only
+//!    answer is remembered before it is sent.
+//! 9. **Space is checked after execution**, because only then is it known whether a transaction
+//!    grows the database. If a quorum lacks the space, only that transaction is rolled back.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -153,7 +159,8 @@ impl Merger {
         }
     }
 
-    /// Runs a transaction if this node leads, and only in `term` if that is given. Waits while the queue is full.
+    /// Runs a transaction if this node leads, and only in `term` if that is given. Waits while the
+    /// queue is full.
     ///
     /// Dropping the future does not guarantee that the transaction is cancelled.
     pub async fn submit(&self, request: TxnRequest, term: Option<Term>) -> Answer {
@@ -200,13 +207,14 @@ impl Merger {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(TxnError::unknown(
                 reason::STOPPING,
-                "the node stopped while the transaction ran; whether it is committed is not known: read to find out",
+                "the node stopped while the transaction ran; whether it is committed is not \
+                 known: read to find out",
             )),
             Err(_) => Err(TxnError::unknown(
                 reason::TIMEOUT,
                 format!(
-                    "the transaction has no outcome after {} ms, perhaps for lack of a quorum; it may still be committed: \
-                     read to find out",
+                    "the transaction has no outcome after {} ms, perhaps for lack of a quorum; it \
+                     may still be committed: read to find out",
                     timeout.as_millis()
                 ),
             )),
@@ -243,7 +251,8 @@ impl Merger {
         }
     }
 
-    /// Stops or resumes admission. Transactions that were already admitted still run; see [`Self::drained`].
+    /// Stops or resumes admission. Transactions that were already admitted still run; see
+    /// [`Self::drained`].
     pub fn freeze(&self, frozen: bool) {
         self.inbox.shared.lock().frozen = frozen;
     }
@@ -267,8 +276,8 @@ impl Merger {
         }
     }
 
-    /// Waits until the merger has ended, and returns whether it was asked to. The future does not keep the merger
-    /// alive.
+    /// Waits until the merger has ended, and returns whether it was asked to. The future does not
+    /// keep the merger alive.
     pub fn ended(&self) -> impl Future<Output = bool> + Send + 'static {
         let mut ended = self.inbox.ended.subscribe();
         // A dropped inbox implies a requested stop.
@@ -290,8 +299,8 @@ impl Merger {
         &self.counters.times
     }
 
-    /// Stops the worker and waits until it has finished its current batch. Queued transactions fail as not committed,
-    /// and those in flight as unknown.
+    /// Stops the worker and waits until it has finished its current batch. Queued transactions fail
+    /// as not committed, and those in flight as unknown.
     pub async fn stop(&self) {
         self.inbox.stop();
         let task = self.task.lock().take();
@@ -321,7 +330,8 @@ pub(crate) fn consensus_stopped(why: &str) -> TxnError {
     TxnError::not_committed(
         reason::STOPPING,
         format!(
-            "the consensus has stopped on this node: {why}; nothing was changed, send it to another node"
+            "the consensus has stopped on this node: {why}; nothing was changed, send it to \
+             another node"
         ),
     )
 }
@@ -331,8 +341,8 @@ fn other_term(named: Option<Term>, leading: Term) -> TxnError {
     TxnError::not_committed(
         reason::NOT_LEADER,
         format!(
-            "the transaction was forwarded to the leader of term {named} and this node leads term {leading}; nothing \
-             was changed, send it again"
+            "the transaction was forwarded to the leader of term {named} and this node leads term \
+             {leading}; nothing was changed, send it again"
         ),
     )
 }
@@ -341,7 +351,8 @@ fn overloaded(timeout: Duration) -> TxnError {
     TxnError::not_committed(
         reason::OVERLOADED,
         format!(
-            "the queue of transactions was full for {} ms; nothing was changed, send it again, and less at a time",
+            "the queue of transactions was full for {} ms; nothing was changed, send it again, \
+             and less at a time",
             timeout.as_millis()
         ),
     )
@@ -360,8 +371,8 @@ struct Waiting {
 
 /// The queue between the clients and the worker, which takes all entries at once.
 ///
-/// A client reserves its bytes before it pushes, and the worker releases them after execution. The flags share the
-/// queue's lock, so nothing is queued after `freeze(true)` or `close` returns.
+/// A client reserves its bytes before it pushes, and the worker releases them after execution. The
+/// flags share the queue's lock, so nothing is queued after `freeze(true)` or `close` returns.
 struct Inbox {
     shared: Mutex<InboxState>,
     capacity: Semaphore,
@@ -429,7 +440,8 @@ impl Inbox {
             } else if shared.frozen {
                 TxnError::not_committed(
                     reason::FROZEN,
-                    "an operator or a shutdown has frozen this node's writes; nothing was changed, send it again later",
+                    "an operator or a shutdown has frozen this node's writes; nothing was \
+                     changed, send it again later",
                 )
             } else {
                 shared.busy = true;
@@ -461,8 +473,8 @@ impl Inbox {
         self.waker.register(waker);
     }
 
-    /// Appends all waiting transactions to `queue` and returns whether there were any. If there were none and the
-    /// worker has `nothing_else` to do, signals that it is idle.
+    /// Appends all waiting transactions to `queue` and returns whether there were any. If there
+    /// were none and the worker has `nothing_else` to do, signals that it is idle.
     fn take(&self, queue: &mut VecDeque<Waiting>, nothing_else: bool) -> bool {
         let mut shared = self.shared.lock();
         if shared.queue.is_empty() {
@@ -500,12 +512,14 @@ const SMALL_TREE_PAGES: u64 = 1024;
 
 /// Reads the pages that a large delete will free, before the transaction is queued.
 ///
-/// To free a page, the leader needs its checksum and the long values that it owns. After a restart these come from
-/// disk, and reading them inside the batch would delay all other transactions. This only warms caches, using short
-/// snapshots on a blocking thread. The batch still reads anything that changes in between.
+/// To free a page, the leader needs its checksum and the long values that it owns. After a restart
+/// these come from disk, and reading them inside the batch would delay all other transactions. This
+/// only warms caches, using short snapshots on a blocking thread. The batch still reads anything
+/// that changes in between.
 ///
 /// # Errors
-/// If the request certainly deletes too much for one transaction, or reading exceeds `limit`. Nothing is changed.
+/// If the request certainly deletes too much for one transaction, or reading exceeds `limit`.
+/// Nothing is changed.
 async fn read_ahead(
     engine: &Engine,
     request: &TxnRequest,
@@ -595,8 +609,8 @@ fn delete_too_large(word: &'static str, tree: &str, text: &str) -> TxnError {
     TxnError::invalid(
         word,
         format!(
-            "the transaction deletes too much of the tree {tree:?} at once: {text}; nothing was changed; delete it in parts, as \
-             `calamus del` does, or by `Ranges.Split`"
+            "the transaction deletes too much of the tree {tree:?} at once: {text}; nothing was \
+             changed; delete it in parts, as `calamus del` does, or by `Ranges.Split`"
         ),
     )
 }

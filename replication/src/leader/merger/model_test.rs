@@ -1,9 +1,13 @@
-//! Model test: many clients run against a consensus that randomly refuses proposals, loses them and changes leaders.
+//! Model test: many clients run against a consensus that randomly refuses proposals, loses them and
+//! changes leaders.
 //!
-//! Every write sets a mark under its own key, and stores its name under a common key. The versions of the marks give
-//! the commit order, and the common key shows which state a read saw. The test checks that:
-//! - acknowledged transactions are committed under the reported txn id, and "not committed" ones are absent;
-//! - replaying the committed transactions on a plain map gives the same guards, results and final state;
+//! Every write sets a mark under its own key, and stores its name under a common key. The versions
+//! of the marks give the commit order, and the common key shows which state a read saw. The test
+//! checks that:
+//! - acknowledged transactions are committed under the reported txn id, and "not committed" ones
+//!   are absent;
+//! - replaying the committed transactions on a plain map gives the same guards, results and final
+//!   state;
 //! - a read-only answer reflects a committed state that includes every earlier acknowledgement;
 //! - a follower has the same digest after every entry (checked by `TestConsensus`).
 

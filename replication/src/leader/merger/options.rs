@@ -44,13 +44,13 @@ impl fmt::Debug for WallClock {
 pub struct MergerOptions {
     /// The size limits of a transaction.
     pub limits: Limits,
-    /// The maximum number of batches in flight. Four keep the journals busy while the next batch accumulates. More
-    /// would only make the batches smaller.
+    /// The maximum number of batches in flight. Four keep the journals busy while the next batch
+    /// accumulates. More would only make the batches smaller.
     pub pipeline_batches: usize,
     /// No batch begins while this many record bytes are in flight. Every node holds them in memory.
     pub pipeline_bytes: usize,
-    /// A batch ends when its requests reach this size, in bytes. It is large enough to amortise a sync, and small
-    /// enough that a follower can write one batch while it receives the next.
+    /// A batch ends when its requests reach this size, in bytes. It is large enough to amortise a
+    /// sync, and small enough that a follower can write one batch while it receives the next.
     pub batch_bytes: usize,
     /// The maximum record size, in bytes. A transaction that exceeds it on its own is rejected.
     pub record_bytes: usize,
@@ -71,7 +71,8 @@ pub struct MergerOptions {
     pub sessions: SessionLimits,
     /// How often the leader checks for expired sessions.
     pub expiry_interval: Duration,
-    /// Faults to inject, so that tests can prove that they detect them. The default comes from `CALAMUS_MUTANTS`.
+    /// Faults to inject, so that tests can prove that they detect them. The default comes from
+    /// `CALAMUS_MUTANTS`.
     ///
     /// | name | fault |
     /// | --- | --- |

@@ -1,8 +1,8 @@
 //! Limits a record to the space that this node and a quorum have for it.
 //!
-//! A node that is not full has space for an ordinary frame, which on a small disk is less than the largest. A larger
-//! record that a quorum cannot store would never commit, and would block the deletes after it. So it is rejected before
-//! it is proposed.
+//! A node that is not full has space for an ordinary frame, which on a small disk is less than the
+//! largest. A larger record that a quorum cannot store would never commit, and would block the
+//! deletes after it. So it is rejected before it is proposed.
 
 use calamus_engine::txn::{Batch, BatchError};
 
@@ -21,8 +21,9 @@ impl Worker {
         batch.lower_record_limit(room);
     }
 
-    /// Whether the next batch may begin before the batches in flight are applied. On a crowded disk it may not: their
-    /// space is only estimated until then, and the estimate would reject transactions that fit.
+    /// Whether the next batch may begin before the batches in flight are applied. On a crowded disk
+    /// it may not: their space is only estimated until then, and the estimate would reject
+    /// transactions that fit.
     pub(super) fn has_room_to_pipeline(&self) -> bool {
         self.chain.is_empty() || !self.engine.is_crowded(self.chain.bytes() as u64)
     }
@@ -40,9 +41,10 @@ impl Worker {
         }
         self.counters.refused_for_space.add(1);
         let message = format!(
-            "the disks are short of space for this transaction: it changes {bytes} bytes, and a quorum has space for \
-             {limit} now. Nothing was changed. Free space on those file systems, or send smaller transactions; `calamus \
-             cluster status` shows the disk of each node"
+            "the disks are short of space for this transaction: it changes {bytes} bytes, and a \
+             quorum has space for {limit} now. Nothing was changed. Free space on those file \
+             systems, or send smaller transactions; `calamus cluster status` shows the disk of \
+             each node"
         );
         TxnError::invalid(reason::DISK_FULL, message)
     }

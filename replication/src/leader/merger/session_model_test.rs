@@ -1,11 +1,12 @@
-//! Model test of sessions, over a consensus that randomly refuses proposals, loses them and changes leaders.
+//! Model test of sessions, over a consensus that randomly refuses proposals, loses them and changes
+//! leaders.
 //!
-//! Forwarded copies are redelivered at random times with their original term. Copies whose answers were lost may arrive
-//! even after the final outcome. Each client follows the rules in `sessions`.
+//! Forwarded copies are redelivered at random times with their original term. Copies whose answers
+//! were lost may arrive even after the final outcome. Each client follows the rules in `sessions`.
 //!
-//! Each transaction increments its client's counter and sets its own mark, and some have guards that hold only at
-//! times. In the end, the counter and the marks must match exactly the transactions reported as committed, and each of
-//! those must have seen a different counter value.
+//! Each transaction increments its client's counter and sets its own mark, and some have guards
+//! that hold only at times. In the end, the counter and the marks must match exactly the
+//! transactions reported as committed, and each of those must have seen a different counter value.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -180,8 +181,9 @@ impl SessionClient {
                 }
                 None => self.reported.not_committed += 1,
             }
-            // A duplicate arrives long after the answer. It names its original term, which may have ended by now. The
-            // last transaction always gets one, because no later floor protects it.
+            // A duplicate arrives long after the answer. It names its original term, which may have
+            // ended by now. The last transaction always gets one, because no later floor protects
+            // it.
             if self.sent_in.is_some() && (sequence == TXNS_EACH || self.rng.random_bool(0.1)) {
                 self.come_late(&request, self.sent_in);
             }
@@ -227,7 +229,8 @@ async fn disturb(consensus: &TestConsensus, rng: &mut StdRng, done: &AtomicUsize
     }
 }
 
-/// Runs one seed. Returns the numbers of committed, not committed and resolved transactions, or the discrepancy.
+/// Runs one seed. Returns the numbers of committed, not committed and resolved transactions, or the
+/// discrepancy.
 async fn life(seed: u64, options: MergerOptions) -> Result<(usize, usize, usize), String> {
     let consensus = TestConsensus::new();
     let merger = Arc::new(Merger::start(
@@ -303,7 +306,8 @@ fn judge(consensus: &TestConsensus, reported: &[SessionReport]) -> Result<(), St
         });
         if !applied.is_empty() || !lost.is_empty() || counted != reported.marks.len() as i64 {
             return Err(format!(
-                "client {number}: applied and reported as not committed: {applied:?}; lost: {lost:?}; {counted} runs of {} reported",
+                "client {number}: applied and reported as not committed: {applied:?}; lost: \
+                 {lost:?}; {counted} runs of {} reported",
                 reported.marks.len()
             ));
         }

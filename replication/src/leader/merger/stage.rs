@@ -1,8 +1,10 @@
-//! Builds one batch: takes transactions from the queue, executes them, seals the record and proposes it.
+//! Builds one batch: takes transactions from the queue, executes them, seals the record and
+//! proposes it.
 //!
-//! A short batch (a few puts and gets) runs directly on the runtime. Any other batch moves to a blocking thread
-//! together with the worker, so that it does not delay heartbeats. A transaction that only turns out to be long during
-//! execution, because of the stored values, is rolled back and runs again on that thread.
+//! A short batch (a few puts and gets) runs directly on the runtime. Any other batch moves to a
+//! blocking thread together with the worker, so that it does not delay heartbeats. A transaction
+//! that only turns out to be long during execution, because of the stored values, is rolled back
+//! and runs again on that thread.
 
 use std::time::Duration;
 
@@ -24,7 +26,8 @@ use crate::leader::sessions::{self, Permit, SessionTxn, Verdict};
 
 /// Requests of this total size execute in about a quarter of a millisecond.
 const SHORT_BATCH_BYTES: usize = 256 << 10;
-/// So do this many guards and operations if their pages are in memory. From disk they take a hundred times as long.
+/// So do this many guards and operations if their pages are in memory. From disk they take a
+/// hundred times as long.
 const SHORT_BATCH_STEPS: usize = 512;
 
 /// How much a transaction may read in a short batch, in bytes.
@@ -52,7 +55,8 @@ struct BatchTxn {
     copy: Option<SessionTxn>,
     /// The session's permission, if this copy was executed.
     permit: Option<Permit>,
-    /// Whether this reports on an earlier copy or on a session. If the staged state is lost, the outcome is unknown.
+    /// Whether this reports on an earlier copy or on a session. If the staged state is lost, the
+    /// outcome is unknown.
     repeated: bool,
 }
 
@@ -200,7 +204,8 @@ impl Worker {
         self.propose(term, batch, answers);
     }
 
-    /// Whether the batch is large enough, or so close to the record limit that the next transaction is unlikely to fit.
+    /// Whether the batch is large enough, or so close to the record limit that the next transaction
+    /// is unlikely to fit.
     fn is_full(&self, batch: &Batch, answers: &BatchAnswers) -> bool {
         answers.bytes() >= self.options.batch_bytes
             || answers.result_bytes >= self.options.limits.result_bytes
@@ -244,7 +249,8 @@ impl Worker {
                     Ok(Verdict::Run(permit)) => Some(permit),
                     Ok(Verdict::Answer(answer)) => {
                         let copy = SessionTxn::from(session);
-                        // A retryable error concerns only this copy, so it holds even without confirmation.
+                        // A retryable error concerns only this copy, so it holds even without
+                        // confirmation.
                         let repeated = !answer.as_ref().is_err_and(|error| error.retryable);
                         answers.push(BatchTxn {
                             copy: Some(copy),
@@ -266,7 +272,8 @@ impl Worker {
         later
     }
 
-    /// Runs a transaction that has passed the session check. Returns it if it must wait for the next batch.
+    /// Runs a transaction that has passed the session check. Returns it if it must wait for the
+    /// next batch.
     fn run_permitted(
         &mut self,
         batch: &mut Batch,
@@ -387,8 +394,8 @@ impl Worker {
             .map_err(batch_run_error)
     }
 
-    /// Records the error of a transaction that was rolled back. Returns the transaction instead if it may fit in a
-    /// batch of its own.
+    /// Records the error of a transaction that was rolled back. Returns the transaction instead if
+    /// it may fit in a batch of its own.
     fn txn_failed(
         &mut self,
         batch: &Batch,
@@ -491,8 +498,8 @@ impl Worker {
             .forget_answers(first.filter_map(|ran| ran.copy));
     }
 
-    /// Fails every transaction of a batch that could not be sealed. A final error is remembered, so that a duplicate
-    /// does not run after the client was told that nothing was committed.
+    /// Fails every transaction of a batch that could not be sealed. A final error is remembered, so
+    /// that a duplicate does not run after the client was told that nothing was committed.
     fn fail(&mut self, answers: BatchAnswers, error: TxnError) {
         let answer = Err(error);
         for ran in answers.ran {
@@ -542,8 +549,9 @@ impl Worker {
         changed
     }
 
-    /// Requeues the transactions of a batch whose record exceeded its estimate. Nothing was proposed or answered yet.
-    /// Each runs in a batch of its own, so only a transaction that is too large by itself is rejected.
+    /// Requeues the transactions of a batch whose record exceeded its estimate. Nothing was
+    /// proposed or answered yet. Each runs in a batch of its own, so only a transaction that is too
+    /// large by itself is rejected.
     fn run_one_by_one(&mut self, answers: BatchAnswers) {
         self.inbox.release(answers.done_bytes);
         self.one_by_one = answers.ran.len();
@@ -553,14 +561,16 @@ impl Worker {
     }
 }
 
-/// A space shortage on this node or in the quorum, with the error for the transactions that it excludes.
+/// A space shortage on this node or in the quorum, with the error for the transactions that it
+/// excludes.
 pub(super) struct Shortage {
     level: SpaceLevel,
     error: TxnError,
 }
 
 impl Shortage {
-    /// Checks the local disk, allowing for the records in flight, and the levels that peers have reported.
+    /// Checks the local disk, allowing for the records in flight, and the levels that peers have
+    /// reported.
     fn measure(worker: &Worker) -> Option<Self> {
         let in_flight = worker.chain.bytes() as u64;
         let own = worker.engine.short_of_space(in_flight);
@@ -573,8 +583,9 @@ impl Shortage {
             _ if quorum.level == SpaceLevel::Normal => None,
             _ => {
                 let message = format!(
-                    "the disk of {} is short of space ({}), and no quorum is without it. Nothing was changed. Free space on \
-                     that file system, or delete data; `calamus cluster status` shows the disk of each node",
+                    "the disk of {} is short of space ({}), and no quorum is without it. Nothing \
+                     was changed. Free space on that file system, or delete data; `calamus \
+                     cluster status` shows the disk of each node",
                     quorum.node,
                     quorum.level.words()
                 );

@@ -33,7 +33,8 @@ fn create(tree: &str) -> Operation {
     }))
 }
 
-/// Submits the requests while a batch is in flight, so that they queue together. Returns their answers in order.
+/// Submits the requests while a batch is in flight, so that they queue together. Returns their
+/// answers in order.
 async fn together(
     consensus: &Arc<TestConsensus>,
     merger: &Arc<Merger>,
@@ -62,7 +63,8 @@ fn is_too_large(answer: &Answer) {
     );
 }
 
-/// Writes a tree with about the given number of leaves, each with a short key and long values as filler.
+/// Writes a tree with about the given number of leaves, each with a short key and long values as
+/// filler.
 async fn fill(consensus: &Arc<TestConsensus>, merger: &Arc<Merger>, leaves: usize) {
     let filler = Bytes::from(vec![b'f'; 1900]);
     for first in (0..leaves).step_by(500) {
@@ -275,7 +277,8 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     );
 }
 
-/// The client takes the rejection as final, so a duplicate must not run, even if it would fit by then.
+/// The client takes the rejection as final, so a duplicate must not run, even if it would fit by
+/// then.
 #[tokio::test]
 async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
     let rig = SessionRig::new().await;

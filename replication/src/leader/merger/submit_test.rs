@@ -167,7 +167,8 @@ async fn the_queue_is_bounded_in_bytes_and_waiting_clients_are_admitted_later() 
         .map(|n| client(&merger, txn(vec![put("t", &n.to_string(), &value)])))
         .collect();
     until(|| merger.stats().queued >= 2).await;
-    // Two requests fill the queue. A third that times out was never admitted, so it is not committed.
+    // Two requests fill the queue. A third that times out was never admitted, so it is not
+    // committed.
     let request = TxnRequest {
         timeout_ms: 20,
         ..txn(vec![put("t", "hasty", &value)])

@@ -1,7 +1,8 @@
 //! A scripted in-process consensus for the merger's tests, over two real engines.
 //!
-//! Entries stay in a log until [`TestConsensus::apply`] applies them to both the node under test and a follower. The
-//! follower decodes every frame, so each test also compares the pages of a leader and a follower.
+//! Entries stay in a log until [`TestConsensus::apply`] applies them to both the node under test
+//! and a follower. The follower decodes every frame, so each test also compares the pages of a
+//! leader and a follower.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -199,14 +200,15 @@ impl TestConsensus {
         }
     }
 
-    /// Accepts every later proposal, and reports the delayed refusals, for which the merger would wait forever.
+    /// Accepts every later proposal, and reports the delayed refusals, for which the merger would
+    /// wait forever.
     pub(crate) fn end_script(&self) {
         self.state.lock().script.clear();
         self.tell_refusals();
     }
 
-    /// Makes another node the leader. The first `kept` entries survive, and the new leader writes `writes`. Proposers
-    /// learn their outcomes only if `report` is set.
+    /// Makes another node the leader. The first `kept` entries survive, and the new leader writes
+    /// `writes`. Proposers learn their outcomes only if `report` is set.
     pub(crate) fn depose(&self, kept: usize, report: bool, writes: impl FnOnce(&mut Batch)) {
         let mut state = self.state.lock();
         let leader = LeaderInfo {

@@ -19,7 +19,8 @@ pub struct BatchTimes {
     pub waited: Histogram,
     /// How long it took to execute and seal.
     pub ran: Histogram,
-    /// The time from its proposal to its outcome: a quorum has synced it, and this node has applied it.
+    /// The time from its proposal to its outcome: a quorum has synced it, and this node has applied
+    /// it.
     pub replicated: Histogram,
     /// Which batches are logged as slow.
     pub slow: SlowLog,
@@ -35,7 +36,8 @@ pub(super) struct Moments {
 }
 
 impl BatchTimes {
-    /// Records a batch that has just got its outcome. `synced` tells how long this node's own sync took, if it is over.
+    /// Records a batch that has just got its outcome. `synced` tells how long this node's own sync
+    /// took, if it is over.
     pub(super) fn record(
         &self,
         at: Moments,

@@ -1,5 +1,5 @@
-//! The merger's event loop. [`Worker::advance`] polls the inbox, leadership, proposal outcomes and timers, and stages
-//! the next batch when it can.
+//! The merger's event loop. [`Worker::advance`] polls the inbox, leadership, proposal outcomes and
+//! timers, and stages the next batch when it can.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -39,7 +39,8 @@ const CHORE_INTERVAL: Duration = Duration::from_millis(100);
 enum Mode {
     /// This node does not lead.
     Following,
-    /// The chain broke. Staging resumes once every batch has an outcome and `confirmed` has completed.
+    /// The chain broke. Staging resumes once every batch has an outcome and `confirmed` has
+    /// completed.
     Settling {
         confirmed: Option<BoxFuture<'static, ()>>,
     },
@@ -143,7 +144,8 @@ impl Worker {
         self.end();
     }
 
-    /// Does all short work. Resolves to the term when a batch needs a blocking thread, or to `None` to stop.
+    /// Does all short work. Resolves to the term when a batch needs a blocking thread, or to `None`
+    /// to stop.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Term>> {
         loop {
             self.inbox.register(cx.waker());
@@ -160,11 +162,13 @@ impl Worker {
         }
     }
 
-    /// Polls every event source once. Returns whether it made progress, in which case it must be called again.
+    /// Polls every event source once. Returns whether it made progress, in which case it must be
+    /// called again.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
         let idle = self.queue.is_empty() && self.chain.is_empty() && self.confirm.is_empty();
         let mut happened = self.inbox.take(&mut self.queue, idle);
-        // Poll leadership after the inbox, so that the worker knows the term in which each transaction was admitted.
+        // Poll leadership after the inbox, so that the worker knows the term in which each
+        // transaction was admitted.
         happened |= self.poll_leadership(cx);
         while let Some((batch, outcome)) = self.chain.poll_outcome(cx) {
             self.decided(batch, outcome);
@@ -319,7 +323,8 @@ impl Worker {
     }
 
     fn drop_staged(&mut self) {
-        // Avoid a needless call: it blocks while a long frame is applied, which has dropped the staged state already.
+        // Avoid a needless call: it blocks while a long frame is applied, which has dropped the
+        // staged state already.
         if self.engine.staged().batches > 0 {
             self.engine.drop_staged();
         }
@@ -335,7 +340,8 @@ impl Worker {
             &self.engine.read(),
             now,
         );
-        // The first chores do not wait, so that even a short term passes on what the layers have counted.
+        // The first chores do not wait, so that even a short term passes on what the layers have
+        // counted.
         self.chore_timer = Some(Box::pin(sleep(Duration::ZERO)));
         if self.chain.newest(term).is_some() {
             // This node led the same term before, and some of those batches have no outcome yet.
@@ -377,8 +383,8 @@ impl Worker {
                 TxnError::not_committed(
                     reason::VOID,
                     format!(
-                        "the record of the transaction at log id {log_id} did not build on the committed state and \
-                         changed nothing on any node; send it again"
+                        "the record of the transaction at log id {log_id} did not build on the \
+                         committed state and changed nothing on any node; send it again"
                     ),
                 )
             }
@@ -386,7 +392,10 @@ impl Worker {
                 self.counters.refused_batches.add(1);
                 TxnError::not_committed(
                     reason::REFUSED,
-                    format!("the leader refused the transaction before it was in the log: {why}; send it again"),
+                    format!(
+                        "the leader refused the transaction before it was in the log: {why}; send \
+                         it again"
+                    ),
                 )
                 .with_leader(self.leadership.leader())
             }
@@ -395,8 +404,8 @@ impl Worker {
                 TxnError::unknown(
                     reason::LEADER_LOST,
                     format!(
-                        "the transaction was in the log of a leader that was lost, or may have been: {why}; whether it \
-                         is committed is not known: read to find out"
+                        "the transaction was in the log of a leader that was lost, or may have \
+                         been: {why}; whether it is committed is not known: read to find out"
                     ),
                 )
                 .with_leader(self.leadership.leader())
@@ -466,8 +475,8 @@ impl Worker {
         let _ = self.confirm.fail_all(&stopping());
         let unknown = TxnError::unknown(
             reason::STOPPING,
-            "the node was stopped while the transaction was in its log; whether it is committed is not known: read to \
-             find out",
+            "the node was stopped while the transaction was in its log; whether it is committed \
+             is not known: read to find out",
         );
         for batch in self.chain.abandon() {
             send_all(batch.answers, &unknown);
@@ -475,7 +484,8 @@ impl Worker {
     }
 }
 
-/// The term of the last applied entry before those of `term`; `None` if no such entry exists, or if it was purged.
+/// The term of the last applied entry before those of `term`; `None` if no such entry exists, or if
+/// it was purged.
 fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     let applied = engine.applied().log_id?;
     // Terms never fall along the log, so a binary search finds where `term` begins.

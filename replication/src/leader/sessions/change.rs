@@ -22,12 +22,14 @@ use super::table::{
 use crate::error::{TxnError, reason};
 use crate::layer::{Layer, LayerError, LayerTxn};
 
-/// The maximum number of sessions that one transaction expires. Each may have hundreds of outcomes to drop.
+/// The maximum number of sessions that one transaction expires. Each may have hundreds of outcomes
+/// to drop.
 const EXPIRED_AT_ONCE: usize = 64;
 
 impl Layer for Sessions {
     const NAME: &str = "sessions";
-    /// An operation without a kind removes expired sessions, and stores idle times. Validation lets none through from outside.
+    /// An operation without a kind removes expired sessions, and stores idle times. Validation lets
+    /// none through from outside.
     type Request = SessionOperation;
     type Response = SessionResult;
 
@@ -112,7 +114,8 @@ fn opened(batch: &Batch) -> Result<u64, LayerError> {
 }
 
 impl Sessions {
-    /// Ends the stored idle time of a session, before a transaction of it is looked at. No transaction may be open.
+    /// Ends the stored idle time of a session, before a transaction of it is looked at. No
+    /// transaction may be open.
     pub(crate) fn wake(
         &mut self,
         batch: &mut Batch,
@@ -121,8 +124,8 @@ impl Sessions {
         self.idle.clear_between_txns(batch, SessionId(session.id))
     }
 
-    /// Stores the outcome of the open write transaction. The caller must call [`Self::not_stored`] if this fails or the
-    /// transaction is rolled back.
+    /// Stores the outcome of the open write transaction. The caller must call [`Self::not_stored`]
+    /// if this fails or the transaction is rolled back.
     pub(crate) fn store(
         &mut self,
         batch: &mut Batch,
@@ -203,7 +206,8 @@ impl Sessions {
         self.list(txn)?;
         if self.known.len() >= limits.sessions {
             let text = format!(
-                "there are {} sessions, and no more are possible; close some, or wait until some expire that are not used",
+                "there are {} sessions, and no more are possible; close some, or wait until some \
+                 expire that are not used",
                 limits.sessions
             );
             return Err(TxnError::invalid(reason::TOO_MANY_SESSIONS, text).into());

@@ -28,13 +28,14 @@ pub(crate) fn is_valid(session: &TxnSession) -> Result<(), String> {
     } = *session;
     if lowest == 0 || lowest > sequence {
         return Err(format!(
-            "sequence {sequence} with {lowest} as the lowest that is unanswered: it is 1 or more, and at most the sequence"
+            "sequence {sequence} with {lowest} as the lowest that is unanswered: it is 1 or more, \
+             and at most the sequence"
         ));
     }
     if sequence - lowest > MAX_AHEAD {
         return Err(format!(
-            "sequence {sequence} is more than {MAX_AHEAD} above {lowest}, the lowest that is unanswered; wait for answers \
-             first, or resolve that one"
+            "sequence {sequence} is more than {MAX_AHEAD} above {lowest}, the lowest that is \
+             unanswered; wait for answers first, or resolve that one"
         ));
     }
     Ok(())
@@ -58,7 +59,8 @@ pub(crate) fn no_such_session(id: SessionId) -> TxnError {
         reason::NO_SUCH_SESSION,
         format!(
             "there is no session {}: it was closed, or it expired, or the database was restored; \
-             nothing was run now, and its earlier transactions may or may not be committed: read to find out",
+             nothing was run now, and its earlier transactions may or may not be committed: read \
+             to find out",
             id.0
         ),
     )
@@ -68,8 +70,8 @@ pub(super) fn already_answered(sequence: u64, floor: u64) -> TxnError {
     TxnError::unknown(
         reason::SEQUENCE_ANSWERED,
         format!(
-            "the client has acknowledged all answers below sequence {floor}, including {sequence}; nothing was run \
-             now; its outcome is no longer stored"
+            "the client has acknowledged all answers below sequence {floor}, including \
+             {sequence}; nothing was run now; its outcome is no longer stored"
         ),
     )
 }
@@ -78,8 +80,8 @@ fn another_transaction(sequence: u64) -> TxnError {
     TxnError::invalid(
         reason::SEQUENCE_REUSED,
         format!(
-            "another transaction was sent as sequence {sequence} of this session; this one was not run; take the next \
-             sequence for it"
+            "another transaction was sent as sequence {sequence} of this session; this one was \
+             not run; take the next sequence for it"
         ),
     )
 }
@@ -88,13 +90,15 @@ fn resolved(sequence: u64) -> TxnError {
     TxnError::invalid(
         reason::RESOLVED,
         format!(
-            "sequence {sequence} was resolved as not committed, which is final; send the transaction as a new one"
+            "sequence {sequence} was resolved as not committed, which is final; send the \
+             transaction as a new one"
         ),
     )
 }
 
 impl Sessions {
-    /// Decides whether to execute a copy. The caller has already rejected copies that name another term.
+    /// Decides whether to execute a copy. The caller has already rejected copies that name another
+    /// term.
     pub(crate) fn decide(
         &mut self,
         batch: &Batch,
@@ -140,8 +144,8 @@ impl Sessions {
         // The lowest sequence always runs: only its answer lets the client release the others.
         if held >= limits.stored_bytes && sequence > floor {
             let text = format!(
-                "the session has {held} bytes of answers that its client has not acknowledged, and {} is the \
-                 limit; nothing was changed; answer lower sequences first",
+                "the session has {held} bytes of answers that its client has not acknowledged, \
+                 and {} is the limit; nothing was changed; answer lower sequences first",
                 limits.stored_bytes
             );
             return Ok(Verdict::Answer(Err(TxnError::not_committed(
@@ -150,7 +154,8 @@ impl Sessions {
             ))));
         }
         if !self.can_remember() {
-            let text = "the leader remembers as many answers of sessions as it can; nothing was changed, send it again later";
+            let text = "the leader remembers as many answers of sessions as it can; nothing was changed, \
+                 send it again later";
             return Ok(Verdict::Answer(Err(TxnError::not_committed(
                 reason::OVERLOADED,
                 text,

@@ -1,4 +1,5 @@
-//! The idle times of sessions across changes of leader. [`IdleTimes`] has the argument; a use is a renewal.
+//! The idle times of sessions across changes of leader. [`IdleTimes`] has the argument; a use is a
+//! renewal.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use super::layout::{FIRST_SESSION_KEY, SessionId, SessionRecord, TREE};
 use crate::layer::{IdleTimes, LayerError, LayerTxn, time_left};
 
 const IDLE_TREE: &str = "$sessions.idle";
-/// No client waits for the end of a session, so the time is stored in steps of this share of the shortest time to live.
+/// No client waits for the end of a session, so the time is stored in steps of this share of the
+/// shortest time to live.
 const STEPS_PER_TTL: u32 = 60;
 const LONGEST_FIRST_STEP: Duration = Duration::from_secs(60);
 
@@ -63,7 +65,8 @@ impl IdleSessions {
         Ok(())
     }
 
-    /// How long a session lives after its last use in this term, or after the beginning of the term.
+    /// How long a session lives after its last use in this term, or after the beginning of the
+    /// term.
     pub fn time_left(&self, id: SessionId, ttl: Duration) -> Duration {
         self.inherited
             .get(&id.0)

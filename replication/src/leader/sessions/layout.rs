@@ -8,14 +8,14 @@
 //! 03 | session, 8 bytes                   the id of the session's owner, 8 bytes; absent if it has none
 //! ```
 //!
-//! Numbers in keys are big endian, so a session's outcomes are adjacent and ordered by sequence, and one range delete
-//! drops all below the floor. Numbers in values are little endian.
+//! Numbers in keys are big endian, so a session's outcomes are adjacent and ordered by sequence,
+//! and one range delete drops all below the floor. Numbers in values are little endian.
 //!
-//! The top 24 bits of a session id are derived from the timeline, and the low 40 bits are the counter. Ids are
-//! therefore not reused after a restore, although the counter goes back.
+//! The top 24 bits of a session id are derived from the timeline, and the low 40 bits are the
+//! counter. Ids are therefore not reused after a restore, although the counter goes back.
 //!
-//! Outcome kind 1 means committed, and the answer is a protobuf `TxnResponse`. Kind 2 means never committed and has no
-//! answer. The fingerprint is the xxh3 hash of the request, or 0 if unknown.
+//! Outcome kind 1 means committed, and the answer is a protobuf `TxnResponse`. Kind 2 means never
+//! committed and has no answer. The fingerprint is the xxh3 hash of the request, or 0 if unknown.
 
 use calamus_disk::ids::Timeline;
 use calamus_proto::v1::{TxnRequest, TxnResponse};

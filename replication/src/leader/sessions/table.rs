@@ -1,7 +1,8 @@
 //! The leader's in-memory session state, which has two parts with different lifetimes.
 //!
-//! The *cache* of the staged state is cleared when staged batches are dropped, and is reloaded from the tree.
-//! *Remembered answers* last for the whole term, because a sent answer cannot be taken back.
+//! The *cache* of the staged state is cleared when staged batches are dropped, and is reloaded from
+//! the tree. *Remembered answers* last for the whole term, because a sent answer cannot be taken
+//! back.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(crate) struct Permit {
     pub(super) floor: u64,
 }
 
-/// Drops the results of a response that is larger than `max_bytes`, before it is stored or remembered.
+/// Drops the results of a response that is larger than `max_bytes`, before it is stored or
+/// remembered.
 pub(super) fn limit_results(response: TxnResponse, max_bytes: usize) -> TxnResponse {
     if response.results.is_empty() || response.encoded_len() <= max_bytes {
         return response;
@@ -216,7 +218,8 @@ impl Sessions {
             .expect("it was found")
     }
 
-    /// Records a use of the session that acknowledges all sequences below `lowest`. Returns the floor.
+    /// Records a use of the session that acknowledges all sequences below `lowest`. Returns the
+    /// floor.
     pub(super) fn used(&mut self, id: SessionId, lowest: u64, now_micros: u64) -> u64 {
         self.began_micros.get_or_insert(now_micros);
         let stored = self.stored(id).floor;
@@ -269,8 +272,9 @@ impl Sessions {
         self.remembered
     }
 
-    /// Forgets the answers of sessions that exist in neither the staged nor the applied state. Their ids are never
-    /// reused. A removal that is only staged may still be dropped, so it does not count. Requires a complete cache.
+    /// Forgets the answers of sessions that exist in neither the staged nor the applied state.
+    /// Their ids are never reused. A removal that is only staged may still be dropped, so it does
+    /// not count. Requires a complete cache.
     pub(super) fn sweep(&mut self, mut is_applied: impl FnMut(SessionId) -> bool) {
         if !self.listed {
             return;

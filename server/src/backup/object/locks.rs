@@ -1,11 +1,13 @@
 //! Locks on the objects of a bucket.
 //!
-//! A lock is an empty object, `calamus-locks/NAME/shared-RANDOM` or `calamus-locks/NAME/exclusive-RANDOM`. A process first
-//! writes its own, and then lists the others. If one is in the way, it removes its own and gives up. Of two processes
-//! that do this at once, the one that lists last sees the other, so they never both succeed.
+//! A lock is an empty object, `calamus-locks/NAME/shared-RANDOM` or
+//! `calamus-locks/NAME/exclusive-RANDOM`. A process first writes its own, and then lists the
+//! others. If one is in the way, it removes its own and gives up. Of two processes that do this at
+//! once, the one that lists last sees the other, so they never both succeed.
 //!
-//! The holder writes its object again every [`RENEW`]. One that is older than [`LEASE`] belongs to a dead process, and is
-//! removed. Ages are differences between the service's own timestamps, so the clocks of the processes do not matter.
+//! The holder writes its object again every [`RENEW`]. One that is older than [`LEASE`] belongs to
+//! a dead process, and is removed. Ages are differences between the service's own timestamps, so
+//! the clocks of the processes do not matter.
 
 use std::time::Duration;
 

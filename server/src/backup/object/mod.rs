@@ -1,8 +1,9 @@
 //! A backup store in an S3-compatible bucket.
 //!
-//! [`BackupStore`] is synchronous, like the engine, but the S3 client is async. So each store has its own runtime with
-//! one thread. Encrypting and uploading a backup then never competes with Raft on the node's runtime, and continues
-//! while that runtime shuts down. All calls block, so they must not be made from an async task.
+//! [`BackupStore`] is synchronous, like the engine, but the S3 client is async. So each store has
+//! its own runtime with one thread. Encrypting and uploading a backup then never competes with Raft
+//! on the node's runtime, and continues while that runtime shuts down. All calls block, so they
+//! must not be made from an async task.
 //!
 //! | guarantee | implementation |
 //! | --- | --- |
@@ -11,14 +12,16 @@
 //! | a dropped writer leaves nothing | the upload is aborted |
 //! | a read past the end is empty | a rejected range is compared with the object's size |
 //!
-//! `upload.rs` also frees the uploads of killed processes, and `locks.rs` keeps the locks. Both store small objects in
-//! folders of their own, which listings omit.
+//! `upload.rs` also frees the uploads of killed processes, and `locks.rs` keeps the locks. Both
+//! store small objects in folders of their own, which listings omit.
 //!
-//! Memory holds one piece being filled and [`PIECES_UNDER_WAY`] being uploaded, of [`PIECE_BYTES`] each.
+//! Memory holds one piece being filled and [`PIECES_UNDER_WAY`] being uploaded, of [`PIECE_BYTES`]
+//! each.
 //!
-//! The endpoint and credentials come from the environment: `AWS_ENDPOINT_URL` (or `AWS_ENDPOINT`), `AWS_REGION`,
-//! `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ALLOW_HTTP=true` for a service without TLS, and the other
-//! variables that `object_store` reads. Transient failures (5xx, broken connections) are retried; see [`RetryPolicy`].
+//! The endpoint and credentials come from the environment: `AWS_ENDPOINT_URL` (or `AWS_ENDPOINT`),
+//! `AWS_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ALLOW_HTTP=true` for a service
+//! without TLS, and the other variables that `object_store` reads. Transient failures (5xx, broken
+//! connections) are retried; see [`RetryPolicy`].
 
 mod locks;
 mod upload;
@@ -39,7 +42,8 @@ use tokio::runtime::Runtime;
 use self::upload::Upload;
 use crate::failure::Failure;
 
-/// The size of one piece of a multipart upload. This is the minimum that S3 allows, except for the last piece.
+/// The size of one piece of a multipart upload. This is the minimum that S3 allows, except for the
+/// last piece.
 pub const PIECE_BYTES: usize = 5 << 20;
 /// The number of pieces uploaded concurrently.
 pub const PIECES_UNDER_WAY: usize = 3;
@@ -145,7 +149,8 @@ impl BucketStore {
         // Objects are removed one by one, and not every service has DeleteObjects.
         let builder = builder.with_disable_bulk_delete(true);
         let built = builder.with_bucket_name(bucket).with_retry(retry).build().map_err(|error| {
-            let next = "check the environment: AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY";
+            let next = "check the environment: AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, \
+                 AWS_SECRET_ACCESS_KEY";
             Failure::new(format!("cannot use the bucket {bucket}"), error, next)
         })?;
         let prefix = Path::parse(prefix).map_err(|error| {

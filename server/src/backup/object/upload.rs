@@ -1,9 +1,10 @@
 //! Uploads an object to a bucket, and frees the uploads that killed processes have left.
 //!
-//! A small object takes one request. A large one is a multipart upload, whose pieces the service stores and charges for
-//! until the upload is completed or aborted. Only its id can abort it. So before the first piece, the id is stored in
-//! the *note* `calamus-uploads/NAME/RANDOM`, which is removed when the upload has ended. After a kill the note is still
-//! there, and [`discard`] finds it.
+//! A small object takes one request. A large one is a multipart upload, whose pieces the service
+//! stores and charges for until the upload is completed or aborted. Only its id can abort it. So
+//! before the first piece, the id is stored in the *note* `calamus-uploads/NAME/RANDOM`, which is
+//! removed when the upload has ended. After a kill the note is still there, and [`discard`] finds
+//! it.
 
 use std::collections::VecDeque;
 
@@ -172,7 +173,8 @@ async fn abort(
     note: &Path,
 ) -> Result<(), Error> {
     match store.bucket.abort_multipart(&store.path(name), id).await {
-        // The upload has ended already. Some services say so with a refusal; a real one would only be repeated.
+        // The upload has ended already. Some services say so with a refusal; a real one would only
+        // be repeated.
         Ok(()) | Err(Error::NotFound { .. } | Error::PermissionDenied { .. }) => {}
         Err(error) => return Err(error),
     }

@@ -1,13 +1,15 @@
-//! Test restores and expiry. A node claims the target for them as for a backup: when a test is due, and after each
-//! attempt at a backup, because a failure may mean that the target is full. The results say which backup the last expiry
-//! followed, so one that a restart or a new leader has cut short is made up for by any node.
+//! Test restores and expiry. A node claims the target for them as for a backup: when a test is due,
+//! and after each attempt at a backup, because a failure may mean that the target is full. The
+//! results say which backup the last expiry followed, so one that a restart or a new leader has cut
+//! short is made up for by any node.
 //!
 //! # Why the last good backup is never removed
 //!
-//! Expiry removes whole chains, and never the newest. But the newest may be the damaged one. So before it removes any
-//! chain, the node reads every byte of the newest, and stops if that fails. After a restore that has failed, it removes
-//! nothing until one succeeds. It holds the claim meanwhile, so no scheduled backup begins a newer, unread chain. It also
-//! stops if a reload has changed the target: the operator may just have corrected its retention.
+//! Expiry removes whole chains, and never the newest. But the newest may be the damaged one. So
+//! before it removes any chain, the node reads every byte of the newest, and stops if that fails.
+//! After a restore that has failed, it removes nothing until one succeeds. It holds the claim
+//! meanwhile, so no scheduled backup begins a newer, unread chain. It also stops if a reload has
+//! changed the target: the operator may just have corrected its retention.
 //!
 //! The results are JSON in the tree `$backup-care`, by target.
 
@@ -120,7 +122,8 @@ pub fn all(engine: &Engine, targets: &Targets) -> Vec<BackupCare> {
         .collect()
 }
 
-/// Removes what a crash during a test has left in `parent`. Does not wait, because its disk may hang.
+/// Removes what a crash during a test has left in `parent`. Does not wait, because its disk may
+/// hang.
 pub(super) fn clear_scratch(node: &Node, parent: &Path) {
     // Version 0.1.1 gives the directory this name, and no lock.
     let unlocked = parent.join(format!(
@@ -134,8 +137,8 @@ pub(super) fn clear_scratch(node: &Node, parent: &Path) {
     });
 }
 
-/// Tests the newest chain if `is_test_due`, removes old chains, and records the results. Returns `None` if the work did
-/// not begin, was cut short, or could not be recorded.
+/// Tests the newest chain if `is_test_due`, removes old chains, and records the results. Returns
+/// `None` if the work did not begin, was cut short, or could not be recorded.
 pub(super) async fn look_after(
     node: &Node,
     home: &Path,
@@ -152,7 +155,8 @@ pub(super) async fn look_after(
         .clone();
     let newest_micros = known.record.success_micros;
     let mut turn = Turn::claim(node, target, known).await?;
-    // The claim was guarded by the release of the last turn, so this node has applied that turn's results.
+    // The claim was guarded by the release of the last turn, so this node has applied that turn's
+    // results.
     let before = local(node.engine(), target, &plan.care);
     let is_lost = turn.is_over();
     let name = target.to_owned();
@@ -187,7 +191,8 @@ pub(super) async fn look_after(
     is_done.then_some(())
 }
 
-/// Whether an expiry is due although this node has not just taken a backup. `since_own` is the time since its last one.
+/// Whether an expiry is due although this node has not just taken a backup. `since_own` is the time
+/// since its last one.
 pub(super) fn is_expiry_due(
     results: &Results,
     record: &Record,
@@ -204,7 +209,8 @@ pub(super) fn is_expiry_due(
     !results.expiry_error.is_empty() && has_paused(RETEST)
 }
 
-/// Whether a test is due. `own` is this node's last one: as with backups, a wrong clock must not cause tests without end.
+/// Whether a test is due. `own` is this node's last one: as with backups, a wrong clock must not
+/// cause tests without end.
 pub(super) fn is_due(
     results: &Results,
     every: Duration,
@@ -389,7 +395,11 @@ impl Job {
         };
         let planned = expire(true)?;
         if planned.kept.is_empty() && self.newest_micros.is_some() {
-            return Err("the place holds none of the backups that were made; check that its disk is mounted".to_owned());
+            return Err(
+                "the place holds none of the backups that were made; check that its disk is \
+                 mounted"
+                    .to_owned(),
+            );
         }
         if planned.removed.is_empty() {
             return Ok(false);

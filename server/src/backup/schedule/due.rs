@@ -1,4 +1,5 @@
-//! Decides whether a backup is due, and whether this node may claim it. Implements the table in [`super`].
+//! Decides whether a backup is due, and whether this node may claim it. Implements the table in
+//! [`super`].
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ pub(super) struct Claimant {
     pub(super) due_for: Duration,
 }
 
-/// When this process started its last successful full backup and its last successful backup of any kind, and when it
-/// last failed.
+/// When this process started its last successful full backup and its last successful backup of any
+/// kind, and when it last failed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OwnTurns {
     full: Option<Instant>,
@@ -45,7 +46,8 @@ impl OwnTurns {
     }
 }
 
-/// The kind of backup that is due at `now_micros`. A full backup has priority, and also counts as an incremental one.
+/// The kind of backup that is due at `now_micros`. A full backup has priority, and also counts as
+/// an incremental one.
 pub(super) fn kind_due(
     schedule: ScheduleSettings,
     record: &Record,

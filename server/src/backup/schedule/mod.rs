@@ -1,8 +1,9 @@
 //! Scheduled backups. The nodes agree through the log on which of them takes the next one.
 //!
-//! Once a second, each node with a schedule for a target reads that target's [record](record::Record) in the tree
-//! `$backup`. If a backup is due and unclaimed, the node claims it with a compare-and-set transaction. Of several
-//! concurrent claims exactly one succeeds, whichever node leads.
+//! Once a second, each node with a schedule for a target reads that target's
+//! [record](record::Record) in the tree `$backup`. If a backup is due and unclaimed, the node
+//! claims it with a compare-and-set transaction. Of several concurrent claims exactly one succeeds,
+//! whichever node leads.
 //!
 //! | backup | this node | action |
 //! | --- | --- | --- |
@@ -12,23 +13,26 @@
 //! | claimed by another node | any | claim it if the record is unchanged for [`LEASE`]: that node is gone |
 //! | claimed by this node, not running | any | claim it again: this node has restarted |
 //!
-//! The holder renews its claim every [`RENEW`]. It cancels the run [`GIVE_UP`] after *sending* its last committed
-//! renewal. Other nodes wait longer, and count from *seeing* that renewal. So the holder stops before another node
-//! starts, without synchronized clocks. A store request in flight may still arrive late; the engine detects a backup
-//! that another writer has changed.
+//! The holder renews its claim every [`RENEW`]. It cancels the run [`GIVE_UP`] after *sending* its
+//! last committed renewal. Other nodes wait longer, and count from *seeing* that renewal. So the
+//! holder stops before another node starts, without synchronized clocks. A store request in flight
+//! may still arrive late; the engine detects a backup that another writer has changed.
 //!
-//! A backup dated in the future implies a wrong clock on its writer or its reader. Its age is unknown, so the next
-//! backup is due. Two nodes whose clocks disagree would then alternate without a pause. To prevent that, each node also
-//! measures the time since its own last turn with its monotonic clock, and takes at most one backup per period.
+//! A backup dated in the future implies a wrong clock on its writer or its reader. Its age is
+//! unknown, so the next backup is due. Two nodes whose clocks disagree would then alternate without
+//! a pause. To prevent that, each node also measures the time since its own last turn with its
+//! monotonic clock, and takes at most one backup per period.
 //!
-//! Any node may retry a failed backup after [`RETRY`]. A node does not claim a target while it runs a manual backup
-//! to it. Records carry the cluster id, so a restored cluster ignores those of the old cluster.
+//! Any node may retry a failed backup after [`RETRY`]. A node does not claim a target while it runs
+//! a manual backup to it. Records carry the cluster id, so a restored cluster ignores those of the
+//! old cluster.
 //!
-//! Each target has a loop of its own, and reaches its place only from blocking threads. So a hung place delays no other.
+//! Each target has a loop of its own, and reaches its place only from blocking threads. So a hung
+//! place delays no other.
 //!
-//! A record names no place, because nodes may reach one place by different paths. Instead, each node lists a place when it
-//! first meets it, at its start or after a reload. If it finds none of the backups that the record tells of, it clears
-//! the record, so that a backup is due at once.
+//! A record names no place, because nodes may reach one place by different paths. Instead, each
+//! node lists a place when it first meets it, at its start or after a reload. If it finds none of
+//! the backups that the record tells of, it clears the record, so that a backup is due at once.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -91,7 +95,8 @@ pub const RETRY: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct TargetTimers {
     silence: Silence,
-    /// The record's version when this node last found a chore due, and since when one is due at that version.
+    /// The record's version when this node last found a chore due, and since when one is due at
+    /// that version.
     due_since: Option<(u64, Instant)>,
     own: OwnTurns,
     /// When this node last began a test restore that came to a result.
@@ -231,7 +236,8 @@ impl TargetTimers {
         Some(())
     }
 
-    /// Clears a record that tells of backups in another place. Returns the record if the schedule can go by it.
+    /// Clears a record that tells of backups in another place. Returns the record if the schedule
+    /// can go by it.
     async fn compare_place(
         &mut self,
         node: &Node,

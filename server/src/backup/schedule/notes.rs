@@ -1,5 +1,5 @@
-//! The tree `$backup-care`: JSON values that belong to the schedule, but not into its records. A node of version 0.1.0
-//! would drop them from `$backup`.
+//! The tree `$backup-care`: JSON values that belong to the schedule, but not into its records. A
+//! node of version 0.1.0 would drop them from `$backup`.
 
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::operation::Kind;

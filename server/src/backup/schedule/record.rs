@@ -1,7 +1,9 @@
-//! The replicated state of a scheduled target: a [`Record`] as JSON in the tree `$backup`, keyed by the target's name.
+//! The replicated state of a scheduled target: a [`Record`] as JSON in the tree `$backup`, keyed by
+//! the target's name.
 //!
-//! Every update is guarded by the version that was read, so no node overwrites a change that it has not seen. Unknown
-//! fields are ignored and missing fields have defaults, so different releases can share a record.
+//! Every update is guarded by the version that was read, so no node overwrites a change that it has
+//! not seen. Unknown fields are ignored and missing fields have defaults, so different releases can
+//! share a record.
 
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::guard::Condition;
@@ -22,7 +24,8 @@ pub use self::{Claim as Running, VersionedRecord as Known};
 
 const TREE: &str = "$backup";
 
-/// The state of one target. Times are in microseconds since 1970, by the clock of the node that wrote them.
+/// The state of one target. Times are in microseconds since 1970, by the clock of the node that
+/// wrote them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
@@ -84,7 +87,8 @@ impl VersionedRecord {
         })
     }
 
-    /// Replaces the record if its version is unchanged. Returns the new version, or `None` after a concurrent update.
+    /// Replaces the record if its version is unchanged. Returns the new version, or `None` after a
+    /// concurrent update.
     ///
     /// # Errors
     /// If the transaction failed or its outcome is unknown. The next read shows the result.

@@ -1,12 +1,13 @@
 //! Measures how long the holder of a claim has been silent, across restarts of the nodes that wait.
 //!
-//! A claim expires once its record is unchanged for [`LEASE`]. If each node counted from its own start, nodes that
-//! restart more often than that would wait for a dead holder for ever. So they store what they have counted, with the
-//! record's version, and continue from the highest count.
+//! A claim expires once its record is unchanged for [`LEASE`]. If each node counted from its own
+//! start, nodes that restart more often than that would wait for a dead holder for ever. So they
+//! store what they have counted, with the record's version, and continue from the highest count.
 //!
-//! No clocks are compared. A node adds only time that passed after it had seen the version, or after it had read a
-//! stored count. So a count never exceeds the true time since that version was written. A takeover is guarded by the
-//! version, so a count for a record that has since changed has no effect.
+//! No clocks are compared. A node adds only time that passed after it had seen the version, or
+//! after it had read a stored count. So a count never exceeds the true time since that version was
+//! written. A takeover is guarded by the version, so a count for a record that has since changed
+//! has no effect.
 
 use std::time::Duration;
 

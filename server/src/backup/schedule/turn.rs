@@ -16,8 +16,8 @@ use crate::backup::runs::{Runs, work};
 use crate::backup::targets::Targets;
 use crate::peer::clock::now_micros;
 
-/// How long to retry recording the result. After that the claim expires, and the next node finds the backup in the
-/// store.
+/// How long to retry recording the result. After that the claim expires, and the next node finds
+/// the backup in the store.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay between those retries.
@@ -100,7 +100,8 @@ impl<'t> Turn<'t> {
                 record.made_by.clone_from(&name);
                 (record.failed_micros, record.error) = (0, String::new());
             }
-            // A manual run was first, or the node is shutting down. Neither is a failure of the target.
+            // A manual run was first, or the node is shutting down. Neither is a failure of the
+            // target.
             Err(RunError::Busy { .. } | RunError::Ending) => {}
             Err(error) => (record.failed_micros, record.error) = (now_micros(), error.to_string()),
         })
@@ -151,7 +152,8 @@ impl<'t> Turn<'t> {
             .unwrap_or(Err(RunError::Broken))
     }
 
-    /// Returns a check for whether the claim is lost, or this turn was dropped. The work must then stop.
+    /// Returns a check for whether the claim is lost, or this turn was dropped. The work must then
+    /// stop.
     pub(super) fn is_over(&self) -> impl Fn() -> bool + Send + use<> {
         let is_lost = Arc::downgrade(&self.is_lost);
         move || {
@@ -161,7 +163,8 @@ impl<'t> Turn<'t> {
         }
     }
 
-    /// Runs `work` on a blocking thread, and renews the claim meanwhile. Returns `None` if it panics.
+    /// Runs `work` on a blocking thread, and renews the claim meanwhile. Returns `None` if it
+    /// panics.
     pub(super) async fn hold_during<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -193,7 +196,8 @@ impl<'t> Turn<'t> {
                 (self.known, self.renewed_at) = (known, asked_at);
                 true
             }
-            // Either another node took over, or an earlier renewal with an unknown outcome was committed.
+            // Either another node took over, or an earlier renewal with an unknown outcome was
+            // committed.
             Ok(Ok(None)) => self.is_still_ours().await,
             Ok(Err(_)) | Err(_) => self.renewed_at.elapsed() < GIVE_UP,
         }

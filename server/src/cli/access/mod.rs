@@ -41,7 +41,8 @@ enum AuthCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Turns access control off. Users and roles stay, and every certificate and password has every right.
+    /// Turns access control off. Users and roles stay, and every certificate and password has every
+    /// right.
     Disable(ClientArgs),
     /// Shows the name and the rights that the cluster knows you by.
     Whoami(ClientArgs),

@@ -10,7 +10,8 @@ use crate::cli::common::print;
 use crate::cli::credentials::{CredentialFlags, NewPasswordFlags};
 use crate::cli::{ClientArgs, Exit, Failure, block_on, table};
 
-/// Manages users. A user signs in with a password, or with a certificate whose common name is the user's name.
+/// Manages users. A user signs in with a password, or with a certificate whose common name is the
+/// user's name.
 #[derive(Debug, Args)]
 pub struct UserArgs {
     #[command(subcommand)]

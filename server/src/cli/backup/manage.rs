@@ -96,7 +96,8 @@ fn warn_of_no_backup(at: &PlaceUrl) {
         "it holds no complete backup"
     };
     warn(&format!(
-        "nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is mounted"
+        "nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is \
+         mounted"
     ));
 }
 
@@ -131,7 +132,8 @@ pub struct VerifyArgs {
     /// Also restore each chain and check the result. Needs free space for one restored database.
     #[arg(long)]
     deep: bool,
-    /// The directory in which --deep creates its temporary restore. Defaults to the system's temporary directory.
+    /// The directory in which --deep creates its temporary restore. Defaults to the system's
+    /// temporary directory.
     #[arg(long, requires = "deep", value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Print JSON.
@@ -281,7 +283,8 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
         if let Some(days) =
             suspicious_pause(&made.chain([clock::now_micros()]).collect::<Vec<_>>(), kept)
         {
-            let advice = "if a clock was wrong, --keep-days mistakes recent backups for old ones; --keep-chains does not";
+            let advice = "if a clock was wrong, --keep-days mistakes recent backups for old ones; \
+                 --keep-chains does not";
             let _ = writeln!(
                 stderr(),
                 "calamus: no backup seems to have been made for {days} days: {advice}"
@@ -309,7 +312,8 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
     )
 }
 
-/// The longest gap between these times (microseconds since 1970), in days, if it exceeds both `kept` and a month.
+/// The longest gap between these times (microseconds since 1970), in days, if it exceeds both
+/// `kept` and a month.
 fn suspicious_pause(moments: &[u64], kept: Duration) -> Option<u64> {
     let pause = Duration::from_micros(
         moments
@@ -337,7 +341,8 @@ fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
     let mut text = format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n");
     if let Some(full) = &report.being_read {
         text += &format!(
-            "{full} and the newer chains stay, because another process reads it; expire again later\n"
+            "{full} and the newer chains stay, because another process reads it; expire again \
+             later\n"
         );
     }
     text
@@ -368,7 +373,8 @@ pub fn create_key(file: &Path) -> Result<Exit, Failure> {
     let older = old.len();
     print(
         format!(
-            "{file} has a new key, and {older} older ones. Keep a copy elsewhere: no backup opens without its key.\n"
+            "{file} has a new key, and {older} older ones. Keep a copy elsewhere: no backup opens \
+             without its key.\n"
         ),
         Exit::Done,
     )

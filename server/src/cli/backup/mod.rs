@@ -35,21 +35,26 @@ pub struct BackupArgs {
 enum BackupCommand {
     /// Takes a full backup of a running node. Resumes an interrupted one.
     Full(run::RunArgs),
-    /// Archives the commits since the newest backup. If that is not possible, takes a full backup and reports why.
+    /// Archives the commits since the newest backup. If that is not possible, takes a full backup
+    /// and reports why.
     Incremental(run::RunArgs),
     /// Archives commits continuously until interrupted. Takes full backups when they are due.
     Follow(run::FollowArgs),
-    /// Shows a node's current run, the result of its last run, and the newest backup of each target.
+    /// Shows a node's current run, the result of its last run, and the newest backup of each
+    /// target.
     Status(run::NodeArgs),
-    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found, or nothing.
+    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found, or
+    /// nothing.
     List(manage::ListArgs),
-    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged, or there is no backup; 1: unreadable.
+    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged, or there
+    /// is no backup; 1: unreadable.
     #[command(visible_alias = "check")]
     Verify(manage::VerifyArgs),
-    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain, and those that are being read.
-    /// Exit code 4: there is no backup.
+    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain, and those
+    /// that are being read. Exit code 4: there is no backup.
     Expire(manage::ExpireArgs),
-    /// Creates a key for encrypted backups. If FILE exists, the new key goes first, and the old ones still decrypt.
+    /// Creates a key for encrypted backups. If FILE exists, the new key goes first, and the old
+    /// ones still decrypt.
     Key {
         /// The key file.
         file: PathBuf,

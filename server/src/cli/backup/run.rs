@@ -1,7 +1,8 @@
 //! `calamus backup full|incremental|follow|status`: these commands call a node.
 //!
-//! The node writes to a target from its own configuration. The run ends when this process does. An interrupted full
-//! backup resumes with the next run, and a continuous backup saves the frames that it has read.
+//! The node writes to a target from its own configuration. The run ends when this process does. An
+//! interrupted full backup resumes with the next run, and a continuous backup saves the frames that
+//! it has read.
 
 use std::time::Duration;
 

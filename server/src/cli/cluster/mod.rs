@@ -1,11 +1,12 @@
 //! `calamus cluster`: status and membership.
 //!
-//! The status comes from the first endpoint that responds. Changes go through the client crate, like transactions. The
-//! client finds the leader by asking all endpoints concurrently, so a hung node causes no delay. It also distinguishes
-//! a rejected change (exit code 1) from an unknown outcome (3).
+//! The status comes from the first endpoint that responds. Changes go through the client crate,
+//! like transactions. The client finds the leader by asking all endpoints concurrently, so a hung
+//! node causes no delay. It also distinguishes a rejected change (exit code 1) from an unknown
+//! outcome (3).
 //!
-//! Some changes, such as a promotion, complete in the background after they commit. The command waits for them, and
-//! exits with code 4 on a timeout.
+//! Some changes, such as a promotion, complete in the background after they commit. The command
+//! waits for them, and exits with code 4 on a timeout.
 
 mod recover;
 pub(super) mod rows;
@@ -63,7 +64,8 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Shows the role, state, lag and free space of every node, and how many failures the cluster tolerates.
+    /// Shows the role, state, lag and free space of every node, and how many failures the cluster
+    /// tolerates.
     Status {
         /// Also show terms, log positions and sizes. Lines then exceed 80 characters.
         #[arg(long)]
@@ -73,7 +75,8 @@ enum ClusterCommand {
     },
     /// Adds the node at ADDRESS, which was started with `--join`.
     ///
-    /// A joining node normally adds itself. Use this command to make it an observer, or if its own request failed.
+    /// A joining node normally adds itself. Use this command to make it an observer, or if its own
+    /// request failed.
     Add {
         /// HOST:PORT of the node.
         address: Endpoint,
@@ -83,8 +86,9 @@ enum ClusterCommand {
         /// The role of the node. By default it becomes a voter once it has caught up.
         #[arg(long = "as", value_name = "ROLE")]
         join_as: Option<JoinAs>,
-        /// The source to seed the node from: `any` (the follower that lags least), `leader`, `node:NAME`, or
-        /// `backup:TARGET` for a target in that node's configuration. A seeding in progress switches to this source.
+        /// The source to seed the node from: `any` (the follower that lags least), `leader`,
+        /// `node:NAME`, or `backup:TARGET` for a target in that node's configuration. A seeding in
+        /// progress switches to this source.
         #[arg(long, value_name = "WHAT")]
         seed_from: Option<PreferredSource>,
         #[command(flatten)]
@@ -111,8 +115,8 @@ enum ClusterCommand {
     },
     /// Replaces OLD with the node at ADDRESS once that node has caught up.
     ///
-    /// Start the new node with `--join HOST:PORT --as learner`. A node that joins under the name of a dead member
-    /// replaces that member automatically, without this command.
+    /// Start the new node with `--join HOST:PORT --as learner`. A node that joins under the name of
+    /// a dead member replaces that member automatically, without this command.
     Replace {
         /// The name of the node to replace.
         old: String,
@@ -139,8 +143,9 @@ enum ClusterCommand {
     Remove {
         /// The node's name.
         name: String,
-        /// Also remove unreachable members if the rest would otherwise have no quorum. Confirm with the cluster id. If
-        /// the quorum is already lost, no change is possible: see `cluster recover`.
+        /// Also remove unreachable members if the rest would otherwise have no quorum. Confirm with
+        /// the cluster id. If the quorum is already lost, no change is possible: see
+        /// `cluster recover`.
         #[arg(long, value_name = "CLUSTER_ID", default_value = "")]
         force: String,
         #[command(flatten)]
@@ -344,7 +349,8 @@ async fn new_node_status(
         Ok(answer) => Ok(answer.node.unwrap_or_default()),
         Err(error) => {
             client.tell(&json!({ "outcome": "not_committed", "error": "unreachable", "message": error.message() }));
-            let next = "start it first: calamus serve --dir DIR --name NAME --listen HOST:PORT --join HOST:PORT";
+            let next = "start it first: calamus serve --dir DIR --name NAME --listen HOST:PORT --join \
+                 HOST:PORT";
             Err(Failure::new(what, error.message(), next))
         }
     }
@@ -402,7 +408,8 @@ async fn until_done(
             client.tell(
                 &json!({ "outcome": "under_way", "behind": answer.behind, "message": message }),
             );
-            let next = "the change completes in the background; `calamus cluster wait --voter NAME` waits for it";
+            let next = "the change completes in the background; `calamus cluster wait --voter NAME` \
+                 waits for it";
             return Err(Failure::new(what, message, next).with_exit(Exit::No));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -448,7 +455,8 @@ fn show_members(client: &ClientArgs, members: &[Member]) -> Result<Exit, Failure
     print_result(&format!("{rows}\n"))
 }
 
-/// Prints the result of a change. If stdout fails, the exit code must not claim that nothing changed.
+/// Prints the result of a change. If stdout fails, the exit code must not claim that nothing
+/// changed.
 fn print_result(text: &str) -> Result<Exit, Failure> {
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }

@@ -1,8 +1,10 @@
-//! `calamus cluster recover`: creates a new cluster offline from a surviving node after the majority is lost.
+//! `calamus cluster recover`: creates a new cluster offline from a surviving node after the
+//! majority is lost.
 //!
-//! Without `--i-accept-loss` the command only reads. It reports what survives, what may be missing and which command to
-//! run next. The operator passes all surviving directories on this machine, and the command picks the most complete
-//! one. For other machines, the operator runs the command there and compares the last log ids.
+//! Without `--i-accept-loss` the command only reads. It reports what survives, what may be missing
+//! and which command to run next. The operator passes all surviving directories on this machine,
+//! and the command picks the most complete one. For other machines, the operator runs the command
+//! there and compares the last log ids.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,19 +26,22 @@ use crate::cli::table::{self, log_id_json, or_dash};
 use crate::cli::{Exit, Failure};
 use crate::startup::refill;
 
-/// Creates a new single-node cluster from a stopped node's directory after the majority is permanently lost.
+/// Creates a new single-node cluster from a stopped node's directory after the majority is
+/// permanently lost.
 ///
 /// Without --i-accept-loss, only reports which data survives and which may be missing.
 ///
-/// Other nodes join the new cluster with new directories. Never restart a node of the old cluster on its old directory.
-/// The new cluster would reject it, but enough such nodes could revive the old cluster alongside the new one.
+/// Other nodes join the new cluster with new directories. Never restart a node of the old cluster
+/// on its old directory. The new cluster would reject it, but enough such nodes could revive the
+/// old cluster alongside the new one.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
-    /// The directory of a surviving node. Repeat the flag to compare several; the most complete one is used.
+    /// The directory of a surviving node. Repeat the flag to compare several; the most complete one
+    /// is used.
     #[arg(long, required = true, value_name = "DIR")]
     dir: Vec<PathBuf>,
-    /// Perform the recovery; confirm with the id of the old cluster. Acknowledged writes that exist only on the lost
-    /// nodes are lost.
+    /// Perform the recovery; confirm with the id of the old cluster. Acknowledged writes that exist
+    /// only on the lost nodes are lost.
     #[arg(long, value_name = "CLUSTER_ID")]
     i_accept_loss: Option<String>,
     /// Print JSON.
@@ -88,7 +93,8 @@ fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
         return Err(Failure::new(
             "cannot choose between directories of two clusters",
             format!("{}, and {}", describe(first), describe(other)),
-            "pass directories of one cluster only; a directory that was already recovered belongs to a new cluster",
+            "pass directories of one cluster only; a directory that was already recovered belongs \
+             to a new cluster",
         ));
     }
     Ok(found
@@ -163,8 +169,8 @@ fn show(
     let undecided = match report.undecided_txns {
         None => "All transactions in it are known to be committed.".to_owned(),
         Some((first, last)) => format!(
-            "It holds transactions {first} to {last}, which are not known to be committed. Recovery commits them, \
-             even if a client saw an unknown outcome."
+            "It holds transactions {first} to {last}, which are not known to be committed. \
+             Recovery commits them, even if a client saw an unknown outcome."
         ),
     };
     let voters = members(report).join(", ");
@@ -172,13 +178,13 @@ fn show(
     let txn = report.last_txn;
     let time = moment(report.wall_time_micros);
     let text = format!(
-        "cluster {cluster}, voters {voters}\n{rows}\n\n\
-         {directory} has the most data. It would become the new cluster, with a new id and a new timeline.\n\
-         What may be missing: every transaction above {txn} that only other nodes acknowledged, after about {time}.\n\
-         {undecided}\n\
-         Compare with surviving nodes on other machines: the highest last log id (term first) has the most data.\n\
-         Nothing was changed. If the other nodes are permanently lost and will never restart on their old directories:\n\n  \
-         calamus cluster recover --dir {directory} --i-accept-loss {cluster}\n"
+        "cluster {cluster}, voters {voters}\n{rows}\n\n{directory} has the most data. It would \
+         become the new cluster, with a new id and a new timeline.\nWhat may be missing: every \
+         transaction above {txn} that only other nodes acknowledged, after about \
+         {time}.\n{undecided}\nCompare with surviving nodes on other machines: the highest last \
+         log id (term first) has the most data.\nNothing was changed. If the other nodes are \
+         permanently lost and will never restart on their old directories:\n\n  calamus cluster \
+         recover --dir {directory} --i-accept-loss {cluster}\n"
     );
     print(text, Exit::No)
 }
@@ -249,9 +255,10 @@ fn done_text(directory: &Path, done: &RecoverReport) -> String {
     } = done;
     let directory = directory.display();
     format!(
-        "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from {forked_from}, after txn {})\n\
-         start it:          calamus serve --dir {directory}\n\
-         let others join:   remove their old directories, then calamus serve --dir DIR --name NAME --listen HOST:PORT --join {}\n",
+        "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from \
+         {forked_from}, after txn {})\nstart it:          calamus serve --dir {directory}\nlet \
+         others join:   remove their old directories, then calamus serve --dir DIR --name NAME \
+         --listen HOST:PORT --join {}\n",
         identity.cluster_id, identity.name, before.last_txn, identity.advertise,
     )
 }

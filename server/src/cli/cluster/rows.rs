@@ -12,7 +12,8 @@ const WIDTH: usize = 80;
 /// The maximum length of a state in the narrow table. Longer states are printed below the table.
 const STATE_WIDTH: usize = 19;
 
-/// The columns of the narrow table. Trailing columns are dropped until it fits; a dropped address is printed below it.
+/// The columns of the narrow table. Trailing columns are dropped until it fits; a dropped address
+/// is printed below it.
 const NARROW: [&str; 7] = ["node", "role", "state", "lag", "address", "free", "txn"];
 
 /// Draws the narrow table, followed by the details that do not fit into it.

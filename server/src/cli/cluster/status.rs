@@ -232,13 +232,14 @@ fn version_line(members: &[NodeStatus]) -> String {
         .map(|(version, names)| format!("{version} on {}", names.join(", ")))
         .collect();
     format!(
-        "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; finish the upgrade before \
-         you use a newer feature\n",
+        "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; \
+         finish the upgrade before you use a newer feature\n",
         versions.join("; ")
     )
 }
 
-/// A line for each node whose clock differs from the majority's, or from this machine's where there is no majority.
+/// A line for each node whose clock differs from the majority's, or from this machine's where there
+/// is no majority.
 fn clock_lines(members: &[NodeStatus]) -> String {
     let clocks: Vec<u64> = members
         .iter()
@@ -255,7 +256,8 @@ fn clock_lines(members: &[NodeStatus]) -> String {
     members.iter().filter_map(line).collect()
 }
 
-/// The state of access control if any node has TLS, and a line for each open port and each expiring certificate.
+/// The state of access control if any node has TLS, and a line for each open port and each expiring
+/// certificate.
 fn security_lines(members: &[NodeStatus]) -> String {
     let all = || {
         members

@@ -26,7 +26,8 @@ pub(super) struct Conditions {
     /// Wait until this node is a voter. Can be repeated.
     #[arg(long, value_name = "NAME")]
     voter: Vec<String>,
-    /// Wait until this node has every entry that the leader had when the wait began. Can be repeated.
+    /// Wait until this node has every entry that the leader had when the wait began. Can be
+    /// repeated.
     #[arg(long, value_name = "NAME")]
     caught_up: Vec<String>,
     /// Wait until no member has this name. Can be repeated.
@@ -50,8 +51,8 @@ impl Conditions {
 
     /// Describes each unmet condition.
     ///
-    /// `target` records the leader's last index when it is first seen. It stays fixed, because under constant writes a
-    /// follower never reaches the leader's current index.
+    /// `target` records the leader's last index when it is first seen. It stays fixed, because
+    /// under constant writes a follower never reaches the leader's current index.
     fn missing(&self, found: &StatusResponse, target: &mut Option<u64>) -> Vec<String> {
         let members = &found.members;
         let called = |name: &String| {

@@ -33,8 +33,8 @@ impl RangeArgs {
         self.bounds(hex).map(KeyRange::from)
     }
 
-    /// As [`Self::range`], but refuses an empty upper bound. It usually comes from a variable that is not set, and a
-    /// node would take it as no bound.
+    /// As [`Self::range`], but refuses an empty upper bound. It usually comes from a variable that
+    /// is not set, and a node would take it as no bound.
     pub(super) fn range_to_delete(&self, hex: bool) -> Result<KeyRange, Failure> {
         if self.to.as_deref() == Some("") {
             let next = "give --to a key; to delete to the end of the tree, omit it";
@@ -45,7 +45,8 @@ impl RangeArgs {
         self.range(hex)
     }
 
-    /// Passes the bounds on unchanged, so that the node rejects a start after the end. Warns about empty ones.
+    /// Passes the bounds on unchanged, so that the node rejects a start after the end. Warns about
+    /// empty ones.
     pub(super) fn bounds(&self, hex: bool) -> Result<Range, Failure> {
         for (text, warning) in [
             (&self.prefix, EMPTY_PREFIX),
@@ -77,11 +78,12 @@ impl RangeArgs {
 /// The options of reads.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ReadArgs {
-    /// Read the node's own state without a quorum round. The data may be stale; `get --json` reports its age.
+    /// Read the node's own state without a quorum round. The data may be stale; `get --json`
+    /// reports its age.
     #[arg(long)]
     local: bool,
-    /// With --local: wait until the node has applied this transaction, as reported by `put`, `del`, `txn` or an earlier
-    /// read.
+    /// With --local: wait until the node has applied this transaction, as reported by `put`, `del`,
+    /// `txn` or an earlier read.
     #[arg(long, requires = "local", value_name = "TXN")]
     at_least_txn: Option<u64>,
     /// The timeline of that transaction. Rejects a txn id from before a restore.
@@ -90,7 +92,8 @@ pub struct ReadArgs {
 }
 
 impl ReadArgs {
-    /// Returns a handle that reads with these options. Warns concurrently if `--at-least-txn` does not exist yet.
+    /// Returns a handle that reads with these options. Warns concurrently if `--at-least-txn` does
+    /// not exist yet.
     pub(super) fn tree(&self, client: &Client, name: &str) -> Tree {
         let at_least = self.at_least_txn.map(|txn_id| {
             tokio::spawn(say_if_not_there_yet(

@@ -93,7 +93,8 @@ pub(super) fn push_json_string(out: &mut Vec<u8>, text: &str) {
     serde_json::to_writer(out, text).expect("writing to memory cannot fail");
 }
 
-/// Escapes backslashes, control characters and invalid UTF-8, so that distinct byte strings give distinct single lines.
+/// Escapes backslashes, control characters and invalid UTF-8, so that distinct byte strings give
+/// distinct single lines.
 pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
     let push_escaped = |line: &mut String, bytes: &[u8]| {
@@ -116,8 +117,8 @@ pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     line
 }
 
-/// Sets `NAME_hex` to the hex digits. Without `hex`, also sets `NAME` to the text, or to null if the bytes are not
-/// UTF-8, so that the set of fields does not depend on the data.
+/// Sets `NAME_hex` to the hex digits. Without `hex`, also sets `NAME` to the text, or to null if
+/// the bytes are not UTF-8, so that the set of fields does not depend on the data.
 pub(in crate::cli) fn set_json(
     object: &mut Map<String, Value>,
     name: &str,
@@ -150,7 +151,8 @@ pub(super) fn entry_json(entry: &KeyValue, keys_only: bool, hex: bool) -> Value 
     }
 }
 
-/// Decodes the fields `NAME` and `NAME_hex`, or returns `None` if both are absent. If both are present, they must agree.
+/// Decodes the fields `NAME` and `NAME_hex`, or returns `None` if both are absent. If both are
+/// present, they must agree.
 pub(super) fn from_json(
     name: &str,
     text: Option<String>,

@@ -1,7 +1,8 @@
-//! `calamus del TREE KEY`, `calamus del TREE --prefix P`, `calamus del TREE --from A --to B`, `calamus del TREE --all`
+//! `calamus del TREE KEY`, `calamus del TREE --prefix P`, `calamus del TREE --from A --to B`,
+//! `calamus del TREE --all`
 //!
-//! A range is deleted in parts, so it may have any size. An interrupted delete needs no saved state: the same command
-//! deletes the keys that remain.
+//! A range is deleted in parts, so it may have any size. An interrupted delete needs no saved
+//! state: the same command deletes the keys that remain.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;
@@ -21,8 +22,9 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// Options of `del`.
 #[derive(Clone, Debug, Args)]
 #[command(
-    after_help = "A large range is deleted in parts, without blocking other writers; --timeout applies to each part. If the \
-                  command is interrupted, run it again to delete the rest."
+    after_help = "A large range is deleted in parts, without blocking other writers; --timeout \
+                  applies to each part. If the command is interrupted, run it again to delete the \
+                  rest."
 )]
 pub struct DelArgs {
     /// The tree.
@@ -80,7 +82,8 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
     .await
 }
 
-/// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write errors there are ignored.
+/// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write
+/// errors there are ignored.
 async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failure> {
     let mut reported = Instant::now();
     let mut line_is_open = false;
@@ -118,7 +121,8 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
     print_done(&format!("{line}\n"), txn_id, Exit::Done)
 }
 
-/// Reports a delete that ended early, because of `error` or else Ctrl+C. Committed parts stay deleted.
+/// Reports a delete that ended early, because of `error` or else Ctrl+C. Committed parts stay
+/// deleted.
 fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Failure {
     let deleted = delete.deleted();
     if let Some(error) = error.filter(|_| deleted == 0) {

@@ -1,8 +1,9 @@
 //! The commands that read and write data, through the client crate.
 //!
-//! Keys and values are bytes. On the command line they are text, or hex digits with `--hex`. `get` prints a value
-//! unchanged, and `scan` escapes unprintable bytes. In JSON output a byte string has two fields: `"key_hex"`, and
-//! (without `--hex`) `"key"`, which is null unless the bytes are UTF-8. JSON input accepts either field.
+//! Keys and values are bytes. On the command line they are text, or hex digits with `--hex`. `get`
+//! prints a value unchanged, and `scan` escapes unprintable bytes. In JSON output a byte string has
+//! two fields: `"key_hex"`, and (without `--hex`) `"key"`, which is null unless the bytes are
+//! UTF-8. JSON input accepts either field.
 
 pub(super) mod args;
 pub(super) mod bytes;
@@ -96,7 +97,8 @@ impl DataArgs {
         self.client.json
     }
 
-    /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that node.
+    /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that
+    /// node.
     async fn connect(&self) -> Result<Client, Failure> {
         self.credentials.apply()?;
         let deadline = Duration::from_secs_f64(self.timeout);
@@ -150,7 +152,8 @@ fn next_step(reason: &str) -> &'static str {
     match reason {
         "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
         "tree_kind" => {
-            "`calamus values` reads and changes a multi-value tree; get, put and scan are for plain trees"
+            "`calamus values` reads and changes a multi-value tree; get, put and scan are for \
+             plain trees"
         }
         "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
             "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
@@ -164,7 +167,8 @@ fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Valu
     json!({ "outcome": "committed", "txn_id": txn_id, "attempts": attempts, "unknown_attempts": unknown_attempts })
 }
 
-/// Replaces a JSON file atomically: writes `PATH.new`, syncs it, and renames it. Does not sync the directory.
+/// Replaces a JSON file atomically: writes `PATH.new`, syncs it, and renames it. Does not sync the
+/// directory.
 fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     let mut file = calamus_disk::private::create_file(&temporary)?;
@@ -173,7 +177,8 @@ fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> 
     fs::rename(&temporary, path)
 }
 
-/// Prints the result of a committed transaction. If stdout fails, the error still reports the commit.
+/// Prints the result of a committed transaction. If stdout fails, the error still reports the
+/// commit.
 fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
     write(text.as_bytes()).map(|()| exit).map_err(|error| {
         let what = match txn_id {

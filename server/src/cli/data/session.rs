@@ -1,18 +1,19 @@
-//! `--session FILE`, which makes a repeated command run its transaction at most once, and `calamus session close FILE`.
+//! `--session FILE`, which makes a repeated command run its transaction at most once, and
+//! `calamus session close FILE`.
 //!
 //! ```text
 //! {"format": 1, "session": {...}, "answer": {"text": "committed as txn 7\n", "txn_id": 7, "exit": 0}}
 //! ```
 //!
-//! `session` is a `calamus_client::SessionState`. A command replaces the file three times, each time atomically and
-//! durably:
+//! `session` is a `calamus_client::SessionState`. A command replaces the file three times, each
+//! time atomically and durably:
 //!
 //! 1. before sending the transaction, to record it as unanswered;
 //! 2. before printing the answer, to record the answer;
 //! 3. after printing, to remove both.
 //!
-//! If the command is killed and run again, it resends the transaction with the same sequence, or prints the recorded
-//! answer. Only after step 3 does the same command start a new transaction.
+//! If the command is killed and run again, it resends the transaction with the same sequence, or
+//! prints the recorded answer. Only after step 3 does the same command start a new transaction.
 
 use std::fmt::Display;
 use std::fs::{self, File, TryLockError};
@@ -31,7 +32,8 @@ use crate::cli::{Exit, Failure};
 
 /// The version of the file format.
 const FORMAT: u32 = 1;
-/// The longest lifetime that a session can have, because the command may be repeated at any later time.
+/// The longest lifetime that a session can have, because the command may be repeated at any later
+/// time.
 const TTL: Duration = Duration::from_secs(30 * 86_400);
 /// The failure reason for an expired session.
 const GONE: &str = "no_such_session";
@@ -39,8 +41,8 @@ const GONE: &str = "no_such_session";
 /// The session option of the commands that write.
 #[derive(Clone, Debug, Default, Args)]
 pub struct SessionArgs {
-    /// Run at most once. This file records the transaction until its result is printed. After any crash, repeat the
-    /// command with the same file to complete it and print the original result.
+    /// Run at most once. This file records the transaction until its result is printed. After any
+    /// crash, repeat the command with the same file to complete it and print the original result.
     #[arg(long, value_name = "FILE")]
     session: Option<PathBuf>,
 }
@@ -66,8 +68,8 @@ struct SavedAnswer {
     exit: u8,
 }
 
-/// Connects, runs a transaction (in a session, with `--session`), and prints the line that `report` derives from its
-/// result.
+/// Connects, runs a transaction (in a session, with `--session`), and prints the line that `report`
+/// derives from its result.
 pub(super) async fn run(
     data: &DataArgs,
     session: &SessionArgs,
@@ -193,7 +195,8 @@ impl SessionFile<'_> {
             })
     }
 
-    /// Assigns a sequence to a new transaction and records it. Opens a new session unless `session` is still alive.
+    /// Assigns a sequence to a new transaction and records it. Opens a new session unless `session`
+    /// is still alive.
     async fn begin(
         &self,
         client: &Client,
@@ -236,7 +239,8 @@ impl SessionFile<'_> {
             Err(error) => {
                 let next = if error.failure().reason == GONE {
                     format!(
-                        "the session has expired: read the data to learn the outcome, and remove {}",
+                        "the session has expired: read the data to learn the outcome, and remove \
+                         {}",
                         self.path.display()
                     )
                 } else {
@@ -251,7 +255,8 @@ impl SessionFile<'_> {
     }
 
     fn unusable(&self, why: impl Display) -> Failure {
-        let next = "use another file, or remove this one if you do not need the outcome of its transaction";
+        let next = "use another file, or remove this one if you do not need the outcome of its \
+             transaction";
         Failure::new(
             format!("the session file {} cannot be used", self.path.display()),
             why,
@@ -289,14 +294,16 @@ pub struct CloseArgs {
     /// The file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Close it even if it has an unanswered transaction, whose outcome can then no longer be queried.
+    /// Close it even if it has an unanswered transaction, whose outcome can then no longer be
+    /// queried.
     #[arg(long)]
     abandon: bool,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// Closes the session, then removes the file. After a crash in between, closing again is not an error.
+/// Closes the session, then removes the file. After a crash in between, closing again is not an
+/// error.
 pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
     let SessionCommand::Close(CloseArgs {
         file: path,
@@ -337,7 +344,8 @@ pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
         .close()
         .await
         .map_err(|error| data.txn_failed("session close", &error))?;
-    // The lock file stays: a process that has already opened it must lock the same file as later processes.
+    // The lock file stays: a process that has already opened it must lock the same file as later
+    // processes.
     fs::remove_file(&path).map_err(|error| {
         Failure::new(
             format!(

@@ -236,7 +236,8 @@ async fn close_removes_the_file_unless_a_transaction_is_unanswered() {
     );
     assert_eq!(exit(close(&fake, &file, &[]).await), Exit::Done);
     assert!(!file.exists() && fake.state.lock().unwrap().expired == 1);
-    // The next command opens a new session. `--abandon` closes it despite its unanswered transaction.
+    // The next command opens a new session. `--abandon` closes it despite its unanswered
+    // transaction.
     lose(&fake, InjectedFault::UnknownAndNotDone);
     assert_eq!(
         exit(run(&fake, &file, &["put", "t", "k", "w"]).await),

@@ -1,7 +1,8 @@
-//! What `dump` and `load` both know about spreadsheets: their separators, and the cells that they run as formulas.
+//! What `dump` and `load` both know about spreadsheets: their separators, and the cells that they
+//! run as formulas.
 //!
-//! An apostrophe before such a cell makes it text. A cell that already has apostrophes before such a character gets one
-//! more, so that [`unguard`] restores every cell exactly.
+//! An apostrophe before such a cell makes it text. A cell that already has apostrophes before such
+//! a character gets one more, so that [`unguard`] restores every cell exactly.
 
 /// The characters that may separate cells, the most usual first.
 pub(super) const SEPARATORS: [u8; 4] = *b",;\t|";

@@ -86,7 +86,8 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
     print(format!("{shown}\n"), Exit::Done)
 }
 
-/// The user's rights, if they may be why a tree looks empty: the node sends 0 for the sizes that it withholds.
+/// The user's rights, if they may be why a tree looks empty: the node sends 0 for the sizes that it
+/// withholds.
 async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<Rights>, ReadError> {
     if !crate::peer::credentials().dialer().is_secure()
         || trees.iter().all(|(tree, _)| tree.entries > 0)

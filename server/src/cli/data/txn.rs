@@ -122,7 +122,8 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
         .map_err(|why| malformed(format!("{name}: {why}"), FORM))
 }
 
-/// Quotes the integers that serve as keys or values, so that they keep every digit. `json` must be well formed.
+/// Quotes the integers that serve as keys or values, so that they keep every digit. `json` must be
+/// well formed.
 fn quote_integers(mut json: &[u8]) -> Vec<u8> {
     let mut quoted = Vec::with_capacity(json.len());
     let mut name = &b""[..];

@@ -1,7 +1,8 @@
 //! The JSON formats of a transaction and its result.
 //!
-//! A transaction may have 262,144 operations, and their JSON forms take many times the memory of the operations themselves.
-//! So each list is converted entry by entry, on the way in and on the way out.
+//! A transaction may have 262,144 operations, and their JSON forms take many times the memory of
+//! the operations themselves. So each list is converted entry by entry, on the way in and on the
+//! way out.
 
 use std::collections::LinkedList;
 use std::marker::PhantomData;
@@ -56,7 +57,8 @@ trait Form {
 
 /// The converted entries of a list, or the index of the first that is wrong, and why.
 ///
-/// A linked list frees each entry as it moves into the transaction. A vector would be a second copy of all of them.
+/// A linked list frees each entry as it moves into the transaction. A vector would be a second copy
+/// of all of them.
 struct List<F: Form>(Result<LinkedList<F::Converted>, (usize, String)>);
 
 impl<F: Form> List<F> {
@@ -146,7 +148,8 @@ enum OperationForm {
     GetValues(OperationFields),
 }
 
-/// The fields of all operations. Each operation takes out the ones that it uses, and any that remain are an error.
+/// The fields of all operations. Each operation takes out the ones that it uses, and any that
+/// remain are an error.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct OperationFields {
@@ -229,7 +232,9 @@ impl Form for GuardForm {
         let mut given = given.into_iter().flatten();
         let only = given.next().filter(|_| given.next().is_none());
         only.ok_or_else(|| {
-            "a guard needs exactly one of `exists`, `value`, `version`, `has_value` and `lacks_value`".to_owned()
+            "a guard needs exactly one of `exists`, `value`, `version`, `has_value` and \
+             `lacks_value`"
+                .to_owned()
         })
     }
 }

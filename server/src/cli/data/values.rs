@@ -100,7 +100,8 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
         let changed = |at: &usize| done.result(*at) == Some(OpResult::ValuesChanged { count: 1 });
         let count = (0..args.values.len()).filter(changed).count();
         let mut document = committed_json(done.txn_id, (done.attempts, done.unknown_attempts));
-        // A removal that finds nothing, like an addition of what is there, has a txn id only if its result is withheld.
+        // A removal that finds nothing, like an addition of what is there, has a txn id only if its
+        // result is withheld.
         let is_withheld = count == 0 && done.txn_id != 0;
         document[verb] = json!((!is_withheld).then_some(count));
         let line = match done.txn_id {

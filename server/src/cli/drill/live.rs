@@ -88,7 +88,8 @@ impl Live {
                     .last_mark
                     .map_or_else(|| "steady load".to_owned(), |mark| mark.what);
                 now.set_message(format!(
-                    "{:>5} writes/s {:>5} reads/s, slowest {:>6.1} ms, {} refused, {} unknown | {mark}",
+                    "{:>5} writes/s {:>5} reads/s, slowest {:>6.1} ms, {} refused, {} unknown | \
+                     {mark}",
                     so_far.writes,
                     so_far.reads,
                     so_far.slowest_us as f64 / 1e3,

@@ -26,9 +26,9 @@ use super::{Endpoint, Exit, Failure};
 use crate::peer;
 use live::Live;
 
-/// Injects faults into a cluster under load and reports whether any write was lost. By default it runs the standard
-/// scenarios, each on a temporary three-node cluster on this machine. Exits with 0 if all verdicts are good, else with
-/// 4.
+/// Injects faults into a cluster under load and reports whether any write was lost. By default it
+/// runs the standard scenarios, each on a temporary three-node cluster on this machine. Exits with
+/// 0 if all verdicts are good, else with 4.
 #[derive(Debug, Args)]
 pub struct DrillArgs {
     /// Run this scenario instead of the standard list. Can be repeated.
@@ -66,12 +66,12 @@ pub struct DrillArgs {
     /// Write an HTML page with a timeline of each scenario.
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Repeat the drill on three etcd nodes and compare the write gaps. Requires `--scenario kill-leader` and an
-    /// installed `etcd`.
+    /// Repeat the drill on three etcd nodes and compare the write gaps. Requires
+    /// `--scenario kill-leader` and an installed `etcd`.
     #[arg(long, value_name = "RIVAL")]
     vs: Option<Rival>,
-    /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the processes named by
-    /// --pid-file. Requires --i-mean-it.
+    /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the
+    /// processes named by --pid-file. Requires --i-mean-it.
     #[arg(long, value_delimiter = ',', value_name = "A,B,C", conflicts_with_all = ["scenarios", "within", "keep", "vs", "tls"])]
     endpoints: Vec<Endpoint>,
     /// With --endpoints: the pid file of a local node that the drill may freeze for 2.5 s.
@@ -173,8 +173,9 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     print(text, exit)
 }
 
-/// Runs `work`, or returns `None` if a signal arrives first. Dropping `work` resumes frozen processes, kills its
-/// children and removes its directories. The default signal action would skip that cleanup.
+/// Runs `work`, or returns `None` if a signal arrives first. Dropping `work` resumes frozen
+/// processes, kills its children and removes its directories. The default signal action would skip
+/// that cleanup.
 async fn until_signal<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<Option<T>, Failure> {
@@ -328,12 +329,19 @@ async fn run_all(
         } else {
             |_| Ok(())
         };
-        let run = scenario::run_monitored(scenario, settings, prepare, &monitoring, &|timeline| live.watch(timeline))
-            .await
-            .map_err(|error| {
-                let next = "this is not a verdict on the cluster; check the free disk space and this user's limits";
-                Failure::new(format!("cannot run the scenario {}", scenario.name), error, next)
-            })?;
+        let run = scenario::run_monitored(scenario, settings, prepare, &monitoring, &|timeline| {
+            live.watch(timeline)
+        })
+        .await
+        .map_err(|error| {
+            let next = "this is not a verdict on the cluster; check the free disk space and this \
+                     user's limits";
+            Failure::new(
+                format!("cannot run the scenario {}", scenario.name),
+                error,
+                next,
+            )
+        })?;
         live.end(&run);
         runs.push(run);
         // Give the previous cluster's sockets and files time to close.

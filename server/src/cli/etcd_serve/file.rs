@@ -1,7 +1,7 @@
 //! etcd's configuration file: YAML or JSON, whose keys are mostly the names of the flags.
 //!
-//! The settings for TLS are in two tables, and a duration is a number of nanoseconds. etcd ignores an unknown key, so a
-//! file that works with etcd may have one. The log names it.
+//! The settings for TLS are in two tables, and a duration is a number of nanoseconds. etcd ignores
+//! an unknown key, so a file that works with etcd may have one. The log names it.
 
 use std::fs::File;
 use std::io::Read;
@@ -159,7 +159,8 @@ fn parse(text: &str) -> Result<Given, String> {
                 .map_err(at)?,
             None if key == "client-transport-security.allowed-cn" => {
                 return Err(at(
-                    "Calamus cannot limit clients by their common name; use users, or `allowed-hostname`",
+                    "Calamus cannot limit clients by their common name; use users, or \
+                     `allowed-hostname`",
                 ));
             }
             None => unknown.push(key.escape_debug().to_string()),

@@ -1,6 +1,7 @@
 //! Collects etcd's settings from the command line, the variables and the configuration file.
 //!
-//! A flag overrides its variable. With a configuration file, neither counts. An empty value is no value.
+//! A flag overrides its variable. With a configuration file, neither counts. An empty value is no
+//! value.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,7 +67,8 @@ pub fn read(arguments: &[String], variables: &BTreeMap<String, String>) -> Resul
     Ok(Asked::Serve(from_file))
 }
 
-/// Reads Go's syntax: one dash or two, and the value after `=` or in the next argument. `None` asks for help.
+/// Reads Go's syntax: one dash or two, and the value after `=` or in the next argument. `None` asks
+/// for help.
 fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
     let mut given = Given::default();
     let mut rest = arguments.iter();
@@ -79,7 +81,8 @@ fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
             .or_else(|| argument.strip_prefix('-'))
             .filter(|flag| !flag.is_empty());
         let Some(flag) = flag else {
-            let why = "it is not a flag; a switch takes its value as in --flag=false, and there are no subcommands";
+            let why = "it is not a flag; a switch takes its value as in --flag=false, and there are no \
+                 subcommands";
             return Err(invalid(&format!("`{}`", argument.escape_debug()), why));
         };
         let (name, attached) = match flag.split_once('=') {

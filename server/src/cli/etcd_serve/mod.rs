@@ -7,8 +7,9 @@
 //! | `values` | Go's numbers and durations, and URLs |
 //! | `translate` | the arguments of `calamus serve` that do the same |
 //!
-//! clap never sees these arguments, because Go's syntax differs from its own. A node that restarts itself keeps its
-//! arguments and the name under which it was called, so it comes here again. SIGHUP resolves the translated ones again.
+//! clap never sees these arguments, because Go's syntax differs from its own. A node that restarts
+//! itself keeps its arguments and the name under which it was called, so it comes here again.
+//! SIGHUP resolves the translated ones again.
 
 mod file;
 mod given;

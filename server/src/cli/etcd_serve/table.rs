@@ -347,7 +347,8 @@ pub const GROUPS: &[Group] = &[
         fate: Fate::Refused {
             harmless: &["false"],
             why: "the member would keep waiting for the members that it is meant to drop",
-            next: "run `calamus cluster recover --dir DIR` on the stopped member, and start it without this setting",
+            next: "run `calamus cluster recover --dir DIR` on the stopped member, and start it \
+                 without this setting",
         },
         flags: &[("force-new-cluster", Switch)],
     },

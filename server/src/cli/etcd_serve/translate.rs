@@ -188,7 +188,8 @@ impl Translator<'_> {
         self.flags.insert(flag, value.to_string());
     }
 
-    /// Sets `flag` to the nearest value that it takes, and notes if that is not the one of etcd's flag `from`.
+    /// Sets `flag` to the nearest value that it takes, and notes if that is not the one of etcd's
+    /// flag `from`.
     fn set_within(
         &mut self,
         flag: &'static str,
@@ -288,7 +289,8 @@ impl Translator<'_> {
             ));
         }
 
-        // As in etcd, a member keeps its address if the flag is omitted later, or was left behind by `member update`.
+        // As in etcd, a member keeps its address if the flag is omitted later, or was left behind
+        // by `member update`.
         let bound = listen.bound().address.to_string();
         let address = match (first, stored, listed) {
             (_, Some(stored), _) if stored.advertise == listen.address.as_str() => {
@@ -354,7 +356,8 @@ impl Translator<'_> {
             let has_certificate = self.given.text(certificate).is_some();
             if has_tls && !has_certificate {
                 let next = format!(
-                    "pass --{certificate} and its key; `calamus pki` creates them in place of auto-tls"
+                    "pass --{certificate} and its key; `calamus pki` creates them in place of \
+                     auto-tls"
                 );
                 let failure = Failure::new(
                     format!("a {side} URL is https"),

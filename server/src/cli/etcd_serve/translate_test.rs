@@ -182,9 +182,10 @@ fn a_flag_overrides_its_variable() {
 
 #[test]
 fn a_file_overrides_everything_however_it_was_saved() {
-    let text = "# A member.\r\nname: 'file'\r\ndata-dir:\r\nenable-v2: yes\r\nproxy: off\r\nlog-outputs: [stderr]\r\n\
-                watch-progress-notify-interval: 5000000000\r\nauto-compaction-retention: \"1\"\r\ncolour: red\r\n\
-                peer-transport-security:\r\n  cert-file:\r\n  client-cert-auth: false\r\nforce-new-cluster: false\r\n";
+    let text = "# A member.\r\nname: 'file'\r\ndata-dir:\r\nenable-v2: yes\r\nproxy: off\r\nlog-outputs: \
+         [stderr]\r\nwatch-progress-notify-interval: 5000000000\r\nauto-compaction-retention: \
+         \"1\"\r\ncolour: red\r\npeer-transport-security:\r\n  cert-file:\r\n  client-cert-auth: \
+         false\r\nforce-new-cluster: false\r\n";
     let wide: Vec<u8> = format!("\u{feff}{text}")
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
@@ -193,7 +194,8 @@ fn a_file_overrides_everything_however_it_was_saved() {
         let found = from_file(bytes, "--name flag --max-txn-ops 5").unwrap();
         assert_has(
             &found,
-            "--name=file --dir=file.etcd --etcd-v2 --etcd-progress-ms=5000 --etcd-retention=3600000ms",
+            "--name=file --dir=file.etcd --etcd-v2 --etcd-progress-ms=5000 \
+             --etcd-retention=3600000ms",
         );
         assert!(!found.arguments.concat().contains("txn-ops"));
         let notes = found.notes.join("\n");
@@ -227,8 +229,9 @@ fn a_file_overrides_everything_however_it_was_saved() {
 
 #[test]
 fn the_scheme_decides_about_tls() {
-    let text = "listen-peer-urls: https://10.0.0.1:2380\nclient-transport-security:\n  cert-file: /c\n\
-                peer-transport-security:\n  cert-file: /p\n  client-cert-auth: true\n  allowed-cn: [a, b]\n";
+    let text = "listen-peer-urls: https://10.0.0.1:2380\nclient-transport-security:\n  cert-file: \
+         /c\npeer-transport-security:\n  cert-file: /p\n  client-cert-auth: true\n  allowed-cn: \
+         [a, b]\n";
     let found = from_file(text.as_bytes(), "").unwrap();
     assert_has(
         &found,

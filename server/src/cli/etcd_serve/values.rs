@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::table::Kind;
 use crate::config::Endpoint;
 
-/// Checks a value, and returns it in one form: `true` or `false`, a decimal number, or the nanoseconds of a duration.
+/// Checks a value, and returns it in one form: `true` or `false`, a decimal number, or the
+/// nanoseconds of a duration.
 pub fn normalise(kind: Kind, text: &str) -> Result<String, &'static str> {
     match kind {
         Kind::Switch => match text {
@@ -112,7 +113,8 @@ impl Url {
         }
     }
 
-    /// The URL to listen on. For etcd, `localhost` is the address of IPv4, whatever the resolver names first.
+    /// The URL to listen on. For etcd, `localhost` is the address of IPv4, whatever the resolver
+    /// names first.
     pub fn bound(&self) -> Url {
         if self.address.host() == "localhost" {
             self.at_host("127.0.0.1")

@@ -12,8 +12,9 @@ use crate::cli::{Exit, Failure};
 
 /// Checks a stopped node's directory for damage.
 ///
-/// Verifies node.meta, the vote, every frame, page and tree, and the digest. Continues after the first finding and
-/// changes nothing. Exit code 0: no damage; 4: damage found; 1: the check could not run.
+/// Verifies node.meta, the vote, every frame, page and tree, and the digest. Continues after the
+/// first finding and changes nothing. Exit code 0: no damage; 4: damage found; 1: the check could
+/// not run.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// The directory of a node.

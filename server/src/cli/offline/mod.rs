@@ -47,7 +47,8 @@ fn open_advice(error: &OpenError) -> &'static str {
     }
 }
 
-/// Returns a callback that draws a progress bar if stderr is a terminal. Dropping the callback clears the bar.
+/// Returns a callback that draws a progress bar if stderr is a terminal. Dropping the callback
+/// clears the bar.
 ///
 /// `trees` and `pages` label those two phases.
 fn progress_bar(enabled: bool, trees: &'static str, pages: &'static str) -> impl FnMut(Progress) {

@@ -11,9 +11,11 @@ use super::{node_disk, open_advice, print_report, progress_bar};
 use crate::cli::data::bytes::to_hex;
 use crate::cli::{Exit, Failure, interrupt, table};
 
-/// Copies the readable data of a stopped node into a new standalone database, and lists the data that is lost.
+/// Copies the readable data of a stopped node into a new standalone database, and lists the data
+/// that is lost.
 ///
-/// Does not modify DIR. Exit code 0: everything was copied; 4: everything except the listed losses; 1: nothing.
+/// Does not modify DIR. Exit code 0: everything was copied; 4: everything except the listed losses;
+/// 1: nothing.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
     /// The directory of a node.
@@ -52,7 +54,8 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
     )
 }
 
-/// Resolves symbolic links in a path that may not exist yet, so that salvage can detect a target inside the source.
+/// Resolves symbolic links in a path that may not exist yet, so that salvage can detect a target
+/// inside the source.
 fn absolute(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {
@@ -88,7 +91,11 @@ fn to_text(report: &SalvageReport) -> String {
     }
     lines.push(trees.to_string());
     if report.is_mixture {
-        lines.push("MIXTURE the pages come from more than one state: not all entries existed at the same time".into());
+        lines.push(
+            "MIXTURE the pages come from more than one state: not all entries existed at the same \
+             time"
+                .into(),
+        );
     }
     lines.extend(report.lost.iter().map(lost_line));
     if report.ownerless_value_pages > 0 {

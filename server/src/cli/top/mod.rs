@@ -22,7 +22,8 @@ use crate::process::signals::take;
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Show the cluster live: roles, lag, rates, latencies, space, backups, long calls and the last frames. `q` ends it.
+/// Show the cluster live: roles, lag, rates, latencies, space, backups, long calls and the last
+/// frames. `q` ends it.
 ///
 /// With --json, or if stdout is not a terminal, it prints once.
 #[derive(Debug, Args)]
@@ -36,7 +37,8 @@ pub struct TopArgs {
     credentials: CredentialFlags,
 }
 
-/// The cluster at one moment. A member that does not answer, or runs version 0.1.0, has no activity.
+/// The cluster at one moment. A member that does not answer, or runs version 0.1.0, has no
+/// activity.
 struct Snapshot {
     status: StatusResponse,
     activities: Vec<NodeActivity>,

@@ -9,7 +9,8 @@ use serde_json::{Map, Value};
 
 use crate::cli::data::bytes::{escape, set_json, to_hex};
 
-/// The changes, each with what its key held before. That is `None` where it was not asked for, or does not apply.
+/// The changes, each with what its key held before. That is `None` where it was not asked for, or
+/// does not apply.
 fn changes(
     txn: &WatchedTxn,
     previous: bool,
@@ -32,7 +33,8 @@ fn changes(
     })
 }
 
-/// `TXN  TREE  what  key  value`, separated by tabs. With `previous`, then `was  value`, `was missing` or `was unknown`.
+/// `TXN TREE what key value`, separated by tabs. With `previous`, then `was value`, `was missing`
+/// or `was unknown`.
 pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool) -> String {
     let show = if hex { to_hex } else { escape };
     let bounds = |range: &Option<KeyBounds>| {

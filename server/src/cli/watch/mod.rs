@@ -39,14 +39,15 @@ pub struct WatchArgs {
     /// Start at the oldest transaction in the node's journal.
     #[arg(long)]
     from_oldest: bool,
-    /// Save the position to this file at the start and after each printed transaction. If the file exists, resume from
-    /// it.
+    /// Save the position to this file at the start and after each printed transaction. If the file
+    /// exists, resume from it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
     /// Omit the values.
     #[arg(long)]
     keys_only: bool,
-    /// Also print what each put and delete replaced. The tree must keep that: see `calamus keep-previous`.
+    /// Also print what each put and delete replaced. The tree must keep that: see
+    /// `calamus keep-previous`.
     #[arg(long)]
     previous: bool,
     /// Exit after N transactions.
@@ -95,7 +96,8 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     };
     let client = connect(args).await?;
     if let WatchFrom::After(position) = &options.from {
-        let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and --position";
+        let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and \
+             --position";
         tokio::spawn(say_if_not_there_yet(
             client.clone(),
             position.txn_id,
@@ -129,14 +131,15 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
             };
             match print(&text) {
                 Ok(()) => {}
-                // The reader has closed the pipe. Do not save the position of the unread transaction.
+                // The reader has closed the pipe. Do not save the position of the unread
+                // transaction.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Exit::Done),
                 Err(error) => return Err(stdout_failed(&error)),
             }
             left = left.map(|left| left - 1);
         }
-        // Also save the start position and progress without changes. Otherwise a run that stops before its first line
-        // would restart at a later position and miss changes.
+        // Also save the start position and progress without changes. Otherwise a run that stops
+        // before its first line would restart at a later position and miss changes.
         if let (Some(path), Some(position)) = (&args.position, watch.position())
             && saved.as_ref() != Some(position)
         {

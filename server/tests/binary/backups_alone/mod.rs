@@ -1,4 +1,5 @@
-//! Backups do not depend on what happens beside them: hung targets, readers, restarts and interruptions.
+//! Backups do not depend on what happens beside them: hung targets, readers, restarts and
+//! interruptions.
 
 mod bucket;
 mod interrupted;

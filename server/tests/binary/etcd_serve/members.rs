@@ -94,7 +94,8 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
     );
     let _second = bed.start(&b, &flags);
 
-    // A voter that is added later shows that the leader has had its turn to promote, and has remembered no refused call.
+    // A voter that is added later shows that the leader has had its turn to promote, and has
+    // remembered no refused call.
     let c = Seat::new("c");
     let voter = add(b.channel(), &c.peer_url(), false).await.unwrap();
     assert!(!voter.is_learner);

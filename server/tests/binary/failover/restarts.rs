@@ -28,7 +28,8 @@ async fn a_stopping_node_ends_the_streams_and_still_finishes_a_call() {
     let leader = cluster.leader().await.unwrap();
     for node in [cluster.others(leader)[0], leader] {
         let to_node = channel(&cluster, node);
-        // The node has this call before the watch, but gets its message only after the watch has ended.
+        // The node has this call before the watch, but gets its message only after the watch has
+        // ended.
         let (send, message) = mpsc::unbounded::<PutRequest>();
         let mut grpc = tonic::client::Grpc::new(to_node.clone());
         grpc.ready().await.unwrap();

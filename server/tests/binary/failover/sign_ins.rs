@@ -1,4 +1,5 @@
-//! etcd's Go client signs in for each stream, and gives the stream up if that fails with one of etcd's errors.
+//! etcd's Go client signs in for each stream, and gives the stream up if that fails with one of
+//! etcd's errors.
 
 use calamus_harness::Cluster;
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;

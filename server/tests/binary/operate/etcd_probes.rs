@@ -5,7 +5,8 @@ use rustix::process::Signal;
 use super::{get, http};
 use crate::common::{BackupBed, Node, free_address, voters, wait_for};
 
-const ALL_READY: &str = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+const ALL_READY: &str = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read \
+                         ok\n[+]non_learner ok\nok\n";
 
 /// A node with its own port, that of `--etcd-listen` and that of `--metrics-listen`.
 struct Member {
@@ -31,7 +32,8 @@ impl Member {
         }
     }
 
-    /// Asserts that each port answers `path` with this status, and with a body that contains `words`.
+    /// Asserts that each port answers `path` with this status, and with a body that contains
+    /// `words`.
     #[track_caller]
     fn answers(&self, path: &str, status: u16, words: &str) {
         for port in &self.ports {

@@ -258,7 +258,8 @@ fn the_own_address_serves_neither_the_console_nor_calls() {
         [200, 200, 404]
     );
     let call = format!(
-        "POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: application/grpc-web"
+        "POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: \
+         application/grpc-web"
     );
     assert_eq!(http(&probes, &call, &[0; 5]).0, 405);
 }

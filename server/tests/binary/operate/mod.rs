@@ -1,4 +1,5 @@
-//! What the person on call uses: metrics, probes, the log, the configuration, and backups that care for themselves.
+//! What the person on call uses: metrics, probes, the log, the configuration, and backups that care
+//! for themselves.
 
 mod care;
 mod config;
@@ -15,7 +16,8 @@ use rustix::process::Signal;
 
 use crate::common::{LIMIT, Node, free_address, text, wait_for};
 
-/// Sends one HTTP/1.1 request, and returns the status and the whole answer. `head` has the request line and the headers.
+/// Sends one HTTP/1.1 request, and returns the status and the whole answer. `head` has the request
+/// line and the headers.
 pub fn http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(LIMIT)).unwrap();
@@ -63,7 +65,8 @@ fn wait_for_metric(node: &Node, series: &str, holds: impl Fn(f64) -> bool) {
     wait_for(series, || holds(scrape(node)[series]).then_some(()));
 }
 
-/// Writes a configuration for a new single node in `home`, with `more` as its further lines. Returns its path.
+/// Writes a configuration for a new single node in `home`, with `more` as its further lines.
+/// Returns its path.
 fn configure(home: &Path, more: &str) -> String {
     let file = home.join("node.toml");
     let written = std::fs::read_to_string(&file);

@@ -43,8 +43,8 @@ impl BackupBed {
         std::fs::rename(next, self.dir("shift")).unwrap();
     }
 
-    /// Records the current time, runs `meanwhile` and a full backup, and asserts that restoring to that time returns
-    /// the earlier state.
+    /// Records the current time, runs `meanwhile` and a full backup, and asserts that restoring to
+    /// that time returns the earlier state.
     fn assert_now_is_restored(&self, node: &Node, meanwhile: impl FnOnce()) {
         let txn = applied(node);
         let moment = humantime::format_rfc3339_micros(SystemTime::now()).to_string();

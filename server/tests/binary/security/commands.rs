@@ -1,4 +1,5 @@
-//! The commands of `docs/operations/security.md` and those that `calamus dev --tls` prints, as typed.
+//! The commands of `docs/operations/security.md` and those that `calamus dev --tls` prints, as
+//! typed.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -1,4 +1,5 @@
-//! etcd's TLS flags: who gets in at each port, and as whom. `tests/fixtures/certificates/create.sh` made the files.
+//! etcd's TLS flags: who gets in at each port, and as whom. `tests/fixtures/certificates/create.sh`
+//! made the files.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ use crate::etcd::put_request;
 /// The flags of kubeadm's manifest. A value that names a file of the fixtures stands for its path.
 pub const CLIENT_FLAGS: &str =
     "--cert-file=server.crt --key-file=shared.key --trusted-ca-file=ca.crt --client-cert-auth=true";
-pub const PEER_FLAGS: &str = "--peer-cert-file=peer.crt --peer-key-file=shared.key --peer-trusted-ca-file=ca.crt --peer-client-cert-auth=true";
+pub const PEER_FLAGS: &str = "--peer-cert-file=peer.crt --peer-key-file=shared.key \
+                              --peer-trusted-ca-file=ca.crt --peer-client-cert-auth=true";
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -248,9 +250,10 @@ async fn the_certificates_that_etcd_takes_are_taken_and_each_refusal_is_logged()
 
 #[tokio::test]
 async fn with_two_authorities_neither_port_takes_the_other_ones_certificates() {
-    let peers = "--peer-cert-file=other-peer.crt --peer-key-file=shared.key --peer-trusted-ca-file=peers-ca.crt \
-                 --peer-client-cert-file=other-caller.crt --peer-client-key-file=shared.key \
-                 --peer-cert-allowed-cn=other-peer,other-caller --election-timeout-ms=1500";
+    let peers = "--peer-cert-file=other-peer.crt --peer-key-file=shared.key \
+         --peer-trusted-ca-file=peers-ca.crt --peer-client-cert-file=other-caller.crt \
+         --peer-client-key-file=shared.key --peer-cert-allowed-cn=other-peer,other-caller \
+         --election-timeout-ms=1500";
     let first = Server::start(&format!("{CLIENT_FLAGS} {peers}"));
     let second = Server::start_as(
         "n2",
@@ -401,8 +404,8 @@ async fn each_address_of_a_list_has_its_own_scheme() {
     let [own, secure, open, both, probes, metrics] = std::array::from_fn(|_| free_address());
     let line = format!(
         "--name=n1 --bootstrap --listen={own} --cert-file=server.crt --key-file=shared.key \
-         --etcd-listen=https://{secure},http://{open},http://{both},https://{both} --etcd-advertise={secure},{open} \
-         --metrics-listen=http://{probes},https://{metrics}"
+         --etcd-listen=https://{secure},http://{open},http://{both},https://{both} \
+         --etcd-advertise={secure},{open} --metrics-listen=http://{probes},https://{metrics}"
     );
     let _node = Node::start(&temp.path().join("n1"), &words(&flags(&line)));
     for working in [

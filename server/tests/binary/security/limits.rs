@@ -178,7 +178,8 @@ async fn a_user_who_leaves_many_small_answers_unread_is_refused() {
         )
     };
 
-    // The unread answers have a connection of their own. The node may close it once they are too many.
+    // The unread answers have a connection of their own. The node may close it once they are too
+    // many.
     secure
         .admin
         .tree("t")

@@ -103,7 +103,8 @@ impl Secure {
             .unconfirmed
     }
 
-    /// Adds a user with a role of the same name and with [`PASSWORD`]. Returns credentials with its certificate.
+    /// Adds a user with a role of the same name and with [`PASSWORD`]. Returns credentials with its
+    /// certificate.
     async fn add(&self, role: AccessRole) -> Credentials {
         let name = role.name.clone();
         let password = Some(NewPassword {

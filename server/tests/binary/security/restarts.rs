@@ -55,7 +55,8 @@ fn each_flag_that_protects_is_remembered() {
     let audit = format!("--audit={}", temp.path().join("audit").display());
     let all = format!(
         "{clients} {CLIENT_FLAGS} {PEER_FLAGS} {audit} --audit-writes --client-crl-file=empty.crl \
-         --peer-crl-file=revoked.crl --peer-cert-allowed-cn=peer --client-cert-allowed-hostname=app --tls-min-version=TLS1.3"
+         --peer-crl-file=revoked.crl --peer-cert-allowed-cn=peer \
+         --client-cert-allowed-hostname=app --tls-min-version=TLS1.3"
     );
     start_and_stop(
         &dir,

@@ -1,4 +1,5 @@
-//! Rights that change while they are in use, tokens, wrong passwords, and what the logs and the audit file hold.
+//! Rights that change while they are in use, tokens, wrong passwords, and what the logs and the
+//! audit file hold.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Every call in the descriptors, by every kind of caller. Each refusal must have the one reason that fits, and the same
-//! request must pass for the right caller.
+//! Every call in the descriptors, by every kind of caller. Each refusal must have the one reason
+//! that fits, and the same request must pass for the right caller.
 
 use std::time::{Duration, SystemTime};
 
@@ -42,7 +42,8 @@ fn all_paths() -> Vec<String> {
     paths
 }
 
-/// Makes one call, and returns its refusal: `None` if it passes all checks of the caller, whatever its handler says.
+/// Makes one call, and returns its refusal: `None` if it passes all checks of the caller, whatever
+/// its handler says.
 async fn refusal(
     mut channel: Channel,
     token: Option<&str>,
@@ -99,7 +100,8 @@ async fn refusal(
     .then_some(status)
 }
 
-/// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come from `peer`.
+/// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come
+/// from `peer`.
 fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) -> Vec<u8> {
     let tree = "t".to_owned();
     let key = Bytes::from("k");
@@ -180,7 +182,8 @@ fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) 
             password: PASSWORD.to_owned(),
         }
         .encode_to_vec(),
-        // Every message between nodes has its envelope in field 1. This one names no cluster, so it has no effect.
+        // Every message between nodes has its envelope in field 1. This one names no cluster, so it
+        // has no effect.
         call if call.starts_with("Raft/") => ReadIndexRequest {
             envelope: Some(Envelope {
                 from: peer.raft_id,

@@ -13,7 +13,8 @@ use tempfile::TempDir;
 use super::three;
 use crate::common::{BINARY, DONE, FAILED, Node, members, run, stderr, text, voters, wait_for};
 
-/// A temporary directory and an unprivileged user. If the tests run as root, commands run as uid 65534.
+/// A temporary directory and an unprivileged user. If the tests run as root, commands run as
+/// uid 65534.
 struct User(TempDir);
 
 impl User {
@@ -168,7 +169,8 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
     user.run("check mnt/node", DONE);
 }
 
-/// Three nodes that hold the key `k`; the last one is stopped, with all of its pages in its data file.
+/// Three nodes that hold the key `k`; the last one is stopped, with all of its pages in its data
+/// file.
 fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], Vec<Node>, File) {
     let dirs = ["n1", "n2", "n3"].map(|name| temp.join(name));
     let mut nodes = three(&dirs);

@@ -104,7 +104,8 @@ mod tests {
     use crate::api::{PutRequest, RangeRequest, Refusal, Span, put};
     use crate::model::Store;
 
-    /// Whether the changed answer passes, in a store where `a` and `b` have version 1 and `c` has version 2.
+    /// Whether the changed answer passes, in a store where `a` and `b` have version 1 and `c` has
+    /// version 2.
     fn passes(request: &Request, change: impl FnOnce(&mut Answer)) -> bool {
         let mut store = Store::default();
         for key in ["k/a", "k/b", "k/c", "k/c"] {

@@ -12,8 +12,8 @@ pub use calamus_proto::etcd::mvccpb::{Event, KeyValue};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// How far the remaining time of a lease may lie below and above the granted time, in seconds. No trial runs longer than
-/// the first, and a new leader adds less than the second.
+/// How far the remaining time of a lease may lie below and above the granted time, in seconds. No
+/// trial runs longer than the first, and a new leader adds less than the second.
 const REMAINING_SLACK: (i64, i64) = (86_400, 10);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -174,7 +174,8 @@ pub fn all_of(list: impl IntoIterator<Item = Op>) -> TxnRequest {
     }
 }
 
-/// The compare that holds if the key was last written at `revision`, or is missing and `revision` is 0.
+/// The compare that holds if the key was last written at `revision`, or is missing and `revision`
+/// is 0.
 pub fn written_at(key: &Bytes, revision: i64) -> Compare {
     let target = compare::CompareTarget::Mod.into();
     let target_union = Some(compare::TargetUnion::ModRevision(revision));
@@ -254,7 +255,8 @@ impl Answer {
         }
     }
 
-    /// Removes what two correct servers may differ in: ids, terms, the clock, and the order of sets.
+    /// Removes what two correct servers may differ in: ids, terms, the clock, and the order of
+    /// sets.
     fn plain(mut self) -> Answer {
         fn strip(header: Option<&mut ResponseHeader>) {
             if let Some(header) = header {
@@ -304,7 +306,8 @@ pub fn is_unknown(status: &Status) -> bool {
     status.code() == Code::Unavailable || status.source().is_some()
 }
 
-/// Sends a request once. The inner error means that the outcome is unknown, the outer one that the server hangs.
+/// Sends a request once. The inner error means that the outcome is unknown, the outer one that the
+/// server hangs.
 pub async fn send(channel: &Channel, request: &Request) -> anyhow::Result<Result<Answer, Status>> {
     match tokio::time::timeout(LIMIT, call(channel, request.clone())).await {
         Ok(Ok(answer)) => Ok(Ok(answer.plain())),

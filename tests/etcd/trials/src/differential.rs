@@ -1,7 +1,7 @@
 //! Sends one random sequence to a real etcd and to Calamus.
 //!
-//! Both must give the model's answers and events, field by field, and so each other's. Where they may differ from the
-//! model is listed in [`crate::allowances`].
+//! Both must give the model's answers and events, field by field, and so each other's. Where they
+//! may differ from the model is listed in [`crate::allowances`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -265,7 +265,8 @@ impl Trial {
 
     /// Creates or cancels a watcher.
     async fn change_watchers(&mut self) -> anyhow::Result<()> {
-        // When a watcher ends by compaction depends on timing. The sequence must not, so draws come from a copy.
+        // When a watcher ends by compaction depends on timing. The sequence must not, so draws come
+        // from a copy.
         let mut generator = Generator::new(self.generator.rng.random());
         let ids: BTreeSet<i64> = self
             .sides
@@ -291,7 +292,8 @@ impl Trial {
             3 => (request.watch_id, request.start_revision) = (fresh, -1),
             // Neither server answers the cancellation of an unknown id.
             4 => self.sides.iter().for_each(|side| side.stream.cancel(fresh)),
-            // An id that the server would pick soon, given twice. After a cancellation it is free again.
+            // An id that the server would pick soon, given twice. After a cancellation it is free
+            // again.
             5 => {
                 (request.watch_id, request.start_revision) = (self.sides[0].ledger.next_id + 1, 0);
                 self.watch(&request).await?;
@@ -308,7 +310,8 @@ impl Trial {
         self.watch(&request).await
     }
 
-    /// A lease whose id the server picks, perhaps with a time below the minimum. The ids differ, so it goes at once.
+    /// A lease whose id the server picks, perhaps with a time below the minimum. The ids differ, so
+    /// it goes at once.
     async fn picked_lease(&mut self) -> anyhow::Result<()> {
         let ttl = self.generator.pick(&[-1, 0, 1, 2, 60]);
         self.sent += 2;

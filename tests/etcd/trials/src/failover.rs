@@ -1,10 +1,12 @@
-//! Sends random requests to three nodes while leaders are killed, and checks answers and events against the model.
+//! Sends random requests to three nodes while leaders are killed, and checks answers and events
+//! against the model.
 //!
-//! Requests go in rounds: one request of any kind, perhaps with marked transactions and reads at the same time. If an
-//! answer is lost, a *fence* is written after the kill. What is not committed before the fence never will be, so the
-//! revisions below it show what ran: a marked transaction leaves its number in the key [`MARK`], and any other revision
-//! belongs to the one unmarked request. Every later answer and event tests that conclusion, so a write
-//! that does run after its fence fails the trial.
+//! Requests go in rounds: one request of any kind, perhaps with marked transactions and reads at
+//! the same time. If an answer is lost, a *fence* is written after the kill. What is not committed
+//! before the fence never will be, so the revisions below it show what ran: a marked transaction
+//! leaves its number in the key [`MARK`], and any other revision belongs to the one unmarked
+//! request. Every later answer and event tests that conclusion, so a write that does run after its
+//! fence fails the trial.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -119,7 +121,8 @@ impl Trial {
         while self.sent < requests {
             report_progress(&mut reported, self.sent);
             if self.sent >= next_kill {
-                // Kills fall in turn into a large removal, a single request, another removal, and a crowd.
+                // Kills fall in turn into a large removal, a single request, another removal, and a
+                // crowd.
                 match episodes % 4 {
                     0 | 2 => self.bulk(true).await?,
                     kind => self.ordinary(kind == 3, true).await?,
@@ -232,12 +235,14 @@ impl Trial {
         .await
     }
 
-    /// Writes thousands of keys, and removes them in one request while others read and perhaps write.
+    /// Writes thousands of keys, and removes them in one request while others read and perhaps
+    /// write.
     async fn bulk(&mut self, kill: bool) -> anyhow::Result<()> {
         let (fill, removal) = self.generator.bulk(&self.store);
         self.each(fill).await?;
         if matches!(removal, Request::Revoke(id) if !self.store.leases().contains(&id)) {
-            // The grant was lost. A refusal has no revision, so it cannot be placed among other requests.
+            // The grant was lost. A refusal has no revision, so it cannot be placed among other
+            // requests.
             return Ok(());
         }
         let Span { key, end } = Span::prefix(b"bulk/");
@@ -279,8 +284,9 @@ impl Trial {
             .await
     }
 
-    /// Sends requests at the same time, and checks them. Kills the leader at some moment within `kill_within`.
-    /// With `large`, the first request is a large removal, and the others start at random moments while it runs.
+    /// Sends requests at the same time, and checks them. Kills the leader at some moment within
+    /// `kill_within`. With `large`, the first request is a large removal, and the others start at
+    /// random moments while it runs.
     async fn round(
         &mut self,
         requests: Vec<Request>,
@@ -389,7 +395,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Finds out which of the requests without an answer have run, and adds them and the fence to `done`.
+    /// Finds out which of the requests without an answer have run, and adds them and the fence to
+    /// `done`.
     async fn resolve(
         &mut self,
         done: &mut Vec<Done>,
@@ -446,7 +453,8 @@ impl Trial {
         }
         for (_, request) in lost {
             if self.ran_without_a_revision(&request).await? {
-                // It sorts behind the other requests of the round, which may have deleted the keys of a lease.
+                // It sorts behind the other requests of the round, which may have deleted the keys
+                // of a lease.
                 let revision = matches!(request, Request::Revoke(_)).then_some(fence - 1);
                 let answer = revision.map(|revision| {
                     Answer::Revoke(LeaseRevokeResponse {
@@ -595,7 +603,8 @@ impl Trial {
             0 => *slot = None,
             1..4 => stream.ask_for_progress(),
             _ if ids.len() >= WATCHERS_A_STREAM => {
-                // etcd may send events after the answer to a cancellation, so only a served watcher is cancelled.
+                // etcd may send events after the answer to a cancellation, so only a served watcher
+                // is cancelled.
                 let id = self.generator.pick(&ids);
                 if ledger.is_served(&self.store, id) && ledger.cancel(id) {
                     stream.cancel(id);
@@ -613,7 +622,8 @@ impl Trial {
                 }
             }
             _ => {
-                // After a linearizable read, the node must know of every revision and compaction so far.
+                // After a linearizable read, the node must know of every revision and compaction so
+                // far.
                 let read = Request::Range(get(MARK));
                 let channel = &self.channels[*node];
                 let current = self.generator.one_in(2) && api::send(channel, &read).await?.is_ok();

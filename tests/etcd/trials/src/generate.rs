@@ -1,7 +1,8 @@
-//! Random requests. They look at the model, so that most of them hit keys, revisions and leases that exist.
+//! Random requests. They look at the model, so that most of them hit keys, revisions and leases
+//! that exist.
 //!
-//! No transaction puts a key and also deletes it by a range without an end, or from a later nested transaction. etcd
-//! overlooks those collisions, against its own rule.
+//! No transaction puts a key and also deletes it by a range without an end, or from a later nested
+//! transaction. etcd overlooks those collisions, against its own rule.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -49,8 +50,8 @@ impl Generator {
         }
     }
 
-    /// Leaves out what made the members of etcd 3.4 diverge. They forget a negative lease id at a restart, and only the
-    /// member that was asked fails a transaction for the revision of a range.
+    /// Leaves out what made the members of etcd 3.4 diverge. They forget a negative lease id at a
+    /// restart, and only the member that was asked fails a transaction for the revision of a range.
     pub fn sparing_etcd(self) -> Generator {
         Generator {
             leases: &LEASES[..LEASES.len() - 1],
@@ -343,7 +344,8 @@ impl Generator {
                 *bound = self.revision(store);
             }
         }
-        // A node that is behind may judge a given revision differently, so only the newest is read locally.
+        // A node that is behind may judge a given revision differently, so only the newest is read
+        // locally.
         range.serializable = range.revision == 0 && self.one_in(5);
         RangeRequest {
             keys_only: self.one_in(5),

@@ -1,4 +1,5 @@
-//! Puts the requests of a round, which ran at the same time, in the order of their revisions and checks them in it.
+//! Puts the requests of a round, which ran at the same time, in the order of their revisions and
+//! checks them in it.
 
 use anyhow::{Context, ensure};
 
@@ -27,7 +28,8 @@ impl Done {
         }
     }
 
-    /// Among requests that name one revision, the one that made it comes first. A revocation may or may not have.
+    /// Among requests that name one revision, the one that made it comes first. A revocation may or
+    /// may not have.
     fn rank(&self) -> u8 {
         match &self.answer {
             Some(Answer::Revoke(_)) => 1,
@@ -36,7 +38,8 @@ impl Done {
         }
     }
 
-    /// Whether the header holds the node's own revision, which may be behind, though the answer itself is current.
+    /// Whether the header holds the node's own revision, which may be behind, though the answer
+    /// itself is current.
     fn has_loose_header(&self) -> bool {
         use Request::{Compact, Grant, KeepAlive, Leases, TimeToLive};
         matches!(
@@ -46,7 +49,8 @@ impl Done {
     }
 }
 
-/// Applies a round to the model. No request may have seen less than the model held before, unless it is a local read.
+/// Applies a round to the model. No request may have seen less than the model held before, unless
+/// it is a local read.
 pub fn replay(
     store: &mut Store,
     allowances: &mut Allowances,

@@ -1,4 +1,5 @@
-//! Trials of the etcd API of Calamus. Each starts its own clusters on loopback, and fails at the first wrong answer.
+//! Trials of the etcd API of Calamus. Each starts its own clusters on loopback, and fails at the
+//! first wrong answer.
 //!
 //! ```text
 //! differential   one random sequence to a real etcd and to Calamus
@@ -45,7 +46,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send one random sequence to the etcd 3.6 of the PATH and to Calamus, and compare all answers and events.
+    /// Send one random sequence to the etcd 3.6 of the PATH and to Calamus, and compare all answers
+    /// and events.
     Differential {
         #[command(flatten)]
         common: Common,
@@ -53,7 +55,8 @@ enum Command {
         #[arg(long, default_value_t = 100_000)]
         requests: u64,
     },
-    /// Send random requests to three nodes, kill leaders, and check all answers and events against a model.
+    /// Send random requests to three nodes, kill leaders, and check all answers and events against
+    /// a model.
     Model {
         #[command(flatten)]
         common: Common,
@@ -64,7 +67,8 @@ enum Command {
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=1_000_000_000))]
         kill_every: u32,
     },
-    /// Write, list, watch and compact as Kubernetes does, kill leaders, and compare every watcher's cache.
+    /// Write, list, watch and compact as Kubernetes does, kill leaders, and compare every watcher's
+    /// cache.
     Kubernetes {
         #[command(flatten)]
         common: Common,
@@ -81,7 +85,8 @@ struct Common {
     /// Put the `etcd` of the PATH in the place of Calamus, to test the trial itself.
     #[arg(long, conflicts_with = "binary")]
     on_etcd: bool,
-    /// The seed of the random requests. By default it is random. Timing and kills vary even with one seed.
+    /// The seed of the random requests. By default it is random. Timing and kills vary even with
+    /// one seed.
     #[arg(long)]
     seed: Option<u64>,
 }

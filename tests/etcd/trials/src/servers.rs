@@ -16,7 +16,8 @@ pub enum Servers {
 }
 
 impl Servers {
-    /// Starts Calamus on disks that lose unsynced writes in a kill. Without a binary, starts the `etcd` of the PATH.
+    /// Starts Calamus on disks that lose unsynced writes in a kill. Without a binary, starts the
+    /// `etcd` of the PATH.
     pub async fn start(binary: Option<&Path>, nodes: usize) -> anyhow::Result<Servers> {
         let Some(binary) = binary else {
             return Ok(Servers::Etcd(Etcd::start(None, nodes, Vec::new()).await?));
@@ -40,7 +41,8 @@ impl Servers {
         self.nodes().iter().map(Node::channel).collect()
     }
 
-    /// The name and version. Fails for an etcd that is not the peer's release, which the model follows.
+    /// The name and version. Fails for an etcd that is not the peer's release, which the model
+    /// follows.
     pub async fn identify(&self) -> anyhow::Result<String> {
         let Servers::Etcd(etcd) = self else {
             return Ok("Calamus".to_owned());
@@ -76,7 +78,8 @@ impl Servers {
         }
     }
 
-    /// Compares the members' hashes at `revision`, then their files byte for byte. That stops Calamus.
+    /// Compares the members' hashes at `revision`, then their files byte for byte. That stops
+    /// Calamus.
     pub async fn compare_replicas(&mut self, revision: i64) -> anyhow::Result<()> {
         self.leader_of_all().await?;
         let mut hashes = Vec::new();

@@ -149,7 +149,8 @@ fn values_at<S: PageStore + ?Sized, T>(
     })
 }
 
-/// Returns the payload for a list. A list that is too long for a cell is converted to a tree of values.
+/// Returns the payload for a list. A list that is too long for a cell is converted to a tree of
+/// values.
 fn store_list<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -168,7 +169,8 @@ fn store_list<S: PageStore + ?Sized>(
     Ok(encode_tree(&values).to_vec())
 }
 
-/// Returns the payload for a tree of values after a removal: `None` if it is empty, and a list if it is small.
+/// Returns the payload for a tree of values after a removal: `None` if it is empty, and a list if
+/// it is small.
 fn shrink<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
@@ -212,8 +214,8 @@ fn recount<S: PageStore + ?Sized>(
     subtract(store, leaf.page, &mut tree.pages, before)
 }
 
-/// Removes the values of a key between two bounds and returns their number. The key is removed with its last value.
-/// Only the pages at the two ends are written.
+/// Removes the values of a key between two bounds and returns their number. The key is removed with
+/// its last value. Only the pages at the two ends are written.
 ///
 /// # Panics
 /// If the key is invalid or the tree is plain.
@@ -282,8 +284,8 @@ pub fn remove_values<S: PageStore + ?Sized>(
     Ok(removed)
 }
 
-/// Returns the page count of a key's tree of values, and the lower bound of its second leaf. Returns `None` if there is
-/// no second leaf.
+/// Returns the page count of a key's tree of values, and the lower bound of its second leaf.
+/// Returns `None` if there is no second leaf.
 pub fn first_leaf_of_values<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,

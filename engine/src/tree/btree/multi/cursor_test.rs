@@ -57,7 +57,8 @@ proptest! {
         let values: Vec<&Vec<u8>> = model.iter().collect();
         let mut cursor = ValuesCursor::new(&store, &tree, b"key").unwrap();
         prop_assert_eq!(cursor.count(), values.len() as u64);
-        // The 1-based index of the value. 0 is before the first value, and `len + 1` after the last.
+        // The 1-based index of the value. 0 is before the first value, and `len + 1` after the
+        // last.
         let mut at: Option<usize> = None;
         let past_end = values.len() + 1;
         for one in moves {

@@ -1,4 +1,5 @@
-//! Damaged values cause an error that names the page, never a panic or a wrong value. The whole-file check finds them.
+//! Damaged values cause an error that names the page, never a panic or a wrong value. The
+//! whole-file check finds them.
 
 use std::ops::Range;
 

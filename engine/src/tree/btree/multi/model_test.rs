@@ -1,7 +1,8 @@
-//! Random operations on a multi-value tree and on a map of sets must agree. After each run the whole-file check must be
-//! clean, and no page may leak.
+//! Random operations on a multi-value tree and on a map of sets must agree. After each run the
+//! whole-file check must be clean, and no page may leak.
 //!
-//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest seed.
+//! `CALAMUS_CASES` sets the number of runs. A failure prints the shrunk operations and the proptest
+//! seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -469,7 +470,8 @@ fn values_go_from_list_to_page_to_tree_and_back() {
     }
 }
 
-/// Adding and removing one value at the size limit of a list must not allocate and free a page each time.
+/// Adding and removing one value at the size limit of a list must not allocate and free a page each
+/// time.
 #[test]
 fn the_form_is_stable_at_the_size_limit() {
     let mut run = MultiRun::new(ValueShape::Number, SplitPolicy::default());

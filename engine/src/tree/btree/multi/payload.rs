@@ -14,8 +14,8 @@
 //!                  +-----+--------+-------+--------+---------+---------+
 //! ```
 //!
-//! The values of a list ascend strictly. Neither form is ever empty, because a key is removed with its last value. A
-//! list has at most 2 KiB, and is validated completely before use.
+//! The values of a list ascend strictly. Neither form is ever empty, because a key is removed with
+//! its last value. A list has at most 2 KiB, and is validated completely before use.
 
 use calamus_disk::ids::PageNumber;
 use calamus_disk::le::{u16_at, u32_at, u64_at};
@@ -276,7 +276,8 @@ mod tests {
                 "its first {length} bytes"
             );
         }
-        // Reserved byte, wrong counts, descending ends, duplicate values, too many bytes, wrong order.
+        // Reserved byte, wrong counts, descending ends, duplicate values, too many bytes, wrong
+        // order.
         for (offset, value) in [
             (1, 1),
             (2, 0),

@@ -97,8 +97,8 @@ pub fn count_values<S: PageSource + ?Sized>(
     place_of(source, tree, key)?.map_or(Ok(0), |place| Ok(place.values(source)?.count()))
 }
 
-/// A cursor over the keys of a tree of either kind. It moves like a [`Cursor`]. In a multi-value tree, [`Self::values`]
-/// returns the values of the current key.
+/// A cursor over the keys of a tree of either kind. It moves like a [`Cursor`]. In a multi-value
+/// tree, [`Self::values`] returns the values of the current key.
 pub struct Keys<'a, S: PageSource + ?Sized> {
     source: &'a S,
     cursor: Cursor<'a, S>,
@@ -197,7 +197,8 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     }
 }
 
-/// A cursor over the values of one key: `while values.next()? { values.value(); }`. It moves like a [`Cursor`].
+/// A cursor over the values of one key: `while values.next()? { values.value(); }`. It moves like a
+/// [`Cursor`].
 pub struct ValuesCursor<'a, S: PageSource + ?Sized> {
     over: ValueSet<'a, S>,
     count: u64,

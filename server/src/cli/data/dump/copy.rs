@@ -14,9 +14,11 @@ use super::output::Output;
 use super::position::{Mark, Progress};
 use super::resume::scan_rest;
 
-/// The output is written in pieces of about this size. A mark follows each, at the end of its last key.
+/// The output is written in pieces of about this size. A mark follows each, at the end of its last
+/// key.
 const PIECE_BYTES: usize = 1 << 20;
-/// How often the position is saved during the dump. It is also saved after the first piece, and after a failure.
+/// How often the position is saved during the dump. It is also saved after the first piece, and
+/// after a failure.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// How many broken scans a dump to a file replaces.
 pub(super) const MAX_RESCANS: u32 = 5;
@@ -99,7 +101,8 @@ impl Dump<'_> {
         let format = self.progress.job.output;
         let mut piece = Vec::with_capacity(2 * PIECE_BYTES);
         let mut saved = None;
-        // The key of the last entry in `piece`. It is kept only while a mark waits for the end of that key's values.
+        // The key of the last entry in `piece`. It is kept only while a mark waits for the end of
+        // that key's values.
         let mut unmarked_key: Option<Bytes> = None;
         if at.offset == 0 {
             format.begin(&mut piece, &self.progress.job.tree, kind);
@@ -152,7 +155,8 @@ impl Dump<'_> {
         Ok(())
     }
 
-    /// Records that the output has all of `key`. `saved` is when the position file was last written.
+    /// Records that the output has all of `key`. `saved` is when the position file was last
+    /// written.
     fn mark(
         &mut self,
         key: &[u8],

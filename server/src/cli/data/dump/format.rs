@@ -1,7 +1,7 @@
 //! Writes entries in the formats of `dump`.
 //!
-//! The lossless format has a JSON object per line. A key or value is text if it is UTF-8, and hex digits otherwise. The
-//! first and last lines let `load` tell a whole dump from a part of one:
+//! The lossless format has a JSON object per line. A key or value is text if it is UTF-8, and hex
+//! digits otherwise. The first and last lines let `load` tell a whole dump from a part of one:
 //!
 //! ```text
 //! {"calamus_dump":{"format":1,"tree":"t"}}
@@ -9,8 +9,9 @@
 //! {"calamus_dump_end":{"entries":1,"timeline":1,"txn_id":7}}
 //! ```
 //!
-//! A multi-value tree has a line or row for each value. Its first line and its CSV header differ, so that no version of
-//! `load` takes it for a plain tree, in which only the last value of each key would remain.
+//! A multi-value tree has a line or row for each value. Its first line and its CSV header differ,
+//! so that no version of `load` takes it for a plain tree, in which only the last value of each key
+//! would remain.
 
 use calamus_client::Position;
 use calamus_engine::tree::btree::TreeKind;
@@ -126,7 +127,8 @@ fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
     }
 }
 
-/// Whether a reader could split or trim the cell. Every usual separator counts, because a spreadsheet may assume any.
+/// Whether a reader could split or trim the cell. Every usual separator counts, because a
+/// spreadsheet may assume any.
 fn needs_quotes(cell: &[u8]) -> bool {
     let [comma, semicolon, tab, bar] = spreadsheet::SEPARATORS;
     [cell.first(), cell.last()]

@@ -42,17 +42,20 @@ use crate::cli::{Exit, Failure};
 pub struct DumpArgs {
     /// The tree.
     tree: String,
-    /// The file to write. It appears, or is replaced, only when the dump is complete. `-` (the default) is stdout.
+    /// The file to write. It appears, or is replaced, only when the dump is complete. `-` (the
+    /// default) is stdout.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// By default csv for a file named .csv or .tsv, jsonl for .jsonl or .ndjson, and entries otherwise.
+    /// By default csv for a file named .csv or .tsv, jsonl for .jsonl or .ndjson, and entries
+    /// otherwise.
     #[arg(long, value_enum)]
     format: Option<FormatName>,
-    /// The separator of CSV: ',', ';', '|' or tab. By default a comma, or a tab for a file named .tsv.
+    /// The separator of CSV: ',', ';', '|' or tab. By default a comma, or a tab for a file named
+    /// .tsv.
     #[arg(long, value_parser = spreadsheet::separator, value_name = "CHARACTER")]
     separator: Option<u8>,
-    /// Write CSV with a byte-order mark, and an apostrophe before each cell that a spreadsheet would run as a formula.
-    /// `load --from-spreadsheet` removes them.
+    /// Write CSV with a byte-order mark, and an apostrophe before each cell that a spreadsheet
+    /// would run as a formula. `load --from-spreadsheet` removes them.
     #[arg(long)]
     for_spreadsheet: bool,
     #[command(flatten)]
@@ -60,7 +63,8 @@ pub struct DumpArgs {
     /// --prefix, --from and --to are hex digits.
     #[arg(long)]
     hex: bool,
-    /// Record the progress in this file until the dump is complete. If the file exists, resume from it.
+    /// Record the progress in this file until the dump is complete. If the file exists, resume from
+    /// it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
     #[command(flatten)]
@@ -89,7 +93,8 @@ impl DumpArgs {
         let has_csv_flags = self.for_spreadsheet || self.separator.is_some();
         let usual = match extension.as_str() {
             "gz" | "zst" | "xz" | "bz2" | "zip" | "xlsx" | "xls" | "ods" => {
-                let next = "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus dump TREE | gzip > FILE";
+                let next = "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus dump \
+                     TREE | gzip > FILE";
                 return Err(usage(
                     &format!("cannot write a .{extension} file"),
                     "a dump is plain text",
@@ -239,7 +244,8 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     }
 }
 
-/// Returns the inclusive start and the exclusive end of a range. An empty end means that the range has no upper bound.
+/// Returns the inclusive start and the exclusive end of a range. An empty end means that the range
+/// has no upper bound.
 fn bounds(range: &Range) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let invalid = |(_, why): (_, String)| {
         usage(
@@ -316,7 +322,8 @@ fn summary(
     let entries = end.entries;
     let megabytes = end.offset as f64 / 1e6;
     format!(
-        "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} s)\nsnapshot           txn {txn_id}\n{last}"
+        "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} \
+         s)\nsnapshot           txn {txn_id}\n{last}"
     )
 }
 
@@ -347,7 +354,8 @@ fn failure(args: &DumpArgs, error: DumpError, is_stream: bool, can_resume: bool)
                     "dump to a file, which survives a broken scan",
                 )
             } else {
-                let next = "check `calamus cluster status`; if writes expire the snapshot, dump when there are fewer";
+                let next = "check `calamus cluster status`; if writes expire the snapshot, dump when \
+                     there are fewer";
                 Failure::new(
                     format!("the dump gave up after {} broken scans", MAX_RESCANS + 1),
                     why,

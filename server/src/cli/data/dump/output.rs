@@ -1,4 +1,5 @@
-//! Where a dump goes. A file is written as `FILE.partial`, and gets its name only when it is complete and synced.
+//! Where a dump goes. A file is written as `FILE.partial`, and gets its name only when it is
+//! complete and synced.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -14,7 +15,8 @@ use xxhash_rust::xxh3::Xxh3;
 use super::position::Mark;
 use crate::cli::interrupt;
 
-/// A sync starts in the background after this many bytes, so that the disk works while the scan does.
+/// A sync starts in the background after this many bytes, so that the disk works while the scan
+/// does.
 const SYNC_EVERY_BYTES: u64 = 64 << 20;
 
 /// The destination of a dump.
@@ -35,7 +37,8 @@ struct Paths {
 }
 
 impl Output {
-    /// Opens the destination; `-` is stdout. An earlier partial file keeps its content until [`Output::rewind`].
+    /// Opens the destination; `-` is stdout. An earlier partial file keeps its content until
+    /// [`Output::rewind`].
     pub fn open(path: &Path) -> io::Result<Output> {
         let existing = fs::metadata(path).ok();
         if is_stdout(path) {
@@ -66,7 +69,8 @@ impl Output {
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             return Err(io::Error::other("another dump is writing it"));
         }
-        // An earlier partial file may have a wider mode. Some file systems have no modes, and refuse this.
+        // An earlier partial file may have a wider mode. Some file systems have no modes, and
+        // refuse this.
         let _ = file.set_permissions(Permissions::from_mode(private::FILE_MODE));
         Ok(Output::new(file, Some(Paths { partial, complete })))
     }
@@ -87,7 +91,8 @@ impl Output {
         self.paths.is_some()
     }
 
-    /// Counts the leading marks whose bytes the file still has, and continues after the last of them.
+    /// Counts the leading marks whose bytes the file still has, and continues after the last of
+    /// them.
     pub fn verify(&mut self, marks: &[Mark]) -> io::Result<usize> {
         (self.offset, self.hasher) = (0, Xxh3::new());
         if !self.is_file() {

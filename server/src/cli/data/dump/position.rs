@@ -10,7 +10,8 @@ use crate::cli::data::replace_file;
 
 /// The version of the file format.
 const FORMAT: u32 = 1;
-/// Older marks are kept about this share of their offset apart, so that even a terabyte has only a few hundred.
+/// Older marks are kept about this share of their offset apart, so that even a terabyte has only a
+/// few hundred.
 const MARK_SPACING: u64 = 16;
 
 /// What a dump writes. Only the same job may resume it.
@@ -27,7 +28,8 @@ pub(super) struct Job {
     pub output: Format,
 }
 
-/// A point in the output, just after an entry. In a multi-value tree, that is the last value of its key.
+/// A point in the output, just after an entry. In a multi-value tree, that is the last value of its
+/// key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Mark {
     /// The key of that entry; empty before the first.
@@ -63,7 +65,8 @@ impl Progress {
         }
     }
 
-    /// Reads the position file, and checks that it belongs to `job`. Without a file, the dump begins.
+    /// Reads the position file, and checks that it belongs to `job`. Without a file, the dump
+    /// begins.
     pub fn resume(path: &Path, job: Job) -> Result<Progress, String> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,

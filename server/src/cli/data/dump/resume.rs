@@ -1,19 +1,24 @@
 //! Continues a dump from a new snapshot, so that the result still equals the tree at one txn.
 //!
-//! A scan is one snapshot, and ends with its connection. Suppose the output equals the tree at txn A up to key K, and a
-//! new scan from K reads the tree at txn B. Together they equal the tree at B if no transaction after A and up to B
-//! changed a key up to K. The journal lists exactly those transactions, and a watch reads it:
+//! A scan is one snapshot, and ends with its connection. Suppose the output equals the tree at txn
+//! A up to key K, and a new scan from K reads the tree at txn B. Together they equal the tree at B
+//! if no transaction after A and up to B changed a key up to K. The journal lists exactly those
+//! transactions, and a watch reads it:
 //!
 //! - If there was no such change, the scan continues the output.
-//! - Otherwise the marks before the lowest changed key equal the tree at B too, and the others are dropped. The argument
-//!   then repeats with B for A, and the last remaining mark for K. Each round drops a mark, so it ends.
-//! - If the journal cannot tell, because it is purged or the database was restored, all marks are dropped. The same
-//!   holds after a range delete, and after the tree was created, dropped or renamed.
+//! - Otherwise the marks before the lowest changed key equal the tree at B too, and the others are
+//!   dropped. The argument then repeats with B for A, and the last remaining mark for K. Each round
+//!   drops a mark, so it ends.
+//! - If the journal cannot tell, because it is purged or the database was restored, all marks are
+//!   dropped. The same holds after a range delete, and after the tree was created, dropped or
+//!   renamed.
 //!
-//! Comparing the keys and versions of the written part would prove less. That takes a second scan with a snapshot of its
-//! own, which misses a key that exists only at B. And a renamed tree may bring the same versions with other values.
+//! Comparing the keys and versions of the written part would prove less. That takes a second scan
+//! with a snapshot of its own, which misses a key that exists only at B. And a renamed tree may
+//! bring the same versions with other values.
 //!
-//! A crash needs no order between the output and the position file: a mark counts only if the output still has its hash.
+//! A crash needs no order between the output and the position file: a mark counts only if the
+//! output still has its hash.
 
 use std::time::Duration;
 
@@ -29,7 +34,8 @@ use super::position::Progress;
 /// How soon a watch without changes reports how far it has read.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 
-/// Starts a scan at the key of the last mark that is still valid, and moves `progress` to that scan's snapshot.
+/// Starts a scan at the key of the last mark that is still valid, and moves `progress` to that
+/// scan's snapshot.
 pub(super) async fn scan_rest(
     client: &Client,
     progress: &mut Progress,
@@ -71,7 +77,8 @@ async fn scan_either_kind(
     }
 }
 
-/// Counts the marks that precede every key which changed after the snapshot of `progress`, up to txn `until`.
+/// Counts the marks that precede every key which changed after the snapshot of `progress`, up to
+/// txn `until`.
 async fn unchanged_marks(
     client: &Client,
     progress: &Progress,

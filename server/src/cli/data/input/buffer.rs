@@ -138,8 +138,9 @@ impl Buffer {
         Ok(())
     }
 
-    /// Reads more input, and returns whether there was any. For a long rest it doubles the buffer, which keeps the total
-    /// cost of reparsing linear. For a short one it returns after one read, because a pipe may then go idle.
+    /// Reads more input, and returns whether there was any. For a long rest it doubles the buffer,
+    /// which keeps the total cost of reparsing linear. For a short one it returns after one read,
+    /// because a pipe may then go idle.
     pub fn read_more(&mut self) -> Result<bool, InputError> {
         self.bytes.drain(..self.at);
         self.at = 0;

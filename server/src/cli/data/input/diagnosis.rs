@@ -1,6 +1,8 @@
-//! Explains JSON syntax errors by recognising what people, spreadsheets and other languages commonly write instead.
+//! Explains JSON syntax errors by recognising what people, spreadsheets and other languages
+//! commonly write instead.
 
-/// A problem with the input, and its remedy. `next` may use the placeholders of [`super::InputSource::advice`].
+/// A problem with the input, and its remedy. `next` may use the placeholders of
+/// [`super::InputSource::advice`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnosis {
     pub what: String,
@@ -22,7 +24,8 @@ pub enum Expected {
     /// A quoted field name.
     Name,
     Value,
-    /// A comma, colon or bracket. If the text is not recognised, the diagnosis is empty and the parser words its own.
+    /// A comma, colon or bracket. If the text is not recognised, the diagnosis is empty and the
+    /// parser words its own.
     Punctuation,
     /// A top-level object.
     Document,
@@ -200,7 +203,8 @@ fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
     }
 }
 
-/// Decodes the word around `at` as Latin-1, which agrees with Windows-1252 on letters. Empty if that gives control characters.
+/// Decodes the word around `at` as Latin-1, which agrees with Windows-1252 on letters. Empty if
+/// that gives control characters.
 fn word(text: &[u8], at: usize) -> String {
     let is_word = |byte: &u8| *byte >= 0x80 || byte.is_ascii_alphanumeric();
     let begin = at
@@ -223,7 +227,8 @@ fn word(text: &[u8], at: usize) -> String {
     }
 }
 
-/// Diagnoses the invalid UTF-8 at `at`. The rest of `text` shows whether the whole file has another encoding.
+/// Diagnoses the invalid UTF-8 at `at`. The rest of `text` shows whether the whole file has another
+/// encoding.
 pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
     let byte = text[at];
     let word = word(text, at);
@@ -238,7 +243,8 @@ pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
     }
     let what = format!("the byte {byte:02x} is not UTF-8: the file is in another encoding");
     if word.is_empty() {
-        let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): iconv -f NAME -t UTF-8 FILE";
+        let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): iconv -f \
+             NAME -t UTF-8 FILE";
         return Diagnosis {
             what,
             next: next.to_owned(),

@@ -1,4 +1,5 @@
-//! Splits a text into documents. It accepts JSON lines, multi-line or concatenated objects, and arrays of objects.
+//! Splits a text into documents. It accepts JSON lines, multi-line or concatenated objects, and
+//! arrays of objects.
 
 use std::ops::Range;
 
@@ -97,8 +98,9 @@ impl Documents {
         }
     }
 
-    /// A shortcut for a caller that parses documents itself, so that each is scanned only once. If a whole line is
-    /// buffered and `parse` accepts it as one object, returns its number and the result. Otherwise use [`Documents::next`].
+    /// A shortcut for a caller that parses documents itself, so that each is scanned only once. If
+    /// a whole line is buffered and `parse` accepts it as one object, returns its number and the
+    /// result. Otherwise use [`Documents::next`].
     pub fn next_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Option<(u64, T)> {
         let rest = self.text.rest();
         if self.state != ArrayState::Outside || !self.has_document || !rest.starts_with(b"{") {
@@ -204,7 +206,8 @@ impl Documents {
         })
     }
 
-    /// Skips trailing Ctrl+Z and NUL bytes. Some programs and file systems pad the last block with NULs.
+    /// Skips trailing Ctrl+Z and NUL bytes. Some programs and file systems pad the last block with
+    /// NULs.
     fn skip_padding(&mut self) -> Result<(), InputError> {
         loop {
             let rest = self.text.rest();
@@ -353,7 +356,8 @@ impl Documents {
                 "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE",
             )
         } else {
-            let what = "the document that begins here has no end: the file was cut off, or a bracket is missing";
+            let what = "the document that begins here has no end: the file was cut off, or a bracket is \
+                 missing";
             Diagnosis::new(what, "write or copy the file again, or add the bracket")
         };
         invalid_utf8(text).map_or_else(|| self.bad_at(0, cause), |at| self.not_utf8(at))
@@ -375,7 +379,8 @@ impl Documents {
     }
 }
 
-/// The offset of the first invalid UTF-8 sequence. An incomplete character at the end does not count.
+/// The offset of the first invalid UTF-8 sequence. An incomplete character at the end does not
+/// count.
 pub(super) fn invalid_utf8(text: &[u8]) -> Option<usize> {
     std::str::from_utf8(text)
         .err()

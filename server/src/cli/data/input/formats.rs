@@ -1,4 +1,5 @@
-//! Recognises file formats other than JSON. The advice is usually a command whose output can be loaded.
+//! Recognises file formats other than JSON. The advice is usually a command whose output can be
+//! loaded.
 
 use super::diagnosis::Diagnosis;
 
@@ -187,7 +188,8 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
             .any(|word| line.to_ascii_lowercase().starts_with(word))
     };
     if lines.iter().any(is_sql) || (first.starts_with("--") && !first.starts_with("---")) {
-        let advice = "load it into its database, and export rows as JSON (psql -At -c 'SELECT row_to_json(t) FROM t', sqlite3 -json)";
+        let advice = "load it into its database, and export rows as JSON (psql -At -c 'SELECT \
+             row_to_json(t) FROM t', sqlite3 -json)";
         return Some(Diagnosis::new("SQL", advice));
     }
     if let Some(kind) = table(beginning) {

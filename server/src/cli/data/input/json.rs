@@ -1,7 +1,8 @@
 //! Scans a JSON object for its end and its key field, or diagnoses its first syntax error.
 //!
-//! `serde_json` is not suitable here: it rounds long numbers, and reports where an error is but not its likely cause. A
-//! test checks that both accept the same input. The caller must check that the text is UTF-8.
+//! `serde_json` is not suitable here: it rounds long numbers, and reports where an error is but not
+//! its likely cause. A test checks that both accept the same input. The caller must check that the
+//! text is UTF-8.
 
 use std::ops::Range;
 
@@ -50,7 +51,8 @@ pub fn object(text: &[u8], field: &str, whole: bool) -> Result<Object, ScanError
     })
 }
 
-/// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object unchanged.
+/// Removes the whitespace between the tokens of a multi-line object. Returns a one-line object
+/// unchanged.
 pub fn on_one_line(mut text: Vec<u8>) -> Vec<u8> {
     if memchr::memchr2(b'\n', b'\r', &text).is_some() {
         let mut quoted = false;
@@ -106,7 +108,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Reports that `what` is missing at offset `after`, unless the next token is a recognised mistake.
+    /// Reports that `what` is missing at offset `after`, unless the next token is a recognised
+    /// mistake.
     fn missing(&self, after: usize, what: &str) -> ScanError {
         match self.unexpected(Expected::Punctuation) {
             ScanError::Bad { cause, .. } if cause.what.is_empty() => {
@@ -131,7 +134,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Scans the comma-separated elements of an object or array, from its opening bracket to `close`.
+    /// Scans the comma-separated elements of an object or array, from its opening bracket to
+    /// `close`.
     fn elements(
         &mut self,
         close: u8,
@@ -219,7 +223,8 @@ impl Scanner<'_> {
                 }
                 b'\\' => self.escape()?,
                 b'\n' | b'\r' => {
-                    let what = "a string does not end on its line: a `\"` is missing, or it has a line break";
+                    let what = "a string does not end on its line: a `\"` is missing, or it has a line \
+                         break";
                     return Err(self.bad(
                         self.at,
                         what,

@@ -1,4 +1,5 @@
-//! The input of `load` and `txn`: JSON or CSV from a file or stdin, in the encodings and layouts that common tools produce.
+//! The input of `load` and `txn`: JSON or CSV from a file or stdin, in the encodings and layouts
+//! that common tools produce.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -205,12 +206,15 @@ impl InputSource {
         }
     }
 
-    /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into `calamus`.
+    /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into
+    /// `calamus`.
     pub fn advice(&self, advice: &str) -> String {
         if self.command == "txn"
             && (advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE)
         {
-            return "`calamus load` is for tables; `calamus txn --help` shows the format of a transaction".to_owned();
+            return "`calamus load` is for tables; `calamus txn --help` shows the format of a \
+                 transaction"
+                .to_owned();
         }
         if !advice.contains("FILE") {
             return advice.to_owned();
@@ -221,7 +225,8 @@ impl InputSource {
             name if name.chars().all(is_simple) => name.to_owned(),
             name => format!("'{}'", name.replace('\'', "'\\''")),
         };
-        // The suggested tools read neither gzip nor UTF-16, so the shell converts the file for them.
+        // The suggested tools read neither gzip nor UTF-16, so the shell converts the file for
+        // them.
         let file = if self.is_gzip {
             format!("<(gzip -dc {file})")
         } else {
@@ -242,7 +247,8 @@ impl InputSource {
     }
 }
 
-/// Reads up to `bytes` into `head`. Stops after a line, because the next line of a pipe may come much later.
+/// Reads up to `bytes` into `head`. Stops after a line, because the next line of a pipe may come
+/// much later.
 fn fill(reader: &mut dyn Read, head: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
     while head.len() < bytes && !(head.len() > 4 && head.contains(&b'\n')) {
         let mut more = vec![0; bytes - head.len()];

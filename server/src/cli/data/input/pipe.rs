@@ -1,4 +1,5 @@
-//! Reads a pipe or terminal on a separate thread, so that the loader can detect idle input and send a partial batch.
+//! Reads a pipe or terminal on a separate thread, so that the loader can detect idle input and send
+//! a partial batch.
 
 use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -30,7 +31,8 @@ impl Text {
         }
     }
 
-    /// Waits briefly for data, and returns `true` if nothing arrives. An input that has ended is not idle.
+    /// Waits briefly for data, and returns `true` if nothing arrives. An input that has ended is
+    /// not idle.
     pub fn is_idle(&mut self) -> bool {
         let Text::Pipe { chunks, chunk } = self else {
             return false;

@@ -33,7 +33,8 @@ impl<R: Read> Utf16<R> {
             )
         };
         if count == 0 {
-            // Ignore one trailing byte, usually a line break appended as ASCII. The parser reports a cut document.
+            // Ignore one trailing byte, usually a line break appended as ASCII. The parser reports
+            // a cut document.
             let left = std::mem::take(&mut self.rest);
             return if left.len() < 2 {
                 Ok(false)

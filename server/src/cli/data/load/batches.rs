@@ -21,8 +21,9 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Batches take at most 4 MiB: larger frames are no faster, and this is far below the transaction limit. With many
-    /// clients they are smaller, so that the queued and in-flight batches take at most about 256 MiB.
+    /// Batches take at most 4 MiB: larger frames are no faster, and this is far below the
+    /// transaction limit. With many clients they are smaller, so that the queued and in-flight
+    /// batches take at most about 256 MiB.
     pub fn new(documents: u32, clients: u32) -> Limits {
         let bytes = ((128 << 20) / clients as usize).min(4 << 20);
         Limits {
@@ -54,7 +55,8 @@ impl Document {
 pub(super) struct Batch {
     /// Counts from 0 in this run.
     pub number: u64,
-    /// All batches below this number must be acknowledged before this one is sent, because they share a key with it.
+    /// All batches below this number must be acknowledged before this one is sent, because they
+    /// share a key with it.
     pub after: u64,
     /// This batch and the earlier ones hold all documents before this point in the input.
     pub end: TextOffset,
@@ -93,7 +95,8 @@ pub(super) struct Batches {
     /// A document that did not fit into the previous batch, and the point after it.
     kept: Option<(Document, TextOffset)>,
     ended: bool,
-    /// An earlier run loaded the documents up to this offset. They are skipped, but their keys are recorded.
+    /// An earlier run loaded the documents up to this offset. They are skipped, but their keys are
+    /// recorded.
     loaded: u64,
     /// The end of the last batch.
     end: TextOffset,
@@ -304,7 +307,8 @@ mod tests {
         std::iter::from_fn(|| batches.next_batch().unwrap()).collect()
     }
 
-    /// Loads 12,050 lines with 3,001 keys and a bad line. Returns how often the position moved after the unsorted start.
+    /// Loads 12,050 lines with 3,001 keys and a bad line. Returns how often the position moved
+    /// after the unsorted start.
     fn sort_and_check(memory: u64) -> usize {
         let text: String = (0..12_050)
             .map(|line| format!("{{\"id\":{}}}\n", line * 7_919 % 3_001))

@@ -2,7 +2,8 @@
 
 use crate::cli::data::input::{Buffer, InputError};
 
-/// How far the input is searched. Only an input that begins with this much padding is not recognised.
+/// How far the input is searched. Only an input that begins with this much padding is not
+/// recognised.
 const SEARCH_BYTES: usize = 4096;
 
 /// What the first bytes say.
@@ -46,7 +47,8 @@ impl Beginning {
     }
 }
 
-/// Whitespace, quotes, separators and the bytes of a byte-order mark. Editors and spreadsheets change these.
+/// Whitespace, quotes, separators and the bytes of a byte-order mark. Editors and spreadsheets
+/// change these.
 fn is_padding(byte: u8) -> bool {
     byte.is_ascii_whitespace() || b"\",;|\xef\xbb\xbf".contains(&byte)
 }

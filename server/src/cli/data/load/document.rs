@@ -69,7 +69,8 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
             format!("unwrap it: jq -c '{0} = {0}{name}' FILE", path(field))
         }
         Ok(Value::Object(inner)) if inner.contains_key("0") => {
-            "this is a table by columns: write it by rows, in pandas with to_json(orient=\"records\", lines=True)"
+            "this is a table by columns: write it by rows, in pandas with \
+             to_json(orient=\"records\", lines=True)"
                 .to_owned()
         }
         _ => ANOTHER_KEY.to_owned(),
@@ -110,7 +111,8 @@ fn list(fields: &Map<String, Value>, depth: u32) -> Option<String> {
     }
 }
 
-/// Guesses why the key field is missing: the documents or the key are nested, or the name is spelled differently.
+/// Guesses why the key field is missing: the documents or the key are nested, or the name is
+/// spelled differently.
 fn missing_key_advice(field: &str, text: &[u8]) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_slice(text) else {
         return "name another field with --key".to_owned();
@@ -120,7 +122,8 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
     }
     let has = |name: &str| fields.contains_key(name) || fields.contains_key(&format!("{name}_hex"));
     if has("key") && has("value") {
-        return "these are entries of a tree: load them with --entries; to keep each whole line, use --key key"
+        return "these are entries of a tree: load them with --entries; to keep each whole line, use \
+             --key key"
             .to_owned();
     }
     let in_list =

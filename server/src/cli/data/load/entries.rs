@@ -7,11 +7,13 @@ use crate::cli::data::bytes::from_json;
 use crate::cli::data::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
 use crate::cli::data::input::Diagnosis;
 
-const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write them; load documents with --key FIELD";
+const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write \
+                    them; load documents with --key FIELD";
 const DUMP_AGAIN: &str =
     "dump or copy it again; to load an edited or partial dump, remove its `calamus_dump` lines";
 
-/// An entry, or the first or last line of a dump. The hex fields are exact; `scan` adds text fields for readability.
+/// An entry, or the first or last line of a dump. The hex fields are exact; `scan` adds text fields
+/// for readability.
 #[derive(Deserialize)]
 pub(super) struct Line {
     key: Option<String>,
@@ -41,8 +43,8 @@ impl Line {
             .map_err(|_| Diagnosis::new("this is not an entry of a tree", FORM))
     }
 
-    /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has begun and not ended.
-    /// A dump must be of the `kind` of tree that is being loaded.
+    /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has
+    /// begun and not ended. A dump must be of the `kind` of tree that is being loaded.
     pub fn entry(
         self,
         in_dump: &mut Option<u64>,
@@ -83,7 +85,8 @@ fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
         )),
         _ => Err(Diagnosis::new(
             format!(
-                "this dump has format {format}, and this program reads formats up to {MULTI_VALUE_FORMAT}"
+                "this dump has format {format}, and this program reads formats up to \
+                 {MULTI_VALUE_FORMAT}"
             ),
             "load it with the version of calamus that wrote it",
         )),

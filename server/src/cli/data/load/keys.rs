@@ -1,4 +1,5 @@
-//! Tracks the keys seen so far, so that documents with the same key are sent in order and can be reported.
+//! Tracks the keys seen so far, so that documents with the same key are sent in order and can be
+//! reported.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -15,7 +16,8 @@ pub(super) struct LastSeen {
     pub batch: u64,
 }
 
-/// The last occurrence of each key, by hash. A hash collision only makes one batch wait for another.
+/// The last occurrence of each key, by hash. A hash collision only makes one batch wait for
+/// another.
 pub(super) struct Keys {
     places: HashMap<u64, LastSeen>,
     hasher: RandomState,
@@ -47,7 +49,8 @@ impl Keys {
         if self.places.len() >= self.limit {
             let next = *self.next.borrow();
             self.places.retain(|_, last| last.batch >= next);
-            // If many keys are in flight, raise the limit, so that not every insert scans the table.
+            // If many keys are in flight, raise the limit, so that not every insert scans the
+            // table.
             self.limit = MAX_KEYS.max(2 * self.places.len());
         }
         self.places.insert(self.hasher.hash_one(key), here)

@@ -27,7 +27,8 @@ fn gzip(text: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Loads a file into an empty tree. Returns the tree's entries, and the error message if the load failed.
+/// Loads a file into an empty tree. Returns the tree's entries, and the error message if the load
+/// failed.
 async fn load(
     fake: &Fake,
     content: &[u8],

@@ -1,11 +1,13 @@
 //! `calamus load FILE --tree T --key FIELD`
 //!
-//! Each JSON document or CSV row becomes a value, and one of its fields becomes the key. A dump, or an input with
-//! `--entries`, has the keys and values themselves. Several workers send batches concurrently, one transaction per batch.
-//! Guarantees:
-//! - A batch is validated before it is sent. A bad line ends the load before its batch, and the error names the line.
+//! Each JSON document or CSV row becomes a value, and one of its fields becomes the key. A dump, or
+//! an input with `--entries`, has the keys and values themselves. Several workers send batches
+//! concurrently, one transaction per batch. Guarantees:
+//! - A batch is validated before it is sent. A bad line ends the load before its batch, and the
+//!   error names the line.
 //! - A batch is retried until it commits. A session ensures that it runs only once.
-//! - If documents share a key, the last one in the file wins, and the duplicates are counted: see `send`.
+//! - If documents share a key, the last one in the file wins, and the duplicates are counted: see
+//!   `send`.
 //! - The position file advances only over batches that are *all* acknowledged.
 
 mod batches;
@@ -40,8 +42,8 @@ use super::{DataArgs, next_step, spreadsheet};
 use crate::cli::common::print;
 use crate::cli::{Exit, Failure};
 
-/// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that part is larger than
-/// this.
+/// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that
+/// part is larger than this.
 const MAX_REREAD_BYTES: u64 = 256 << 20;
 /// The default of `--batch` for JSON documents.
 const DOCUMENTS_PER_BATCH: u32 = 100;
@@ -51,8 +53,8 @@ const ROWS_PER_BATCH: u32 = 2_000;
 /// Options of `load`.
 #[derive(Clone, Debug, Args)]
 pub struct LoadArgs {
-    /// The input: JSON (lines, an array, or multi-line documents) or CSV with a header; UTF-8 or UTF-16, optionally
-    /// gzipped. `-` (the default) is stdin.
+    /// The input: JSON (lines, an array, or multi-line documents) or CSV with a header; UTF-8 or
+    /// UTF-16, optionally gzipped. `-` (the default) is stdin.
     #[arg(default_value = "-")]
     file: PathBuf,
     #[arg(hide = true)]
@@ -60,14 +62,16 @@ pub struct LoadArgs {
     /// The tree to load the documents into.
     #[arg(long)]
     tree: String,
-    /// The field or CSV column to use as each document's key. A field must be a string or an integer. A dump needs
-    /// neither this nor --entries.
+    /// The field or CSV column to use as each document's key. A field must be a string or an
+    /// integer. A dump needs neither this nor --entries.
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
-    /// Load keys and values byte for byte: the output of `dump` or `scan --json`, or CSV with the columns key and value.
+    /// Load keys and values byte for byte: the output of `dump` or `scan --json`, or CSV with the
+    /// columns key and value.
     #[arg(long, conflicts_with = "key")]
     entries: bool,
-    /// As --entries, but add each value to its key's set in a multi-value tree. A dump of such a tree does not need this.
+    /// As --entries, but add each value to its key's set in a multi-value tree. A dump of such a
+    /// tree does not need this.
     #[arg(long, conflicts_with = "key")]
     multi_value: bool,
     /// The input is CSV with this separator: ',', ';', '|' or tab. By default, the header shows it.
@@ -76,7 +80,8 @@ pub struct LoadArgs {
     /// Remove the apostrophes that `dump --for-spreadsheet` put before cells of CSV.
     #[arg(long)]
     from_spreadsheet: bool,
-    /// Documents per transaction (fewer if they are large). By default 100 JSON documents, or 2000 entries or rows.
+    /// Documents per transaction (fewer if they are large). By default 100 JSON documents, or 2000
+    /// entries or rows.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch: Option<u32>,
     /// The number of concurrent transactions. With 1, documents commit in the order of the input.
@@ -85,7 +90,8 @@ pub struct LoadArgs {
     /// Record the progress in this file. If the file exists, resume from it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
-    /// Append the key of each acknowledged document to this file, one per line, escaped as by `scan`.
+    /// Append the key of each acknowledged document to this file, one per line, escaped as by
+    /// `scan`.
     #[arg(long, value_name = "FILE")]
     acknowledged: Option<PathBuf>,
     /// Give up if a batch has not committed after this time.
@@ -109,7 +115,8 @@ pub(super) enum LoadError {
 pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
     if !args.more.is_empty() {
         let why = "one load reads one input";
-        let next = "concatenate them: cat FILES | calamus load - ... (zcat -f FILES if some are compressed)";
+        let next = "concatenate them: cat FILES | calamus load - ... (zcat -f FILES if some are \
+             compressed)";
         let what = format!("{} files are named", args.more.len() + 1);
         return Err(Failure::new(what, why, next).with_exit(Exit::Usage));
     }
@@ -153,7 +160,8 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     } else {
         position.place()
     };
-    // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client keeps the file's order.
+    // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client
+    // keeps the file's order.
     let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
     let reading = Reading {
         key: args.key.as_deref(),
@@ -172,7 +180,8 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
             let limits = Limits::new(args.batch.unwrap_or(usual), args.clients);
             let header_line = reader.header_line();
             let kind = reader.kind();
-            // The sort spreads the documents of one key over many batches, but the values of one key belong together.
+            // The sort spreads the documents of one key over many batches, but the values of one
+            // key belong together.
             let may_sort = may_sort && kind != TreeKind::Multi;
             let sender = send::Sender {
                 client,

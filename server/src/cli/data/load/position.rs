@@ -36,7 +36,8 @@ pub(super) struct Position {
     /// If `offset` is inside a dump: the number of its entries before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     in_dump: Option<u64>,
-    /// XXH3-128 of all bytes before `offset`. It allows the user to fix or extend the input after that offset.
+    /// XXH3-128 of all bytes before `offset`. It allows the user to fix or extend the input after
+    /// that offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     acknowledged_hash: Option<String>,
 }
@@ -116,9 +117,9 @@ impl Position {
         (self.offset, self.lines, self.in_array, self.in_dump) = (offset, lines, in_array, in_dump);
     }
 
-    /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns `begin` if there is no
-    /// file. A changed input is accepted if it is uncompressed UTF-8 (`is_plain`) and its acknowledged part is
-    /// unchanged.
+    /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns
+    /// `begin` if there is no file. A changed input is accepted if it is uncompressed UTF-8
+    /// (`is_plain`) and its acknowledged part is unchanged.
     pub fn resume(
         path: &Path,
         begin: Position,

@@ -84,7 +84,8 @@ impl Reader {
         };
         if how.must_be_dump && !matches!(beginning, Beginning::Dump | Beginning::MultiValueDump) {
             let what = "this is not a dump, so the load must be told where the keys are".to_owned();
-            let next = "for documents, name the field of the key with --key FIELD; for keys with values, add --entries";
+            let next = "for documents, name the field of the key with --key FIELD; for keys with values, \
+                 add --entries";
             return Err(InputError::Line {
                 line: 1,
                 what,
@@ -146,7 +147,8 @@ impl Reader {
         }
     }
 
-    /// Returns the next document and the point after it, or `None` at the end. After an error, the caller must stop.
+    /// Returns the next document and the point after it, or `None` at the end. After an error, the
+    /// caller must stop.
     pub fn next(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
         match self {
             Reader::Documents { documents, field } => next_document(documents, field),
@@ -226,7 +228,8 @@ pub(super) struct Layout {
 enum Value {
     /// The cell of this column.
     Cell(usize),
-    /// A JSON object of strings. Each column has the text that precedes its cell: `{"id":` or `,"name":`.
+    /// A JSON object of strings. Each column has the text that precedes its cell: `{"id":` or
+    /// `,"name":`.
     Object(Vec<(usize, Vec<u8>)>),
 }
 

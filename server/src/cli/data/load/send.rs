@@ -1,12 +1,13 @@
 //! Sends batches from concurrent workers, and tracks their acknowledgements.
 //!
 //! If documents share a key, the last one in the file wins, because:
-//! - A batch that repeats a key waits until the earlier batch and all before it are acknowledged (`Batch::after`).
+//! - A batch that repeats a key waits until the earlier batch and all before it are acknowledged
+//!   (`Batch::after`).
 //! - Batches run in a session, so a retried or delayed copy of an acknowledged batch never runs.
 //! - Within a batch, the puts run in order.
 //!
-//! The waiting cannot deadlock. Workers take batches in order and wait only for earlier ones, so the first
-//! unacknowledged batch never waits.
+//! The waiting cannot deadlock. Workers take batches in order and wait only for earlier ones, so
+//! the first unacknowledged batch never waits.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -72,7 +73,8 @@ impl Sender<'_> {
         // One queued batch per worker is enough, because reading is much faster than committing.
         let (queue, mut from_file) = mpsc::channel(clients);
         let (report_end, end) = oneshot::channel();
-        // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread after the load has failed.
+        // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread
+        // after the load has failed.
         std::thread::spawn(move || {
             drop(report_end.send((read(&mut batches, &queue), batches.is_empty())))
         });
@@ -118,8 +120,8 @@ impl Sender<'_> {
         tracker.finish(begun)
     }
 
-    /// Opens the sessions, retrying for as long as a batch would. If the cluster rejects one, warns and continues
-    /// without it.
+    /// Opens the sessions, retrying for as long as a batch would. If the cluster rejects one, warns
+    /// and continues without it.
     async fn sessions(&self) -> Result<Vec<Session>, TxnError> {
         let mut sessions = Vec::new();
         let begun = Instant::now();
@@ -153,7 +155,8 @@ async fn keep_alive(sessions: &[Session]) -> Infallible {
     loop {
         tokio::time::sleep(SESSION_TTL / 24).await;
         for session in sessions {
-            // The outcome of this empty transaction does not matter, and must not block later sequences.
+            // The outcome of this empty transaction does not matter, and must not block later
+            // sequences.
             if let Ok(pending) = session.begin(Txn::new()).await {
                 let _ = pending.run().await;
                 session.answered(pending.sequence());
@@ -330,8 +333,8 @@ impl<'a> Tracker<'a> {
         }
     }
 
-    /// Counts a document as a duplicate if the reader saw its key before, or if it replaced a version that this load
-    /// wrote. The second test covers the keys that the reader has evicted.
+    /// Counts a document as a duplicate if the reader saw its key before, or if it replaced a
+    /// version that this load wrote. The second test covers the keys that the reader has evicted.
     fn count_same_keys(&mut self, batch: &Batch, done: &Committed) {
         self.own.insert(done.txn_id);
         for (at, document) in batch.documents.iter().enumerate() {

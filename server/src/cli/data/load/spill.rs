@@ -1,8 +1,9 @@
 //! Sorts several windows as one, through temporary files.
 //!
-//! A window of random keys touches every leaf of the tree, so each window costs more than the one before. Merged
-//! windows touch each leaf once. A full window is written to an unnamed file in key order, as a *run*. The merge cuts
-//! all runs into *pieces*: small windows with adjacent keys. Documents with the same key keep their order.
+//! A window of random keys touches every leaf of the tree, so each window costs more than the one
+//! before. Merged windows touch each leaf once. A full window is written to an unnamed file in key
+//! order, as a *run*. The merge cuts all runs into *pieces*: small windows with adjacent keys.
+//! Documents with the same key keep their order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -38,7 +39,8 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    /// Whether merging could speed this window up: most of its keys differ, and they are not in order.
+    /// Whether merging could speed this window up: most of its keys differ, and they are not in
+    /// order.
     pub fn would_help(window: &Window) -> bool {
         let mut keys: Vec<&[u8]> = window.documents.iter().map(|one| &one.key[..]).collect();
         let descents = keys.windows(2).filter(|pair| pair[0] > pair[1]).count();
@@ -51,8 +53,9 @@ impl Runs {
         self.runs.is_empty()
     }
 
-    /// Adds a window. With `more`, tries to move it to a file, and returns whether there is room for another window.
-    /// Without temporary space the window stays in memory, which only makes the merge smaller.
+    /// Adds a window. With `more`, tries to move it to a file, and returns whether there is room
+    /// for another window. Without temporary space the window stays in memory, which only makes the
+    /// merge smaller.
     pub fn add(&mut self, window: Window, more: bool) -> bool {
         let placed = |(
             Document {
@@ -156,7 +159,8 @@ impl Merge {
         Ok(())
     }
 
-    /// The next piece of about `bytes`, in the order of the input. Only the last piece moves the position.
+    /// The next piece of about `bytes`, in the order of the input. Only the last piece moves the
+    /// position.
     pub fn next_piece(&mut self, bytes: usize) -> io::Result<Option<Window>> {
         let mut taken = Vec::new();
         let mut size = 0;

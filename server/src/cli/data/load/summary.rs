@@ -47,8 +47,8 @@ impl Summary {
             documents: 0,
             transactions: 0,
             bytes: 0,
-            // Up to an hour. The bounds are explicit, because an auto-resizing histogram does not grow on a saturating
-            // record.
+            // Up to an hour. The bounds are explicit, because an auto-resizing histogram does not
+            // grow on a saturating record.
             latency: Histogram::new_with_bounds(1, 3_600_000_000, 3)
                 .expect("the bounds are allowed"),
             retries: 0,
@@ -146,8 +146,9 @@ impl Summary {
             format!("header             line {line}; all above it is skipped\n")
         });
         format!(
-            "{first}{header}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n{}transactions       {}\n\
-             latency            p50 {:.1} ms, p99 {:.1} ms\nretries            {}\nunknown outcomes   {} resolved\n",
+            "{first}{header}documents          {} ({:.1} MB in {:.1} s, \
+             {rate:.0}/s)\n{}transactions       {}\nlatency            p50 {:.1} ms, p99 {:.1} \
+             ms\nretries            {}\nunknown outcomes   {} resolved\n",
             self.documents,
             self.bytes as f64 / 1e6,
             self.seconds,

@@ -1,19 +1,21 @@
 //! Sorts a large file by key, one window at a time.
 //!
-//! In random order, nearly every document changes another leaf, and a checkpoint writes that leaf for this one document.
-//! In key order, a leaf is written once per window. Documents with the same key keep their order.
+//! In random order, nearly every document changes another leaf, and a checkpoint writes that leaf
+//! for this one document. In key order, a leaf is written once per window. Documents with the same
+//! key keep their order.
 
 use super::batches::{Batch, Document, Limits};
 use crate::cli::data::input::TextOffset;
 
-/// The start of a file is sent as it is: a small file gains nothing, and a large one shows progress at once.
+/// The start of a file is sent as it is: a small file gains nothing, and a large one shows progress
+/// at once.
 pub(super) const UNSORTED_BYTES: u64 = 1 << 20;
 /// The memory of one window.
 pub(super) const MEMORY_BYTES: u64 = 128 << 20;
 /// The memory that a document takes besides its key and value, roughly.
 const OVERHEAD_BYTES: u64 = 160;
-/// This many documents with adjacent keys stay in the order of the file. Strictly ascending keys between existing ones
-/// would leave every leaf half empty.
+/// This many documents with adjacent keys stay in the order of the file. Strictly ascending keys
+/// between existing ones would leave every leaf half empty.
 const NEIGHBOURS: usize = 1024;
 
 /// Consecutive documents of the file.
@@ -51,8 +53,8 @@ impl Window {
 
     /// The places of the documents, in the order to send them.
     ///
-    /// The first occurrences of all keys form one round, the second ones the next. Otherwise adjacent batches would
-    /// share keys, and wait for each other.
+    /// The first occurrences of all keys form one round, the second ones the next. Otherwise
+    /// adjacent batches would share keys, and wait for each other.
     fn order(&self) -> Vec<usize> {
         let mut by_key: Vec<(&[u8], usize)> = self
             .documents

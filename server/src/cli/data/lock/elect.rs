@@ -1,6 +1,7 @@
 //! `calamus elect NAME --value VALUE -- COMMAND`: runs a command as the leader of an election.
 //!
-//! An election is a lock whose holder publishes a value, so the command has all the promises of `calamus lock`.
+//! An election is a lock whose holder publishes a value, so the command has all the promises of
+//! `calamus lock`.
 
 use clap::Args;
 use serde_json::json;
@@ -21,7 +22,8 @@ pub struct ElectArgs {
     /// What others read while this contender leads, such as its address.
     #[arg(long, required_unless_present = "show")]
     value: Option<String>,
-    /// Print the value of the current leader, and run nothing. The exit code is 4 if there is no leader.
+    /// Print the value of the current leader, and run nothing. The exit code is 4 if there is no
+    /// leader.
     #[arg(long, conflicts_with_all = ["value", "command"])]
     show: bool,
     #[command(flatten)]

@@ -26,9 +26,11 @@ pub(super) fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// All descendants, parents first, without the processes `except` and theirs. `None` if this system does not list them.
+/// All descendants, parents first, without the processes `except` and theirs. `None` if this system
+/// does not list them.
 ///
-/// A process that starts meanwhile may be missed. A caller that must end all of them repeats the call.
+/// A process that starts meanwhile may be missed. A caller that must end all of them repeats the
+/// call.
 pub(super) fn descendants(except: &[Pid]) -> Option<Vec<Descendant>> {
     let own = getpid().as_raw_pid();
     // A `/proc` of another namespace has other ids.

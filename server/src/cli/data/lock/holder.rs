@@ -1,4 +1,5 @@
-//! The holder, while the command runs: it answers the keeper, passes signals on, and watches the lock.
+//! The holder, while the command runs: it answers the keeper, passes signals on, and watches the
+//! lock.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -83,7 +84,8 @@ fn start_keeper(args: &LockArgs, lock: &Lock, link_id: u64) -> std::io::Result<C
     tokio::process::Command::from(command).spawn()
 }
 
-/// Returns the command's exit code once all its processes are gone, or else why they must be killed.
+/// Returns the command's exit code once all its processes are gone, or else why they must be
+/// killed.
 async fn serve(
     args: &LockArgs,
     lock: &Lock,
@@ -98,8 +100,8 @@ async fn serve(
             report = link.receive() => match report {
                 Some(Report::Question) => link.send(&Order::TimeLeft(lease.remaining())),
                 Some(Report::LeftBehind(ids)) => output::complain(&format!(
-                    "calamus: the command has ended, but not its processes {ids:?}; the lock is held until they are gone; \
-                     they get TERM, and KILL after {} s (--kill-after)",
+                    "calamus: the command has ended, but not its processes {ids:?}; the lock is \
+                     held until they are gone; they get TERM, and KILL after {} s (--kill-after)",
                     args.kill_after
                 )),
                 Some(Report::Exited(code)) => return Ok(code),

@@ -1,4 +1,5 @@
-//! The keeper: runs the command, and ends all its processes before the lock can pass to another holder.
+//! The keeper: runs the command, and ends all its processes before the lock can pass to another
+//! holder.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -15,7 +16,8 @@ use super::{Forwarded, cannot_run, code_of_signal, family, has_own_group, lock_c
 use crate::cli::Failure;
 use crate::process::{parent, signals};
 
-/// The keeper's name in lists of processes. It differs from the holder's, so that a kill by name leaves one of them.
+/// The keeper's name in lists of processes. It differs from the holder's, so that a kill by name
+/// leaves one of them.
 pub(super) const NAME: &str = "lock-keeper";
 /// The processes get TERM while this share of the time to live remains.
 const TERM_SHARE: u32 = 4;
@@ -23,7 +25,8 @@ const TERM_SHARE: u32 = 4;
 pub(super) const KILL_SHARE: u32 = 10;
 const QUESTIONS_PER_TTL: u32 = 20;
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// How long processes may outlast the command before they count as left behind. A `tee` still writes the last lines.
+/// How long processes may outlast the command before they count as left behind. A `tee` still
+/// writes the last lines.
 const LINGER: Duration = Duration::from_secs(1);
 /// The most process ids that a report names.
 const NAMED: usize = 10;
@@ -100,7 +103,8 @@ struct Job {
     has_own_group: bool,
     /// The command's exit code, once it has ended.
     code: Option<i32>,
-    /// Whether the command's group has had TERM. Many programs take a second one as an order to skip their clean-up.
+    /// Whether the command's group has had TERM. Many programs take a second one as an order to
+    /// skip their clean-up.
     group_had_term: bool,
     all_had_term: bool,
 }
@@ -199,7 +203,8 @@ impl Job {
 }
 
 pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), Failure> {
-    // A service manager sends its signals to all processes. The keeper takes orders only from the holder.
+    // A service manager sends its signals to all processes. The keeper takes orders only from the
+    // holder.
     let _ignored = Forwarded::new()?;
     let mut child_ended = signals::take(SignalKind::child())?;
     let _ = std::fs::write("/proc/self/comm", NAME);
@@ -229,7 +234,8 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
     }
 
     let mut job = Job::start(command).map_err(cannot_run)?;
-    // The command has inherited the holder's group if it needs that. What stops or kills that group must spare the keeper.
+    // The command has inherited the holder's group if it needs that. What stops or kills that group
+    // must spare the keeper.
     let _ = setpgid(None, None);
     let is_late = watch(
         &mut job,
@@ -246,7 +252,8 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
     Ok(())
 }
 
-/// Waits until all processes have ended, or must be killed. Returns whether the lease was running out.
+/// Waits until all processes have ended, or must be killed. Returns whether the lease was running
+/// out.
 async fn watch(
     job: &mut Job,
     holder: &mut Holder,

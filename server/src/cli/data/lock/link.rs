@@ -1,7 +1,7 @@
 //! The messages between the holder and the keeper: lines of JSON on a local socket.
 //!
-//! The keeper asks how long the lease lives, and counts the answer from the moment of its question. So a holder that is
-//! stopped before it has sent its answer cannot make the lease look longer.
+//! The keeper asks how long the lease lives, and counts the answer from the moment of its question.
+//! So a holder that is stopped before it has sent its answer cannot make the lease look longer.
 
 use std::io;
 use std::path::PathBuf;
@@ -101,7 +101,8 @@ impl Link {
         })
     }
 
-    /// Never waits, because the other process may be stopped. If it is gone, [`Self::receive`] says so.
+    /// Never waits, because the other process may be stopped. If it is gone, [`Self::receive`] says
+    /// so.
     pub fn send(&self, message: &impl Serialize) {
         let mut line = serde_json::to_vec(message).expect("numbers are always JSON");
         line.push(b'\n');

@@ -9,8 +9,8 @@
 //!
 //! # Why no process outlives the lock
 //!
-//! Linux hands an orphan to its nearest ancestor that adopts orphans. The keeper and the holder both do. So a process can
-//! leave its group and its session, but it stays their descendant.
+//! Linux hands an orphan to its nearest ancestor that adopts orphans. The keeper and the holder
+//! both do. So a process can leave its group and its session, but it stays their descendant.
 //!
 //! | event | who ends the processes |
 //! | --- | --- |
@@ -57,9 +57,10 @@ use crate::process::{output, parent, signals};
 /// Options of `lock`.
 #[derive(Clone, Debug, Args)]
 #[command(
-    after_help = "The command gets CALAMUS_FENCE (the fencing number), CALAMUS_LOCK_TREE, CALAMUS_LOCK_KEY and \
-                        CALAMUS_LEASE. The exit code is the command's; 4 if --wait ran out; 3 if the lock was lost and \
-                        the command was ended. No process that the command starts outlives the lock."
+    after_help = "The command gets CALAMUS_FENCE (the fencing number), CALAMUS_LOCK_TREE, \
+                  CALAMUS_LOCK_KEY and CALAMUS_LEASE. The exit code is the command's; 4 if --wait \
+                  ran out; 3 if the lock was lost and the command was ended. No process that the \
+                  command starts outlives the lock."
 )]
 pub struct LockArgs {
     /// The name of the lock.
@@ -73,10 +74,12 @@ pub struct LockArgs {
     /// How long the lock outlasts a holder that has died; at least 1.
     #[arg(long, default_value_t = 10.0, value_parser = seconds, value_name = "SECONDS")]
     ttl: f64,
-    /// Give up if the lock is not free within this time; 0 to try once. By default there is no limit.
+    /// Give up if the lock is not free within this time; 0 to try once. By default there is no
+    /// limit.
     #[arg(long, value_parser = seconds_or_zero, value_name = "SECONDS")]
     wait: Option<f64>,
-    /// Processes that the command leaves behind get TERM, and KILL after this time. The lock is held until they are gone.
+    /// Processes that the command leaves behind get TERM, and KILL after this time. The lock is
+    /// held until they are gone.
     #[arg(long, default_value_t = 10.0, value_parser = seconds_or_zero, value_name = "SECONDS")]
     kill_after: f64,
     #[command(flatten)]
@@ -140,7 +143,8 @@ pub(crate) async fn run(args: LockArgs) -> Result<Exit, Failure> {
     hold(args, None).await
 }
 
-/// Takes the lock, runs the command, and releases the lock. In an election, `value` is published meanwhile.
+/// Takes the lock, runs the command, and releases the lock. In an election, `value` is published
+/// meanwhile.
 async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
     let client = args.data.connect().await?;
     let mut signals = Forwarded::new()?;
@@ -168,7 +172,8 @@ async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
             exit_with(code)
         }
         Ending::Lost { why } | Ending::Survivors { why, .. } => {
-            let next = "check what the command has done, and `calamus cluster status`; a longer --ttl outlasts longer outages";
+            let next = "check what the command has done, and `calamus cluster status`; a longer --ttl \
+                 outlasts longer outages";
             Err(
                 Failure::new(format!("{lost}, and the command was ended"), why, next)
                     .with_exit(Exit::Unknown),
@@ -188,8 +193,8 @@ fn code_of_signal(signal: i32) -> i32 {
     128 + signal
 }
 
-/// Whether the command gets a process group of its own. With a terminal as stdin it stays in the holder's group, or it
-/// could not read.
+/// Whether the command gets a process group of its own. With a terminal as stdin it stays in the
+/// holder's group, or it could not read.
 fn has_own_group() -> bool {
     !io::stdin().is_terminal()
 }
@@ -212,7 +217,8 @@ fn cannot_run(error: io::Error) -> Failure {
     Failure::resource_limit("cannot run the command", error)
 }
 
-/// Becomes the keeper, or the command. The exit codes for a command that cannot be run are those of a shell.
+/// Becomes the keeper, or the command. The exit codes for a command that cannot be run are those of
+/// a shell.
 pub(crate) fn run_child(args: &LockChildArgs) -> ! {
     if let Some(keeper) = &args.keeper {
         if let Err(failure) = block_on(keeper::run(keeper, &args.command)) {

@@ -22,13 +22,14 @@ const SIGNATURE: &str = "process ";
 const SHOWN_CHARS: usize = 300;
 /// How long a contender that has given up tries to learn the newest holder.
 const LAST_LOOK: Duration = Duration::from_secs(2);
-/// How long a contender waits before it says so, and between its looks at the holder. A short wait leaves nothing in a log,
-/// and causes no mail from cron.
+/// How long a contender waits before it says so, and between its looks at the holder. A short wait
+/// leaves nothing in a log, and causes no mail from cron.
 const QUIET_IN_LOG: Duration = Duration::from_secs(8);
 const QUIET_IN_TERMINAL: Duration = Duration::from_secs(1);
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Waits for the lock, and publishes `value` with it in an election. Exits if a signal arrives meanwhile.
+/// Waits for the lock, and publishes `value` with it in an election. Exits if a signal arrives
+/// meanwhile.
 pub(super) async fn take(
     args: &LockArgs,
     value: Option<&[u8]>,
@@ -92,13 +93,15 @@ pub(super) async fn take(
         exit_with(code_of_signal(signal.as_raw()));
     }
     let next = format!(
-        "wait longer with --wait, or end the holder; `calamus scan {} --prefix {}/` lists the queue",
+        "wait longer with --wait, or end the holder; `calamus scan {} --prefix {}/` lists the \
+         queue",
         args.tree, args.name
     );
     Err(Failure::new(not_run, why, next).with_exit(Exit::No))
 }
 
-/// Names each holder that keeps this contender waiting. `ahead` is the queue before it, as last seen.
+/// Names each holder that keeps this contender waiting. `ahead` is the queue before it, as last
+/// seen.
 async fn report_holders(tree: &Tree, name: &str, ahead: &RefCell<Vec<Contender>>) -> Infallible {
     let pause = if std::io::stderr().is_terminal() {
         QUIET_IN_TERMINAL
@@ -138,8 +141,9 @@ async fn give_up(args: &LockArgs, signals: &mut Forwarded) -> Option<Signal> {
 
 /// Waits until the previous holder has ended its command.
 ///
-/// If its key was deleted, it may not know that yet. It revokes its lease when all its processes are gone, and ends them
-/// before the lease can expire. Other programs may keep their leases, so only a `calamus lock` is waited for.
+/// If its key was deleted, it may not know that yet. It revokes its lease when all its processes
+/// are gone, and ends them before the lease can expire. Other programs may keep their leases, so
+/// only a `calamus lock` is waited for.
 async fn outwait(client: &Client, previous: Option<&Contender>, own_ttl: Duration) {
     let Some(previous) = previous.filter(|previous| previous.description.starts_with(SIGNATURE))
     else {

@@ -1,7 +1,7 @@
 //! `calamus journal DIR`: shows the segments, frames or operations in a node's journal.
 //!
-//! The hash covers the whole frame, so all nodes print the same hash for the same frame. Positions are local to a node,
-//! because each node recycles its segments independently.
+//! The hash covers the whole frame, so all nodes print the same hash for the same frame. Positions
+//! are local to a node, because each node recycles its segments independently.
 
 mod frames;
 mod overview;
@@ -29,7 +29,8 @@ pub struct JournalArgs {
     /// Skip frames below this log index.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     from: u64,
-    /// List the frames: log id, kind, position, length, transactions, and a hash that is equal on all nodes.
+    /// List the frames: log id, kind, position, length, transactions, and a hash that is equal on
+    /// all nodes.
     #[arg(long, conflicts_with = "operations")]
     frames: bool,
     /// List the frames and the operations in each frame.

@@ -1,4 +1,5 @@
-//! A copy of all objects at one revision, and the checks of the pages and events that it is built from.
+//! A copy of all objects at one revision, and the checks of the pages and events that it is built
+//! from.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -102,8 +103,9 @@ impl Cache {
         Ok(())
     }
 
-    /// Applies the events of one response. Returns false if one lacks its previous object, so that a new list is needed.
-    /// Only a compaction may cause that, and none beyond `compactable` was asked for.
+    /// Applies the events of one response. Returns false if one lacks its previous object, so that
+    /// a new list is needed. Only a compaction may cause that, and none beyond `compactable` was
+    /// asked for.
     pub fn apply(
         &mut self,
         digests: &Digests,

@@ -41,7 +41,8 @@ async fn range(
     }
 }
 
-/// Lists all objects at one revision, each page on another node. Starts again if that revision is compacted.
+/// Lists all objects at one revision, each page on another node. Starts again if that revision is
+/// compacted.
 pub async fn list(world: &World, mut node: usize) -> anyhow::Result<Cache> {
     'list: loop {
         let mut cache = Cache::default();

@@ -184,7 +184,8 @@ impl Run<'_> {
         if request.count_only {
             matches.clear();
         } else if request.sort_order() == SortOrder::None && mods == [0; 2] && creates == [0; 2] {
-            // Without an order or a filter, etcd reads one key more than the limit, and a sort target sorts only those.
+            // Without an order or a filter, etcd reads one key more than the limit, and a sort
+            // target sorts only those.
             matches.truncate(limit.saturating_add(1));
         }
         let within = |found: i64, [min, max]: [i64; 2]| found >= min && (max == 0 || found <= max);

@@ -1,4 +1,5 @@
-//! What etcd 3.6 answers, computed in memory. The differential trial holds this model against a real etcd.
+//! What etcd 3.6 answers, computed in memory. The differential trial holds this model against a
+//! real etcd.
 //!
 //! ```text
 //! kv         ranges, puts, deletes and transactions
@@ -141,7 +142,8 @@ impl Store {
         self.apply_at(self.revision(), request)
     }
 
-    /// Answers as a node at revision `head` does. Only a request that writes nothing may name an earlier revision.
+    /// Answers as a node at revision `head` does. Only a request that writes nothing may name an
+    /// earlier revision.
     pub fn apply_at(&mut self, head: i64, request: &Request) -> Expected {
         let now = header(head);
         let answer = match request {

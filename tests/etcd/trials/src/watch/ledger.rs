@@ -1,7 +1,8 @@
 //! Checks the responses of one watch stream against the model's history.
 //!
-//! A response must hold exactly the watcher's events up to the revision of its last one. That single rule finds events
-//! that are missed, doubled, out of order or wrong, and revisions that are split.
+//! A response must hold exactly the watcher's events up to the revision of its last one. That
+//! single rule finds events that are missed, doubled, out of order or wrong, and revisions that are
+//! split.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -161,8 +162,8 @@ impl Ledger {
             let revision = store.revision();
             let compacted = store.compacted();
             format!(
-                "a wrong watch response at revision {revision}, compacted {compacted}\nwatcher and its next revision: \
-                 {}\nresponse: {}",
+                "a wrong watch response at revision {revision}, compacted {compacted}\nwatcher \
+                 and its next revision: {}\nresponse: {}",
                 brief(&watcher),
                 brief(response)
             )
@@ -366,7 +367,8 @@ impl Watcher {
         );
         let mut expected: Vec<Event> = self.owed(store, last).cloned().collect();
         for (expected, got) in expected.iter_mut().zip(&got) {
-            // The previous pair is gone if the revision before the event is compacted. A later compaction may come first.
+            // The previous pair is gone if the revision before the event is compacted. A later
+            // compaction may come first.
             let before = revision(expected) - 1;
             let gone = before < self.known_compacted
                 || (before < store.compacted() && got.prev_kv.is_none());

@@ -1,7 +1,8 @@
 //! Finds the header of a table, and with it the separator.
 //!
-//! Nothing is guessed from the shape of the rows. The header is the first row that names the columns which the command
-//! needs, under any of the usual separators. Titles, notes and empty rows may come before it.
+//! Nothing is guessed from the shape of the rows. The header is the first row that names the
+//! columns which the command needs, under any of the usual separators. Titles, notes and empty rows
+//! may come before it.
 
 use super::row::{self, Cell, Dialect};
 use crate::cli::data::bytes::{escape, shorten};
@@ -93,7 +94,8 @@ pub(super) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the first row that has all `wanted` columns, preferring one with several names. The error has an offset.
+    /// Returns the first row that has all `wanted` columns, preferring one with several names. The
+    /// error has an offset.
     pub fn find(&self, wanted: &[&str]) -> Result<Option<Header>, (usize, Diagnosis)> {
         let has_all = |row: &Header| wanted.iter().all(|name| row.column(name).is_some());
         let mut found: Vec<Header> = self.readings().flatten().filter(has_all).collect();
@@ -166,7 +168,8 @@ impl Search<'_> {
             .map(|_| (header.start, Diagnosis::new(what, next)))
     }
 
-    /// The row that looks most like a header, for a message: the first with several names, and as many cells as the next.
+    /// The row that looks most like a header, for a message: the first with several names, and as
+    /// many cells as the next.
     pub fn likeliest(&self) -> Option<Header> {
         let ranked = self.readings().flat_map(|rows| {
             let next_widths: Vec<_> = rows

@@ -1,4 +1,5 @@
-//! Reads CSV as spreadsheets and programs save it. What could be read in two ways is an error that names the line.
+//! Reads CSV as spreadsheets and programs save it. What could be read in two ways is an error that
+//! names the line.
 
 #[cfg(test)]
 mod csv_test;
@@ -57,7 +58,8 @@ impl Columns<'_> {
             Columns::Including(key) if is_of_dump => (
                 format!("there is no column `{key}`"),
                 format!(
-                    "this is a dump, with the columns {list}: load it with --entries instead of --key"
+                    "this is a dump, with the columns {list}: load it with --entries instead of \
+                     --key"
                 ),
             ),
             Columns::Including(key) => (
@@ -67,7 +69,8 @@ impl Columns<'_> {
             Columns::KeyAndValue | Columns::KeyAndMultiValue if has_all && has_two => return None,
             Columns::KeyAndValue | Columns::KeyAndMultiValue => (
                 format!(
-                    "entries need the columns `key` and `{}` and no others, but this row has: {list}",
+                    "entries need the columns `key` and `{}` and no others, but this row has: \
+                     {list}",
                     self.names()[1]
                 ),
                 "load a table with --key COLUMN, or add the header row key,value".to_owned(),
@@ -114,7 +117,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// Decides whether the text is a table, and reads its header. With a `separator`, any text counts as one.
+    /// Decides whether the text is a table, and reads its header. With a `separator`, any text
+    /// counts as one.
     ///
     /// # Errors
     /// If the text is unreadable, or is a table without a usable header.
@@ -219,7 +223,8 @@ impl Table {
             .expect("the header has the required columns")
     }
 
-    /// Converts the next row with content, and returns it with the point after it; `None` at the end.
+    /// Converts the next row with content, and returns it with the point after it; `None` at the
+    /// end.
     ///
     /// # Errors
     /// If the input is invalid or unreadable, or `convert` fails. The caller must then stop.
@@ -295,18 +300,35 @@ impl Table {
         let (what, next) = match self.cells.iter().enumerate().position(is_stray) {
             Some(column) if column < names.len() => (
                 format!("column {} has text, but no name in the header", column + 1),
-                format!("name the column or remove it; a cell that contains `{}` needs quotes", separator()),
+                format!(
+                    "name the column or remove it; a cell that contains `{}` needs quotes",
+                    separator()
+                ),
             ),
             Some(_) => (
-                format!("this row has {} cells, but the header has {}", self.cells.len(), self.width),
-                format!("put quotes around a cell that contains `{}`, or add the column to the header", separator()),
+                format!(
+                    "this row has {} cells, but the header has {}",
+                    self.cells.len(),
+                    self.width
+                ),
+                format!(
+                    "put quotes around a cell that contains `{}`, or add the column to the header",
+                    separator()
+                ),
             ),
-            None if self.cells.len() < self.width && row.starts_with(b"```") => {
-                ("a code fence".to_owned(), "remove the lines that begin with ```".to_owned())
-            }
+            None if self.cells.len() < self.width && row.starts_with(b"```") => (
+                "a code fence".to_owned(),
+                "remove the lines that begin with ```".to_owned(),
+            ),
             None if self.cells.len() < self.width => (
-                format!("this row has only {} of the header's {} cells", self.cells.len(), self.width),
-                "add the missing cells, put quotes around a cell with a line break, or remove the row".to_owned(),
+                format!(
+                    "this row has only {} of the header's {} cells",
+                    self.cells.len(),
+                    self.width
+                ),
+                "add the missing cells, put quotes around a cell with a line break, or remove the \
+                 row"
+                .to_owned(),
             ),
             None if row.strip_prefix(BOM).unwrap_or(row).trim_ascii_end() == self.header_text => (
                 "this row repeats the header".to_owned(),
@@ -318,7 +340,8 @@ impl Table {
     }
 }
 
-/// Whether the text begins as JSON does, or is blank. Reads no more than it must, because a pipe may go idle.
+/// Whether the text begins as JSON does, or is blank. Reads no more than it must, because a pipe
+/// may go idle.
 fn may_be_json(text: &mut Buffer) -> Result<bool, InputError> {
     loop {
         let is_last = text.has_ended() || text.rest().len() >= SEARCH_BYTES;

@@ -55,8 +55,8 @@ impl Cell {
     }
 }
 
-/// Splits the row at the start of `text` into `cells`, and returns its length with the line break. `whole` means that no
-/// more input follows.
+/// Splits the row at the start of `text` into `cells`, and returns its length with the line break.
+/// `whole` means that no more input follows.
 pub(super) fn split(
     text: &[u8],
     dialect: Dialect,
@@ -94,8 +94,10 @@ pub(super) fn split(
                 };
             }
             _ => {
-                let what = "the quoted cell that begins here is not closed, or has text after its closing quote";
-                let next = "end the cell with a quote, and write each quote within it twice: \"say \"\"hi\"\"\"";
+                let what = "the quoted cell that begins here is not closed, or has text after its \
+                     closing quote";
+                let next = "end the cell with a quote, and write each quote within it twice: \"say \
+                     \"\"hi\"\"\"";
                 return Err(ScanError::Bad {
                     at: begin,
                     cause: Diagnosis::new(what, next),
@@ -123,7 +125,8 @@ fn quoted(text: &[u8], begin: usize, whole: bool) -> Result<Cell, ScanError> {
     if !whole {
         return Err(ScanError::Incomplete);
     }
-    let what = "the quoted cell that begins here is not closed: the file was cut off, or a quote is missing";
+    let what = "the quoted cell that begins here is not closed: the file was cut off, or a quote is \
+         missing";
     Err(ScanError::Bad {
         at: begin,
         cause: Diagnosis::new(what, "write or copy the file again, or add the quote"),
