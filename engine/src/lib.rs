@@ -83,7 +83,7 @@
 //! [`replica::Payload`] exposes `bytes` 1, so upgrading that crate is a breaking change. A patch
 //! release never raises the minimum Rust version.
 //!
-//! File formats have their own versions: see `docs/formats.md`.
+//! File formats have their own versions: see `docs/internals/formats.md`.
 //!
 //! # Modules
 //!
@@ -103,7 +103,7 @@
 //! | [`care`] | checking and salvaging a directory |
 //! | [`backup`] | full and incremental backups, and point-in-time restore |
 //!
-//! `docs/architecture.md` gives the order in which to read the files.
+//! `docs/internals/architecture.md` gives the order in which to read the files.
 //!
 //! # The write path
 //!

@@ -16,7 +16,7 @@
 //! Shorter limits do harm. Slow or shared disks often take several hundred milliseconds per sync,
 //! and a quorum can commit without this disk. Reacting after E/2 moves leadership from one slow
 //! disk to the next, and stopping soon after takes down nodes that were slow for a second. See
-//! `docs/decisions/0007`.
+//! `docs/internals/decisions/0007`.
 //!
 //! A node counts as leading only if a quorum has responded within E. A core that is blocked on
 //! saving a vote still reports itself as elected, but becomes a follower when the disk recovers. If

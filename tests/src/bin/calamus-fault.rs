@@ -1,4 +1,4 @@
-//! `calamus` with fault injection (the server's `fault-door` feature). See `docs/decisions/0005`.
+//! `calamus` with fault injection (the server's `fault-door` feature). See `docs/internals/decisions/0005`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Power cuts, kills and failed calls at every disk operation. See `docs/testing.md`.
+//! Power cuts, kills and failed calls at every disk operation. See `docs/internals/testing.md`.
 
 mod enumerate;
 mod every_image;

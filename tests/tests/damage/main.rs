@@ -1,4 +1,4 @@
-//! Silent damage to the files of a closed directory. See `docs/testing.md`.
+//! Silent damage to the files of a closed directory. See `docs/internals/testing.md`.
 
 mod base;
 mod change;

@@ -1,5 +1,5 @@
 //! Compares random lives of the engine with a model, and counts its disk operations. See
-//! `docs/testing.md`.
+//! `docs/internals/testing.md`.
 
 mod counting;
 mod large;

@@ -184,7 +184,7 @@ fn failed(error: &WatchError) -> Failure {
         ),
         WatchError::OtherTimeline { .. } => (
             Exit::No,
-            "the database was restored: see docs/operations/watch.md",
+            "the database was restored: see docs/guide/watches.md",
         ),
         WatchError::Unavailable(_) => (
             Exit::Failed,
