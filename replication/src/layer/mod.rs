@@ -8,12 +8,16 @@
 //!
 //! A request has the outcomes of any transaction. If it changes nothing, it costs no log entry, and
 //! a quorum confirms the leader before the answer is sent. If it fails or panics, only its own
-//! transaction is rolled back.
+//! transaction is rolled back. [`Node::call_with`](crate::Node::call_with) adds a timeout, and a
+//! session in which the request can be repeated safely.
 //!
 //! # A counter with a limit
 //!
 //! ```
-//! use calamus_replication::layer::{Layer, LayerError, LayerTxn, Layers};
+//! use std::time::Duration;
+//!
+//! use calamus_proto::v1::{OpenSessionRequest, TxnSession};
+//! use calamus_replication::layer::{CallOptions, Layer, LayerError, LayerTxn, Layers};
 //! use calamus_replication::{Node, NodeConfig};
 //!
 //! struct Seats;
@@ -31,21 +35,38 @@
 //!     type Request = Book;
 //!     type Response = u64;
 //!
-//!     fn run(&mut self, txn: &mut LayerTxn<'_>, Book { show, limit }: Book) -> Result<u64, LayerError> {
-//!         let stored = txn.get("$seats", show.as_bytes())?.map(|entry| entry.value.to_vec()).transpose()?;
-//!         let taken = stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
-//!         if taken >= limit {
+//!     fn run(&mut self, txn: &mut LayerTxn<'_>, book: Book) -> Result<u64, LayerError> {
+//!         let show = book.show.as_bytes();
+//!         let taken = match txn.get("$seats", show)? {
+//!             Some(entry) => match entry.value.to_vec()?.try_into() {
+//!                 Ok(bytes) => u64::from_le_bytes(bytes),
+//!                 Err(_) => return Err(LayerError::unreadable("$seats", "a count has 8 bytes")),
+//!             },
+//!             None => 0,
+//!         };
+//!         if taken >= book.limit {
 //!             return Err(LayerError::refused("sold out"));
 //!         }
-//!         txn.put("$seats", show.as_bytes(), &(taken + 1).to_le_bytes())?;
+//!         txn.put("$seats", show, &(taken + 1).to_le_bytes())?;
 //!         Ok(taken + 1)
 //!     }
 //! }
 //!
-//! # async fn example(engine: calamus_engine::replica::Engine) -> Result<(), Box<dyn std::error::Error>> {
+//! # use calamus_engine::replica::Engine;
+//! # async fn example(engine: Engine) -> Result<(), Box<dyn std::error::Error>> {
 //! // Every node of the cluster must have the layer, because any of them may lead.
-//! let node = Node::start_with_layers(engine, NodeConfig::default(), Layers::default().with(Seats)).await?;
-//! let seat = node.call::<Seats>(&Book { show: "matinee".into(), limit: 2 }).await?.response;
+//! let layers = Layers::default().with(Seats);
+//! let node = Node::start_with_layers(engine, NodeConfig::default(), layers).await?;
+//! let book = Book { show: "matinee".into(), limit: 2 };
+//! let seat = node.call::<Seats>(&book).await?.response;
+//!
+//! // If that answer is lost, a second call books a second seat. In a session, it does not.
+//! let id = node.open_session(OpenSessionRequest::default()).await?.session_id;
+//! let tag = TxnSession { id, sequence: 1, lowest_unanswered: 1 };
+//! let options = CallOptions::default().session(tag).timeout(Duration::from_secs(5));
+//! let first = node.call_with::<Seats>(&book, options.clone()).await?;
+//! let repeat = node.call_with::<Seats>(&book, options).await?;
+//! assert_eq!((repeat.response, repeat.txn_id), (first.response, first.txn_id));
 //! # Ok(())
 //! # }
 //! ```
@@ -59,6 +80,7 @@
 //! A timer in memory begins again with each leader, and never runs out if leaders change often
 //! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
 
+mod call;
 mod clock;
 pub(crate) mod erased;
 pub(crate) mod feed;
@@ -79,6 +101,7 @@ use calamus_engine::tree::btree::ReadError;
 use calamus_engine::txn::BatchError;
 use prost::Message;
 
+pub use self::call::CallOptions;
 pub use self::clock::LeaseClock;
 use self::erased::Slot;
 pub use self::feed::FeedReader;

@@ -1,12 +1,14 @@
 //! The calls of a [`Node`] that run in a layer: any layer's requests, and those for leases.
 
+use std::time::Duration;
+
 use calamus_disk::ids::LogId;
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::{
     Consistency, GrantLeaseRequest, LayerOperation, LeaseRequest, LeaseState, Operation,
-    RevokeLeaseResponse, TxnRequest,
+    RevokeLeaseResponse, TxnRequest, TxnResponse,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -14,11 +16,12 @@ use tokio::sync::watch;
 use super::Node;
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
-use crate::layer::{Called, Layer, LayerError, Layers};
+use crate::layer::{CallOptions, Called, Layer, LayerError, Layers};
 use crate::leader::leases::{self, Leases, Stored};
 
 impl Node {
-    /// Runs a request of the layer `L` on the leader, forwarding it if necessary.
+    /// Runs a request of the layer `L` on the leader, forwarding it if necessary. After an
+    /// unknown outcome, a second call may run it twice; [`Self::call_with`] prevents that.
     ///
     /// # Errors
     /// Fails as [`Self::txn`] does, or with the layer's refusal.
@@ -26,31 +29,92 @@ impl Node {
         &self,
         request: &L::Request,
     ) -> Result<Called<L::Response>, TxnError> {
+        self.call_with::<L>(request, CallOptions::default()).await
+    }
+
+    /// Like [`Self::call`], with a session or a timeout.
+    ///
+    /// # Repeating a request
+    ///
+    /// The request travels as a transaction with one operation and the session's tag. The leader
+    /// consults the session before it runs any operation, and stores the response in the same
+    /// record as the layer's changes. So the argument of [`crate::leader::sessions`] holds as it
+    /// is: a request that changed something never runs again, on any leader. A repeat through any
+    /// node gets the first response and txn id.
+    ///
+    /// The other rules of sessions apply too:
+    ///
+    /// - A refusal, or a response that changed nothing, has no log entry. The leader repeats it
+    ///   during its term, unless it is a retryable error. A later leader runs the request again,
+    ///   and may answer differently. After a lost answer, only [`Self::resolve`] makes "not
+    ///   committed" final.
+    /// - A repeat must encode to the same bytes, or it is refused as another request. So a map in a
+    ///   request must be a `BTreeMap`. The timeout may differ.
+    /// - A session keeps a response of up to 64 KiB, or 1 KiB if nothing changed; see
+    ///   [`SessionLimits`](crate::leader::sessions::SessionLimits). The first call gets a larger
+    ///   one in full. A repeat runs nothing, and fails with [`reason::RESULT_TOO_LARGE`]. If the
+    ///   request was committed, the error's outcome is *unknown* and [`Self::resolve`] returns the
+    ///   txn id.
+    /// - [`Self::resolve`] returns the stored response as the layer gave it. It must not contain
+    ///   anything that the session's owner may not see.
+    ///
+    /// This node checks the owner before it sends the request. That cannot race with the leader,
+    /// because an owner never changes and a session's id is never reused.
+    ///
+    /// Nothing here is new on the wire or on disk. A leader of an earlier release treats the tag in
+    /// the same way, and refuses the request if it lacks the layer.
+    ///
+    /// # Errors
+    /// Fails as [`Self::txn`] does, with the layer's refusal, or with
+    /// [`reason::PERMISSION_DENIED`] if the session has another owner.
+    pub async fn call_with<L: Layer>(
+        &self,
+        request: &L::Request,
+        options: CallOptions,
+    ) -> Result<Called<L::Response>, TxnError> {
+        if let Some(session) = options.session
+            && let Some(owner) = options.owner
+        {
+            // Boxed, so that the future of a call without an owner stays small.
+            Box::pin(self.check_session_owner(session.id, owner, options.timeout)).await?;
+        }
+
         let operation = LayerOperation {
             layer: L::NAME.to_owned(),
             request: request.encode_to_vec().into(),
         };
-        let operations = vec![Operation {
-            kind: Some(Kind::Layer(operation)),
-        }];
-        let mut answer = self
-            .system_txn(TxnRequest {
-                operations,
-                ..TxnRequest::default()
-            })
-            .await?;
-        if let Some(ResultKind::Layer(result)) = answer.results.pop().and_then(|result| result.kind)
-            && let Ok(response) = L::Response::decode(result.response)
-        {
-            return Ok(Called {
-                response,
-                txn_id: answer.txn_id,
-            });
+        let txn = TxnRequest {
+            operations: vec![Operation {
+                kind: Some(Kind::Layer(operation)),
+            }],
+            session: options.session,
+            timeout_ms: options.timeout_ms(),
+            ..TxnRequest::default()
+        };
+        let answer = self.system_txn(txn).await?;
+        decode_answer(answer)
+    }
+
+    async fn check_session_owner(
+        &self,
+        session_id: u64,
+        expected: u64,
+        timeout: Option<Duration>,
+    ) -> Result<(), TxnError> {
+        let limit = timeout.unwrap_or(self.core().config.merger.default_timeout);
+        let Ok(owner) = tokio::time::timeout(limit, self.session_owner(session_id)).await else {
+            return Err(TxnError::not_committed(
+                reason::TIMEOUT,
+                "the session's owner could not be read in time; nothing was changed, send it again",
+            ));
+        };
+        if owner? != expected {
+            let text = format!(
+                "the session {session_id} was not opened for this caller; nothing was changed"
+            );
+            return Err(TxnError::invalid(reason::PERMISSION_DENIED, text));
         }
-        Err(TxnError::unknown(
-            reason::OTHER,
-            "unexpected response of a layer; does the leader run another version?",
-        ))
+        Ok(())
     }
 
     /// Subscribes to the last log entry that this node has applied.
@@ -135,6 +199,41 @@ impl Node {
             .await?
             .response)
     }
+}
+
+/// Takes a layer's response out of the answer to its transaction.
+fn decode_answer<R: Message + Default>(mut answer: TxnResponse) -> Result<Called<R>, TxnError> {
+    let txn_id = answer.txn_id;
+    if answer.results_dropped {
+        return Err(response_not_kept(txn_id));
+    }
+    let result = answer.results.pop().and_then(|result| result.kind);
+    if let Some(ResultKind::Layer(result)) = result
+        && let Ok(response) = R::decode(result.response)
+    {
+        return Ok(Called { response, txn_id });
+    }
+    Err(TxnError::unknown(
+        reason::OTHER,
+        "unexpected response of a layer; does the leader run another version?",
+    ))
+}
+
+/// The error for a repeat whose first response was too large for its session.
+fn response_not_kept(txn_id: u64) -> TxnError {
+    if txn_id == 0 {
+        return TxnError::invalid(
+            reason::RESULT_TOO_LARGE,
+            "the request changed nothing, and its response was too large for the session to keep; \
+             send it again with the next sequence",
+        );
+    }
+    // An error cannot have the outcome "committed", and "not committed" would invite a second run.
+    let text = format!(
+        "the request was committed as txn {txn_id}, but its response was too large for the \
+         session to keep; nothing was run now; read to see its effect"
+    );
+    TxnError::unknown(reason::RESULT_TOO_LARGE, text)
 }
 
 /// Shows each layer the recovered state, and starts its reader.

@@ -103,7 +103,7 @@ impl TestNode {
         let node = runtime.block_on(async {
             listener.set_nonblocking(true).expect("a socket");
             let incoming = tokio::net::TcpListener::from_std(listener).expect("a listener");
-            let node = Node::start(engine, self.config.clone())
+            let node = Node::start_with_layers(engine, self.config.clone(), super::layers::all())
                 .await
                 .expect("the node starts");
             node.seed_from(self.wish.clone(), Box::new(|| ()));
