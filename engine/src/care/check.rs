@@ -94,7 +94,8 @@ pub fn check_directory(
         let home = Paths::generation(directory, generation);
         journal = check.journal(&home, meta.as_ref(), vote, progress);
         if let Some((report, at)) = check.state(&home, meta.as_ref(), lock, progress)? {
-            (pages, checked_at) = (Some(report), at);
+            pages = Some(report);
+            checked_at = at;
         }
     }
     let findings = check.findings;
@@ -124,9 +125,13 @@ impl DirectoryCheck<'_> {
 
     /// Turns an error into a finding.
     fn ok_or_find<T>(&mut self, kind: FindingKind, result: Result<T, StorageError>) -> Option<T> {
-        result
-            .inspect_err(|error| self.findings.push(Finding::of(kind, error)))
-            .ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.findings.push(Finding::of(kind, &error));
+                None
+            }
+        }
     }
 
     /// Checks a slot file and returns its value.
@@ -136,10 +141,8 @@ impl DirectoryCheck<'_> {
         slot_bytes: u64,
         decode: fn(&[u8]) -> Result<T, &'static str>,
     ) -> Option<T> {
-        let survey = self.ok_or_find(
-            FindingKind::Slots,
-            SlotsSurvey::read(&**self.disk, file, slot_bytes),
-        )?;
+        let read = SlotsSurvey::read(&**self.disk, file, slot_bytes);
+        let survey = self.ok_or_find(FindingKind::Slots, read)?;
         let bad = survey
             .newest
             .as_ref()
@@ -154,21 +157,27 @@ impl DirectoryCheck<'_> {
             self.find(kind, file, part.offset, &part.what);
         }
         // A slot whose parts are all valid may still have lost a write.
-        if let Some(slot) = bad.filter(|slot| {
-            survey
+        if let Some(slot) = bad {
+            let is_reported = survey
                 .unsound
                 .iter()
-                .all(|part| part.slot_offset != slot.offset)
-        }) {
-            self.find(FindingKind::OneSlot, file, slot.offset, &slot.what);
+                .any(|part| part.slot_offset == slot.offset);
+            if !is_reported {
+                self.find(FindingKind::OneSlot, file, slot.offset, &slot.what);
+            }
         }
         if survey.newest.is_err() && !survey.unsound.is_empty() {
             return None;
         }
+
         let newest = self.ok_or_find(FindingKind::Slots, survey.newest)?;
-        decode(&newest.payload)
-            .inspect_err(|what| self.find(FindingKind::Slots, file, 0, *what))
-            .ok()
+        match decode(&newest.payload) {
+            Ok(value) => Some(value),
+            Err(what) => {
+                self.find(FindingKind::Slots, file, 0, what);
+                None
+            }
+        }
     }
 
     /// Reads the whole journal, and compares it with `node.meta` and `vote`.
@@ -206,6 +215,7 @@ impl DirectoryCheck<'_> {
             }
         });
         let found = self.ok_or_find(FindingKind::Journal, found)?;
+
         for damage in &found.damage {
             let what = format!("{} (frame {})", damage.what, damage.index);
             self.find(FindingKind::Journal, &damage.file, damage.offset, what);
@@ -248,13 +258,9 @@ impl DirectoryCheck<'_> {
                 .find(|(log_id, _)| log_id.index == wanted.index)
                 .or(before_first)
         };
-        match decide(&Observed::new(
-            meta,
-            first,
-            found.last.or(first.previous),
-            found.commit,
-            frame_at,
-        )) {
+        let last = found.last.or(first.previous);
+        let observed = Observed::new(meta, first, last, found.commit, frame_at);
+        match decide(&observed) {
             // The journal ends at damage that is already reported.
             Decision::Damaged(DirectoryDamage::JournalEndsEarly) if !found.damage.is_empty() => {}
             Decision::Damaged(damage) => {
@@ -262,14 +268,13 @@ impl DirectoryCheck<'_> {
             }
             Decision::Clean { .. } | Decision::FinishCheckpoint { .. } => {}
         }
-        let sizes = found
+
+        let mut sizes = found
             .segments
             .iter()
-            .filter_map(|segment| segment.header.as_ref().ok());
-        if let Some(other) = sizes
-            .map(|header| header.segment_bytes)
-            .find(|bytes| *bytes != meta.segment_bytes)
-        {
+            .filter_map(|segment| segment.header.as_ref().ok())
+            .map(|header| header.segment_bytes);
+        if let Some(other) = sizes.find(|bytes| *bytes != meta.segment_bytes) {
             let what = format!(
                 "it says that segments have {} bytes, and there is one of {other}",
                 meta.segment_bytes
@@ -309,9 +314,13 @@ impl DirectoryCheck<'_> {
             Ok(_) => check_pages(&state, progress),
             Err(_) => check_pages_alone(&state, state.page_count()?, progress),
         };
-        let checked = checked
-            .inspect_err(|error| self.find(FindingKind::Unreadable, &data, 0, error.to_string()));
-        let Ok(report) = checked else { return Ok(None) };
+        let report = match checked {
+            Ok(report) => report,
+            Err(error) => {
+                self.find(FindingKind::Unreadable, &data, 0, error.to_string());
+                return Ok(None);
+            }
+        };
         if let Err(what) = &state.superblock {
             let what = format!("{what}; without it the trees cannot be walked");
             let page = Some(PageNumber(0));
@@ -321,6 +330,7 @@ impl DirectoryCheck<'_> {
             });
         }
         self.pages(&data, &report);
+
         if complete && let Ok(superblock) = &state.superblock {
             let mut sound = report.is_clean();
             if superblock.txn_id != state.applied.txn_id {

@@ -88,30 +88,7 @@ impl PageReport {
         } else {
             checksum::compute(number, page)
         };
-        let mut content = PageContent::Opaque;
-        let read = match kind {
-            Some(PageKind::Superblock) => {
-                Superblock::decode(page).map(|found| content = PageContent::Superblock(found))
-            }
-            Some(PageKind::Bitmap) => {
-                content = PageContent::Bitmap(allocated(number, page));
-                Ok(())
-            }
-            Some(PageKind::Leaf) => {
-                let mut entries = Vec::new();
-                let read = leaf(page, &mut entries);
-                content = PageContent::Leaf(entries);
-                read.map_err(|damage| damage.0)
-            }
-            Some(PageKind::Branch) => {
-                let mut children = Vec::new();
-                let read = branch(page, &mut children);
-                content = PageContent::Branch(children);
-                read.map_err(|damage| damage.0)
-            }
-            Some(PageKind::Overflow | PageKind::Free) => Ok(()),
-            None => Err("the page has no known kind"),
-        };
+        let (content, read) = decode(number, page);
         let checksum = page.checksum();
         let damage = read.err().map(str::to_owned);
         Self {
@@ -124,6 +101,29 @@ impl PageReport {
             content,
             damage,
         }
+    }
+}
+
+/// Returns as much of the content as can be decoded, and the damage that stopped the decoding.
+fn decode(number: PageNumber, page: &Page) -> (PageContent, Result<(), &'static str>) {
+    match page.kind() {
+        Some(PageKind::Superblock) => match Superblock::decode(page) {
+            Ok(superblock) => (PageContent::Superblock(superblock), Ok(())),
+            Err(what) => (PageContent::Opaque, Err(what)),
+        },
+        Some(PageKind::Bitmap) => (PageContent::Bitmap(allocated(number, page)), Ok(())),
+        Some(PageKind::Leaf) => {
+            let mut entries = Vec::new();
+            let read = leaf(page, &mut entries).map_err(|damage| damage.0);
+            (PageContent::Leaf(entries), read)
+        }
+        Some(PageKind::Branch) => {
+            let mut children = Vec::new();
+            let read = branch(page, &mut children).map_err(|damage| damage.0);
+            (PageContent::Branch(children), read)
+        }
+        Some(PageKind::Overflow | PageKind::Free) => (PageContent::Opaque, Ok(())),
+        None => (PageContent::Opaque, Err("the page has no known kind")),
     }
 }
 
@@ -194,7 +194,6 @@ pub fn inspect_page(
         super::state::MAP_BYTES,
     )?;
     let under_way = meta.checkpoint.log_id != meta.target.log_id;
-    Ok(data
-        .read_unverified(number)?
-        .map(|page| PageReport::of(number, &page, under_way)))
+    let page = data.read_unverified(number)?;
+    Ok(page.map(|page| PageReport::of(number, &page, under_way)))
 }

@@ -40,10 +40,10 @@ pub(super) fn find_generation(
     directory: &Path,
     meta: Option<&NodeMeta>,
 ) -> Result<Option<Generation>, StorageError> {
-    meta.map_or_else(
-        || Paths::highest_generation(disk, directory),
-        |meta| Ok(Some(meta.generation)),
-    )
+    match meta {
+        Some(meta) => Ok(Some(meta.generation)),
+        None => Paths::highest_generation(disk, directory),
+    }
 }
 
 /// The state of a directory at an entry of its log.
@@ -100,10 +100,8 @@ impl OfflineState {
             Some(ReplayStop::Journal(error)) => Err(error.into()),
             Some(ReplayStop::OtherHistory) => Err(damaged(DirectoryDamage::OtherHistory)),
             Some(ReplayStop::Record(index, what)) => {
-                Err(
-                    StorageError::corrupted(&state.file, 0, format!("frame {index}: {what}"))
-                        .into(),
-                )
+                let what = format!("frame {index}: {what}");
+                Err(StorageError::corrupted(&state.file, 0, what).into())
             }
         }
     }
@@ -172,27 +170,22 @@ impl OfflineState {
                     "page 0 is damaged, so the timeline is unknown".into(),
                 )));
             };
-            match advance(&mut self.applied, timeline, &frame) {
-                Ok(Some(record)) => {
-                    record
-                        .diffs
-                        .iter()
-                        .for_each(|diff| self.replace_unreadable(diff.page));
-                    match put_in_place(
-                        &self.data,
-                        &mut self.images,
-                        &record,
-                        frame.payload().bytes(),
-                    ) {
-                        Ok(()) => {}
-                        Err(PutError::Storage(error)) => return Err(error),
-                        Err(PutError::Record(error)) => {
-                            return Ok(Some(ReplayStop::Record(index, error.to_string())));
-                        }
-                    }
-                }
-                Ok(None) => {}
+
+            let record = match advance(&mut self.applied, timeline, &frame) {
+                Ok(Some(record)) => record,
+                Ok(None) => continue,
                 Err(error) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),
+            };
+            for diff in &record.diffs {
+                self.replace_unreadable(diff.page);
+            }
+            let payload = frame.payload().bytes();
+            match put_in_place(&self.data, &mut self.images, &record, payload) {
+                Ok(()) => {}
+                Err(PutError::Storage(error)) => return Err(error),
+                Err(PutError::Record(error)) => {
+                    return Ok(Some(ReplayStop::Record(index, error.to_string())));
+                }
             }
         }
         Ok(None)
@@ -201,12 +194,11 @@ impl OfflineState {
     /// Substitutes garbage for a page that the disk cannot read. Replay then continues, and only
     /// that page fails its checksum.
     fn replace_unreadable(&mut self, number: PageNumber) {
-        if !self.images.contains_key(&number)
-            && self
-                .data
-                .read_unverified(number)
-                .is_err_and(|error| error.is_unreadable())
-        {
+        if self.images.contains_key(&number) {
+            return;
+        }
+        let read = self.data.read_unverified(number);
+        if read.is_err_and(|error| error.is_unreadable()) {
             let mut page = Page::zeroed();
             page.bytes_mut().fill(0xFF);
             self.images.insert(number, Image::Page(page.into()));
@@ -215,12 +207,11 @@ impl OfflineState {
 
     /// The page count from the superblock or, if that is damaged, from the file's length.
     pub(super) fn page_count(&self) -> Result<u32, StorageError> {
-        let in_file =
-            |bytes: u64| u32::try_from(bytes.div_ceil(PAGE_BYTES as u64)).unwrap_or(u32::MAX);
-        self.superblock
-            .as_ref()
-            .map(|superblock| superblock.page_count)
-            .or_else(|_| self.data.bytes().map(in_file))
+        if let Ok(superblock) = &self.superblock {
+            return Ok(superblock.page_count);
+        }
+        let pages = self.data.bytes()?.div_ceil(PAGE_BYTES as u64);
+        Ok(u32::try_from(pages).unwrap_or(u32::MAX))
     }
 
     /// The log position of this state.
@@ -255,7 +246,8 @@ impl PageSource for OfflineState {
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.images.get(&number) {
             Some(Image::Page(page)) => {
-                Ok(verify_replayed(&self.data, number, page).map(|()| PageRef::Mapped(page))?)
+                verify_replayed(&self.data, number, page)?;
+                Ok(PageRef::Mapped(page))
             }
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
             None => Ok(self.data.read(number)?),

@@ -266,10 +266,13 @@ fn read<'s, S: PageSource + ?Sized>(
     number: PageNumber,
     report: &mut CheckReport,
 ) -> Result<Option<PageRef<'s>>, ReadError> {
-    source.page(number).map(Some).or_else(|error| {
-        report.problem(number, page_damage(error)?);
-        Ok(None)
-    })
+    match source.page(number) {
+        Ok(page) => Ok(Some(page)),
+        Err(error) => {
+            report.problem(number, page_damage(error)?);
+            Ok(None)
+        }
+    }
 }
 
 impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
@@ -292,7 +295,11 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
 
     /// `None` if the page's bitmap is unreadable.
     fn is_allocated(&self, page: PageNumber) -> Option<bool> {
-        self.has_bitmap[(page.0 / PAGES_PER_GROUP) as usize].then(|| self.allocated.contains(page))
+        let group = (page.0 / PAGES_PER_GROUP) as usize;
+        if !self.has_bitmap[group] {
+            return None;
+        }
+        Some(self.allocated.contains(page))
     }
 
     fn bitmaps(&mut self) -> Result<(), ReadError> {
@@ -309,12 +316,11 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
             let group_end = group_start
                 .saturating_add(PAGES_PER_GROUP)
                 .min(self.page_count);
-            for page in (group_start..group_end)
-                .map(PageNumber)
-                .filter(|page| is_set(&bitmap, *page))
-            {
-                self.allocated.insert(page);
-                self.report.allocated_pages += 1;
+            for page in (group_start..group_end).map(PageNumber) {
+                if is_set(&bitmap, page) {
+                    self.allocated.insert(page);
+                    self.report.allocated_pages += 1;
+                }
             }
         }
         self.report.free_pages = self.page_count - self.report.allocated_pages;
@@ -326,7 +332,8 @@ impl<'s, S: PageSource + ?Sized> FileCheck<'s, S> {
         superblock: Superblock,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<(), ReadError> {
-        (self.report.superblock, self.newest) = (Some(superblock), superblock.txn_id);
+        self.report.superblock = Some(superblock);
+        self.newest = superblock.txn_id;
         check_tree(self.source, &superblock.trees, self)?;
         for (name, state) in self.named.take().unwrap_or_default() {
             progress(Progress::Trees(self.report.trees));

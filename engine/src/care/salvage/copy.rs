@@ -84,14 +84,11 @@ impl Copier {
             FoundItem::Entry(_, key, value) => (key, value, TreeKind::Plain),
             FoundItem::Value(key, value) => (key, value, TreeKind::Multi),
         };
-        let in_plain = if kind == TreeKind::Plain {
-            value.len()
-        } else {
-            0
+        let is_valid = match kind {
+            TreeKind::Plain => check_entry(key, value.len()).is_ok(),
+            TreeKind::Multi => check_entry(key, 0).is_ok() && check_value(value).is_ok(),
         };
-        if check_entry(key, in_plain).is_err()
-            || kind == TreeKind::Multi && check_value(value).is_err()
-        {
+        if !is_valid {
             let reason = "a key or a value has an invalid length".to_owned();
             let tree = Some(tree.to_owned());
             let from = Some(key.to_vec());
@@ -126,23 +123,30 @@ impl Copier {
         self.waiting_bytes = 0;
         let copied = self.database.write(|txn| {
             let mut copied: BTreeMap<&str, usize> = BTreeMap::new();
-            for PendingEntry {
-                tree,
-                key,
-                value,
-                kind,
-            } in &waiting
-            {
+            for entry in &waiting {
+                let PendingEntry {
+                    tree,
+                    key,
+                    value,
+                    kind,
+                } = entry;
                 let bytes = match kind {
                     TreeKind::Plain if txn.get(tree, key)?.is_some() => 0,
                     TreeKind::Plain => {
                         txn.put(tree, key, value)?;
                         key.len() + value.len()
                     }
-                    TreeKind::Multi if !txn.add(tree, key, value)? => 0,
-                    // Count the key once, with its first value.
-                    TreeKind::Multi if txn.count_values(tree, key)? == 1 => key.len() + value.len(),
-                    TreeKind::Multi => value.len(),
+                    TreeKind::Multi => {
+                        let is_new = txn.add(tree, key, value)?;
+                        if !is_new {
+                            0
+                        } else if txn.count_values(tree, key)? == 1 {
+                            // Count the key once, with its first value.
+                            key.len() + value.len()
+                        } else {
+                            value.len()
+                        }
+                    }
                 };
                 *copied.entry(tree).or_default() += bytes;
             }
@@ -159,7 +163,9 @@ impl Copier {
         self.flush()?;
         for info in self.database.read().list_trees()? {
             let all = report.trees.entry(info.name.clone()).or_default();
-            (all.kind, all.entries, all.values) = (info.kind, info.entries, info.values);
+            all.kind = info.kind;
+            all.entries = info.entries;
+            all.values = info.values;
             all.bytes = self.copied.get(&info.name).copied().unwrap_or(0);
         }
         report.lost.append(&mut self.invalid);

@@ -220,12 +220,14 @@ pub fn salvage_until(
     if exists {
         ensure_empty(&**disk, to)?;
     }
+
     let mut report = SalvageReport::default();
     let state = read_state(disk, from, &mut report)?;
     // Reading the state takes long, so another salvage may have started meanwhile.
     if disk.exists(&unfinished)? {
         return Err(SalvageError::Unfinished(unfinished));
     }
+
     let result = mark(&**disk, &unfinished).and_then(|lock| {
         let copy = Copier::new(disk.clone(), &unfinished, Box::new(should_stop))?;
         fill(disk, &state, &unfinished, copy, &mut report, progress)?;
@@ -296,7 +298,10 @@ fn move_up(disk: &dyn Disk, built: &Path, to: &Path) -> Result<(), SalvageError>
             }
         }
     } else if let Err(error) = disk.remove_dir_all(built) {
-        tracing::warn!(%error, "the new database is complete; the folder in which it was built can be removed");
+        tracing::warn!(
+            %error,
+            "the new database is complete; the folder in which it was built can be removed"
+        );
     }
     Ok(moved?)
 }
@@ -321,6 +326,7 @@ fn read_state(
             "node.meta: the state of the data file is unknown",
         );
     }
+
     let journal = survey(disk, &Paths::journal(&home), &mut |_, _, _| {});
     let journal = journal.unwrap_or_else(|error| {
         report.lose(None, None, format!("the journal cannot be read: {error}"));
@@ -334,13 +340,13 @@ fn read_state(
         );
         report.lose(None, None, reason);
     }
+
     let (start, target) = meta
         .as_ref()
         .map(|meta| (meta.checkpoint.clone(), meta.target.log_id))
         .unwrap_or_default();
-    let until = target
-        .map(|log_id| log_id.index)
-        .max(meta.as_ref().and_then(|meta| committed(meta, &journal)));
+    let last_committed = meta.as_ref().and_then(|meta| committed(meta, &journal));
+    let until = target.map(|log_id| log_id.index).max(last_committed);
     if !disk.exists(&Paths::data(&home))? {
         return Err(SalvageError::NoData);
     }
@@ -360,7 +366,8 @@ fn read_state(
         );
     }
     report.is_mixture |= state.applied.log_id < target;
-    (report.state_at, report.txn_id) = (state.applied.log_id, state.applied.txn_id);
+    report.state_at = state.applied.log_id;
+    report.txn_id = state.applied.txn_id;
     Ok(state)
 }
 

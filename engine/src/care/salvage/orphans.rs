@@ -111,44 +111,13 @@ fn put_back<S: PageSource + ?Sized>(
     let home = match home(&walk.holes, top) {
         Ok(home) => home.clone(),
         Err(candidates) => {
-            let kind = if top.leaf_kind == Some(LeafKind::Multi) {
-                TreeKind::Multi
-            } else {
-                TreeKind::Plain
-            };
-            let name = copy.unused_name(format!("lost-page-{}", top.number));
-            let what = match top.leaf_kind {
-                Some(LeafKind::Bare) => "keys, or values of a key, which are keys there: they are",
-                Some(LeafKind::Multi) => "keys with many values: its tree is",
-                Some(LeafKind::Plain) | None => "its tree is",
-            };
-            let of = if candidates.is_empty() {
-                "unknown".into()
-            } else {
-                format!("one of: {}", candidates.join("; "))
-            };
-            let reason = format!("{what} {of}; what can be read is in tree {name:?}");
-            let from = Some(top.key.clone());
-            let page = Some(top.number);
-            report.lost.push(Lost {
-                tree: None,
+            let (name, kind) = create_tree_for(top, &candidates, copy, report)?;
+            let owner = Owner {
+                tree: Some(&name),
+                kind,
                 key: None,
-                from,
-                to: None,
-                page,
-                reason,
-            });
-            copy.tree(&name, kind, report)?;
-            return walk.orphan(
-                Owner {
-                    tree: Some(&name),
-                    kind,
-                    key: None,
-                },
-                here,
-                copy,
-                report,
-            );
+            };
+            return walk.orphan(owner, here, copy, report);
         }
     };
     let owner = Owner {
@@ -159,14 +128,52 @@ fn put_back<S: PageSource + ?Sized>(
     walk.orphan(owner, here, copy, report)
 }
 
+/// Creates a new tree for a top that fits no hole or several, and reports that. Returns the tree's
+/// name and kind.
+fn create_tree_for(
+    top: &Top,
+    candidates: &[String],
+    copy: &mut Copier,
+    report: &mut SalvageReport,
+) -> Result<(String, TreeKind), SalvageError> {
+    let kind = if top.leaf_kind == Some(LeafKind::Multi) {
+        TreeKind::Multi
+    } else {
+        TreeKind::Plain
+    };
+    let name = copy.unused_name(format!("lost-page-{}", top.number));
+
+    let what = match top.leaf_kind {
+        Some(LeafKind::Bare) => "keys, or values of a key, which are keys there: they are",
+        Some(LeafKind::Multi) => "keys with many values: its tree is",
+        Some(LeafKind::Plain) | None => "its tree is",
+    };
+    let of = if candidates.is_empty() {
+        "unknown".into()
+    } else {
+        format!("one of: {}", candidates.join("; "))
+    };
+    report.lost.push(Lost {
+        tree: None,
+        key: None,
+        from: Some(top.key.clone()),
+        to: None,
+        page: Some(top.number),
+        reason: format!("{what} {of}; what can be read is in tree {name:?}"),
+    });
+
+    copy.tree(&name, kind, report)?;
+    Ok((name, kind))
+}
+
 /// The one hole that fits a top, or else descriptions of all candidates.
 fn home<'h>(holes: &'h [Hole], top: &Top) -> Result<&'h Hole, Vec<String>> {
     let mut below: Vec<&Hole> = Vec::new();
     for hole in holes.iter().filter(|hole| hole.may_have_held(top)) {
-        if !below
+        let is_known = below
             .iter()
-            .any(|other| (&other.tree, &other.key) == (&hole.tree, &hole.key))
-        {
+            .any(|other| other.tree == hole.tree && other.key == hole.key);
+        if !is_known {
             below.push(hole);
         }
     }
@@ -208,12 +215,10 @@ fn find<S: PageSource + ?Sized>(
         };
         match page.kind() {
             Some(PageKind::Leaf) => {
-                found.nodes.push((
-                    number,
-                    Node::leaf(&page)
-                        .map(|leaf| roots_of_values(&leaf))
-                        .unwrap_or_default(),
-                ));
+                let roots = Node::leaf(&page)
+                    .map(|leaf| roots_of_values(&leaf))
+                    .unwrap_or_default();
+                found.nodes.push((number, roots));
             }
             Some(PageKind::Branch) => {
                 let children = Node::branch(&page)
@@ -286,7 +291,11 @@ impl<S: PageSource + ?Sized> Leaves<'_, S> {
     /// Counts the cells of the leaves below a page. Returns the page's level, derived from the
     /// first readable leaf. A branch without a readable child gets level 1.
     fn below(&mut self, number: PageNumber, levels_left: usize) -> Option<u8> {
-        if levels_left == 0 || !self.seen.insert(number) {
+        if levels_left == 0 {
+            return None;
+        }
+        let is_new = self.seen.insert(number);
+        if !is_new {
             return None;
         }
         let Ok(Ok(page)) = read(self.source, number) else {

@@ -53,29 +53,36 @@ pub(super) struct Hole {
 impl Hole {
     /// Whether the orphan may have been a child of the lost page.
     pub fn may_have_held(&self, top: &Top) -> bool {
-        self.level == top.level + 1
-            && self.from.as_ref().is_none_or(|from| *from <= top.key)
-            && self.to.as_ref().is_none_or(|to| top.key < *to)
-            && match top.leaf_kind {
-                None => true,
-                Some(LeafKind::Plain) => self.kind == TreeKind::Plain,
-                Some(LeafKind::Multi) => self.kind == TreeKind::Multi && self.key.is_none(),
-                Some(LeafKind::Bare) => self.kind == TreeKind::Plain || self.key.is_some(),
-            }
+        let level_fits = self.level == top.level + 1;
+        let key_fits = self.from.as_ref().is_none_or(|from| *from <= top.key)
+            && self.to.as_ref().is_none_or(|to| top.key < *to);
+        let kind_fits = match top.leaf_kind {
+            None => true,
+            Some(LeafKind::Plain) => self.kind == TreeKind::Plain,
+            Some(LeafKind::Multi) => self.kind == TreeKind::Multi && self.key.is_none(),
+            Some(LeafKind::Bare) => self.kind == TreeKind::Plain || self.key.is_some(),
+        };
+        level_fits && key_fits && kind_fits
     }
 
     /// Whether the lost leaf may have referred to the orphan as the root of a named tree or of a
     /// tree of values.
     pub fn may_have_named(&self, top: &Top) -> bool {
+        if self.level > 0 || self.key.is_some() {
+            return false;
+        }
         let may_be_values = matches!(top.leaf_kind, None | Some(LeafKind::Bare));
-        self.level == 0
-            && self.key.is_none()
-            && (self.tree.is_none() || self.kind == TreeKind::Multi && may_be_values)
+        let may_have_named_values = self.kind == TreeKind::Multi && may_be_values;
+        self.tree.is_none() || may_have_named_values
     }
+
     /// Whether the lost page may have referred to other tree pages.
     pub fn referred_to_pages(&self) -> bool {
-        self.level > 0
-            || self.key.is_none() && (self.tree.is_none() || self.kind == TreeKind::Multi)
+        if self.level > 0 {
+            return true;
+        }
+        let leaves_hold_roots = self.tree.is_none() || self.kind == TreeKind::Multi;
+        self.key.is_none() && leaves_hold_roots
     }
 
     /// A hole that covers the whole tree of trees.

@@ -90,12 +90,13 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
             kind: TreeKind::Plain,
             key: None,
         };
-        SubtreeWalk {
+        let mut walk = SubtreeWalk {
             walk: self,
             report,
             sink,
-        }
-        .whole_tree(owner, trees)?;
+        };
+        walk.whole_tree(owner, trees)?;
+
         for (page, name) in invalid {
             self.holes.push(Hole::all_names());
             report.lose(Some(&name), Some(page), "the state of the tree is invalid");
@@ -116,12 +117,13 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
             kind: tree.kind,
             key: None,
         };
-        SubtreeWalk {
+        let sink = &mut |found: FoundItem<'_>| copy.take(name, found);
+        let mut walk = SubtreeWalk {
             walk: self,
             report,
-            sink: &mut |found| copy.take(name, found),
-        }
-        .whole_tree(owner, tree)
+            sink,
+        };
+        walk.whole_tree(owner, tree)
     }
 
     /// Copies the readable entries of an orphaned subtree into the tree of `owner`.
@@ -134,12 +136,12 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
     ) -> Result<(), SalvageError> {
         let name = owner.tree.expect("a tree to copy into");
         let sink = &mut |found: FoundItem<'_>| copy.take(name, found);
-        SubtreeWalk {
+        let mut walk = SubtreeWalk {
             walk: self,
             report,
             sink,
-        }
-        .subtree(owner, number, level, UNBOUNDED)
+        };
+        walk.subtree(owner, number, level, UNBOUNDED)
     }
 }
 
@@ -201,13 +203,11 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         page: PageNumber,
         reason: String,
     ) -> &Lost {
-        let [key, from, to] =
-            [owner.key, bounds.from, bounds.to].map(|key| key.map(<[u8]>::to_vec));
         self.report.lost.push_mut(Lost {
             tree: owner.tree.map(str::to_owned),
-            key,
-            from,
-            to,
+            key: owner.key.map(<[u8]>::to_vec),
+            from: bounds.from.map(<[u8]>::to_vec),
+            to: bounds.to.map(<[u8]>::to_vec),
             page: Some(page),
             reason,
         })
@@ -238,15 +238,14 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
                 return Ok(());
             }
         };
-        let fits = |node: Node<'_>| {
+        let checked = Node::at_level(&page, level).and_then(|node| {
             keys_fit(&node, bounds)?;
             if level == 0 {
-                owner.check_leaf(&node)
-            } else {
-                Ok(())
+                owner.check_leaf(&node)?;
             }
-        };
-        let node = match Node::at_level(&page, level).and_then(|node| fits(node).map(|()| node)) {
+            Ok(node)
+        });
+        let node = match checked {
             Ok(node) => node,
             Err(damage) => {
                 // Leave the page unreached: it may belong to another tree.
@@ -255,6 +254,7 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
             }
         };
         self.walk.reach(number);
+
         for slot in 0..node.count() {
             let result = if level == 0 {
                 self.entry(owner, number, &node, slot)?
@@ -346,15 +346,8 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         match self.long_value(first, length)? {
             Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value)),
             Err((page, reason)) => {
-                self.lose(
-                    owner,
-                    KeyWindow {
-                        from: Some(cell.key),
-                        to: Some(cell.key),
-                    },
-                    page,
-                    reason,
-                );
+                let key = Some(cell.key);
+                self.lose(owner, KeyWindow { from: key, to: key }, page, reason);
                 Ok(())
             }
         }
@@ -368,16 +361,19 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
         values: Values<'_>,
     ) -> Result<(), SalvageError> {
         match values {
-            Values::List(list) => list
-                .iter()
-                .try_for_each(|value| (self.sink)(FoundItem::Value(key, value))),
-            Values::Tree(tree) => self.whole_tree(
-                Owner {
+            Values::List(list) => {
+                for value in list.iter() {
+                    (self.sink)(FoundItem::Value(key, value))?;
+                }
+                Ok(())
+            }
+            Values::Tree(tree) => {
+                let owner = Owner {
                     key: Some(key),
                     ..owner
-                },
-                &tree,
-            ),
+                };
+                self.whole_tree(owner, &tree)
+            }
         }
     }
 
@@ -394,11 +390,17 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
             self.walk.reach(number);
             match run_page(self.walk.source, first, index) {
                 Ok(page) => value.extend_from_slice(&page.bytes()[PAGE_HEADER_BYTES..]),
-                Err(error) => lost = lost.or(Some((number, page_damage(error)?))),
+                Err(error) => {
+                    let what = page_damage(error)?;
+                    lost.get_or_insert((number, what));
+                }
             }
         }
+        if let Some(lost) = lost {
+            return Ok(Err(lost));
+        }
         value.truncate(length);
-        Ok(lost.map_or(Ok(value), Err))
+        Ok(Ok(value))
     }
 }
 
