@@ -85,7 +85,9 @@ impl FindingKind {
                 "test the disk; in a cluster, let the node join again in an empty directory when \
                  it suits you"
             }
-            Self::Unreadable => "check the disk and the permissions, then see operations/damage.md",
+            Self::Unreadable => {
+                "check the disk and the permissions, then see docs/operations/damage.md"
+            }
             _ => {
                 "in a cluster: keep a copy of the directory, remove it, let the node join again; \
                  alone: restore a backup, or save what is left with `calamus salvage`"
