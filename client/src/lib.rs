@@ -1,3 +1,15 @@
+// The folders, from the application down to the network:
+//
+// api/         what applications call: trees, transactions, scans, sessions, watches, leases, and
+//              the operators' calls. `raw.rs` and `compat.rs` hold hidden and deprecated methods
+// retries/     turns attempts into a call: the retry loop, hedged reads, deadlines
+// discovery/   finds the members and the leader, picks a node, and diagnoses slow calls
+// transport/   one attempt on one node: credentials, connections, streams, what a failure means
+// model/       plain values: options, outcomes, entries, key ranges, positions
+//
+// A folder imports only from those listed after it. It names them by their own paths, such as
+// `crate::transport::endpoint`, and never through the re-exports of this file.
+
 #![doc = include_str!("../README.md")]
 //!
 //! # Guarantees
@@ -14,93 +26,52 @@
 //!   to wait for the cluster, the client logs the reason within 3 s, and adds it to the final
 //!   error. [`Client::connect_and_report`] takes a callback.
 
-// Modules, from the API down to the network:
-//
-// client, tree, txn, outcome, key_range, scan, delete, session/, watch/    the API for applications
-// values, lease/             multi-value trees; leases, locks and elections
-// admin, access              cluster status and membership, users and roles
-// raw, compat                hidden: the API on generated messages, and deprecated methods
-// calls, retry, waiting      the retry loop, error classification and backoff, diagnosis of slow calls
-// discovery, health, dns     finding the members and the leader, probing avoided nodes
-// routing, topology          which node to call next, the file of known nodes
-// txn_stream                 many concurrent calls on one stream
-// connections, endpoint      the connection pool, address parsing
-// credentials                TLS, signing in, renewing the token
-
 #![allow(
     clippy::result_large_err,
     reason = "an error is built once per failed network call"
 )]
 
-mod access;
-mod admin;
-mod calls;
-mod client;
-mod compat;
-mod connections;
-mod credentials;
-mod delete;
+mod api;
 mod discovery;
-mod dns;
-mod endpoint;
-mod frozen;
-mod health;
-mod key_range;
-mod lease;
-mod outcome;
-mod raw;
-mod retry;
-mod routing;
-mod scan;
-mod session;
-mod topology;
-mod tree;
-mod txn;
-mod txn_stream;
-mod values;
-mod waiting;
-mod watch;
+mod model;
+mod retries;
+mod transport;
 
-#[cfg(test)]
-mod client_test;
-#[cfg(test)]
-mod conditions_test;
 #[cfg(test)]
 mod scripted_test;
-#[cfg(test)]
-mod session_test;
-#[cfg(test)]
-mod txn_stream_test;
 
 #[cfg_attr(not(feature = "admin"), doc(hidden))]
-pub use admin::Cluster;
+pub use api::admin::Cluster;
+pub use api::client::Client;
+pub use api::delete::RangeDelete;
+pub use api::lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
+pub use api::scan::{Entries, Scan};
+pub use api::session::{Pending, ResumeError, Session, SessionState};
+pub use api::tree::{Tree, TreeStats};
+pub use api::txn::{Compare, Guard, Op, Txn};
+pub use api::values::ValuePages;
+pub use api::watch::{Change, Previous, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn};
 /// The generated protocol messages. Applications do not need them; the `admin` calls take and
 /// return them.
 pub use calamus_proto::v1 as proto;
 pub use calamus_tls::{FileError as TlsFileError, Files as TlsFiles};
-pub use client::{Client, Options, ReadFrom};
-pub use credentials::Credentials;
-pub use delete::RangeDelete;
-pub use discovery::ConnectError;
-pub use endpoint::{Endpoint, EndpointError};
-pub use key_range::KeyRange;
-pub use lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
-pub use outcome::{Committed, Failure, FailureKind, OpResult, Outcome, ReadError, TxnError};
-pub use retry::Backoff;
-pub use scan::{Entries, Scan};
-pub use session::{Pending, ResumeError, Session, SessionState};
-pub use topology::{KnownNode, Topology, TopologyError};
-pub use tree::{KeyValue, ReadInfo, Tree, TreeStats};
-pub use txn::{Compare, Guard, Op, Txn};
-pub use values::{KeyValues, ValuePages};
-pub use waiting::{Waiting, WaitingReason};
-pub use watch::{
-    Change, Position, PositionError, Previous, Watch, WatchError, WatchEvent, WatchFrom, WatchedTxn,
-};
+pub use discovery::connect_error::ConnectError;
+pub use discovery::topology::{KnownNode, Topology, TopologyError};
+pub use discovery::waiting::{Waiting, WaitingReason};
+pub use model::backoff::Backoff;
+pub use model::committed::{Committed, OpResult};
+pub use model::entries::{KeyValue, KeyValues, ReadInfo};
+pub use model::key_range::KeyRange;
+pub use model::options::{Options, ReadFrom};
+pub use model::outcome::{Failure, FailureKind, Outcome, ReadError, TxnError};
+pub use model::position::{Position, PositionError};
+pub use transport::credentials::Credentials;
+pub use transport::endpoint::{Endpoint, EndpointError};
 #[doc(hidden)]
 pub use {
+    api::scan::{ScanOptions, ScanStream},
+    api::watch::WatchOptions,
     calamus_proto::v1::{Consistency, Entry, Range, ReadPoint, SeenTxn, TreeInfo},
-    raw::{ReadAs, range},
-    scan::{ScanOptions, ScanStream},
-    watch::WatchOptions,
+    model::key_range::range,
+    model::options::ReadAs,
 };

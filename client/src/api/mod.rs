@@ -1,0 +1,22 @@
+//! What applications call. Each file adds the methods of its feature to `Client` or `Tree`.
+
+mod access;
+pub(crate) mod admin;
+pub(crate) mod client;
+mod compat;
+pub(crate) mod delete;
+pub(crate) mod lease;
+mod raw;
+pub(crate) mod scan;
+pub(crate) mod session;
+pub(crate) mod tree;
+pub(crate) mod txn;
+pub(crate) mod values;
+pub(crate) mod watch;
+
+#[cfg(test)]
+mod client_test;
+#[cfg(test)]
+mod conditions_test;
+#[cfg(test)]
+mod session_test;

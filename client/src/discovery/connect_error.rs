@@ -1,0 +1,69 @@
+//! Why a client could not start.
+
+use std::time::Duration;
+
+use crate::discovery::topology::TopologyError;
+use crate::transport::attempt_error::REFUSED;
+use crate::transport::endpoint::EndpointError;
+
+/// Why a client could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// No address was given, and no topology file lists one.
+    #[error("no address of a node was given, and there is no topology file that names one")]
+    NoEndpoints,
+    /// An address is malformed.
+    #[error("`{endpoint}` is not HOST:PORT: {what}; an example: 127.0.0.1:7001")]
+    BadEndpoint {
+        /// The address as given.
+        endpoint: String,
+        /// What is wrong with it.
+        what: &'static str,
+    },
+    /// The topology file belongs to another cluster, or it is damaged and no address was given.
+    #[error(transparent)]
+    Topology(#[from] TopologyError),
+    /// None of the nodes answered in time, or the credentials do not fit: see
+    /// [`ConnectError::is_refusal`].
+    #[error("{}", describe_failures(*waited, tried))]
+    Unreachable {
+        /// How long the client tried.
+        waited: Duration,
+        /// For each address, why it did not answer.
+        tried: Vec<String>,
+    },
+}
+
+impl ConnectError {
+    /// Whether a node rejected the client's credentials, or the client rejected a node's
+    /// certificate.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, ConnectError::Unreachable { tried, .. } if refusal(tried).is_some())
+    }
+}
+
+/// The address and the cause of the first refusal among failed probes.
+pub(super) fn refusal(tried: &[String]) -> Option<(&str, &str)> {
+    tried.iter().find_map(|one| {
+        one.split_once(": ")
+            .and_then(|(address, why)| Some((address, why.strip_prefix(REFUSED)?)))
+    })
+}
+
+fn describe_failures(waited: Duration, tried: &[String]) -> String {
+    match refusal(tried) {
+        Some((address, why)) => format!("{address}: {why}"),
+        None => format!(
+            "no node answered within {} ms: {}",
+            waited.as_millis(),
+            tried.join("; ")
+        ),
+    }
+}
+
+impl From<EndpointError> for ConnectError {
+    fn from(EndpointError { endpoint, what }: EndpointError) -> ConnectError {
+        ConnectError::BadEndpoint { endpoint, what }
+    }
+}

@@ -1,0 +1,292 @@
+//! Discovers the members and the leader by probing nodes.
+//!
+//! A node's response overrides the topology file, and a higher term overrides a lower one. The
+//! exception is the cluster id, for which the file is authoritative. Calls that lose the leader at
+//! the same time share one round of probes.
+
+pub(crate) mod connect_error;
+mod diagnosis;
+mod dns;
+pub(crate) mod elections;
+pub(crate) mod frozen;
+pub(crate) mod health;
+pub(crate) mod routing;
+mod start;
+pub(crate) mod topology;
+pub(crate) mod waiting;
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use calamus_proto::ROUTING_METADATA;
+use calamus_proto::v1::{NodeStatus, StatusRequest, StatusResponse};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::metadata::MetadataValue;
+
+use crate::discovery::elections::Elections;
+use crate::discovery::routing::{Avoided, Purpose, Routing};
+use crate::discovery::topology::{KnownNode, Topology};
+use crate::discovery::waiting::Diagnostics;
+use crate::model::options::ReadFrom;
+use crate::transport::attempt_error::AttemptError;
+use crate::transport::connections::Pool;
+use crate::transport::endpoint::Endpoint;
+
+/// The time limit for a node to report its own status.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for a node to collect the status of all members.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a new client waits for the member list, which a hung member delays. After that the list
+/// loads in the background.
+const MEMBERS_GRACE: Duration = Duration::from_millis(300);
+/// How often a busy client checks who leads. A stale leader only costs latency, because it forwards
+/// calls.
+const FRESH_FOR: Duration = Duration::from_secs(5);
+
+/// What a client and its clones know about their cluster, and their connections to it.
+#[derive(Debug)]
+pub(crate) struct Discovery {
+    pub pool: Pool,
+    pub diagnostics: Diagnostics,
+    pub elections: Elections,
+    file: Option<PathBuf>,
+    routing: Mutex<Routing>,
+    refreshing: tokio::sync::Mutex<()>,
+    saving: tokio::sync::Mutex<()>,
+}
+
+impl Discovery {
+    async fn look_up_names(&self) {
+        let seeds = self.routing().seeds.clone();
+        let found = dns::expand(&seeds).await;
+        self.routing().resolved = found;
+    }
+
+    pub fn routing(&self) -> MutexGuard<'_, Routing> {
+        self.routing.lock().expect("no panic while held")
+    }
+
+    pub fn topology(&self) -> Topology {
+        self.routing().topology.clone()
+    }
+
+    /// Picks the address for the next attempt. `failed` is the address that just failed.
+    ///
+    /// # Errors
+    /// If every known address now belongs to another cluster.
+    pub fn pick(
+        &self,
+        from: ReadFrom,
+        failed: Option<&str>,
+        purpose: Purpose,
+    ) -> Result<String, AttemptError> {
+        let mut routing = self.routing();
+        routing
+            .pick(from, failed, purpose)
+            .ok_or_else(|| AttemptError::only_foreign(routing.only_foreign_message()))
+    }
+
+    /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do
+    /// too.
+    pub fn failed(self: &Arc<Self>, address: &str, unreachable: bool) {
+        self.routing().failed(address);
+        self.avoid(
+            address,
+            if unreachable {
+                Avoided::ByAll
+            } else {
+                Avoided::ByReads
+            },
+        );
+    }
+
+    /// Records the leader that a node named in an error.
+    pub fn hint(&self, leader: &str) {
+        match leader.parse::<Endpoint>() {
+            Ok(leader) => self.routing().topology.leader = Some(leader.into()),
+            Err(error) => tracing::warn!(%error, "a node sent a malformed leader address"),
+        }
+    }
+
+    /// Starts a background refresh if the last one is old.
+    pub fn keep_fresh(self: &Arc<Self>) {
+        let mut routing = self.routing();
+        if routing.refreshed_at.elapsed() >= FRESH_FOR {
+            routing.refreshed_at = Instant::now();
+            drop(routing);
+            let discovery = self.clone();
+            tokio::spawn(async move { discovery.refresh().await });
+        }
+    }
+
+    /// Probes all known nodes until one names the leader, and returns the errors of the failed
+    /// probes. A caller that arrives during a round waits for it instead of starting another.
+    pub async fn refresh(self: &Arc<Self>) -> Vec<String> {
+        let before = self.routing().rounds;
+        let _one_at_a_time = self.refreshing.lock().await;
+        let addresses = {
+            let mut routing = self.routing();
+            if routing.rounds != before {
+                return Vec::new();
+            }
+            routing.refreshed_at = Instant::now();
+            routing.addresses(false)
+        };
+        let mut probes: FuturesUnordered<_> = addresses
+            .into_iter()
+            .map(|address| self.probe(address))
+            .collect();
+        let mut tried = Vec::new();
+        let mut answered = None;
+        let mut leader_found = false;
+        while let Some((address, result)) = probes.next().await {
+            match result.and_then(|status| self.learn(&address, status)) {
+                Ok(names_leader) => {
+                    answered.get_or_insert(address);
+                    leader_found = names_leader;
+                }
+                Err(why) => {
+                    tracing::debug!(address, why, "a probe failed");
+                    tried.push(format!("{address}: {why}"));
+                }
+            }
+            if leader_found {
+                break;
+            }
+        }
+        drop(probes);
+        let members_known = {
+            let mut routing = self.routing();
+            routing.rounds += 1;
+            routing.members_known
+        };
+        if answered.is_none() {
+            self.look_up_names().await;
+        }
+        if let Some(address) = answered {
+            let discovery = self.clone();
+            let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
+            // Wait for the member list only if the client has none. Wait longer if the topology
+            // file needs it.
+            if !members_known {
+                let limit = if self.file.is_some() {
+                    MEMBERS_TIMEOUT
+                } else {
+                    MEMBERS_GRACE
+                };
+                let _ = timeout(limit, learning).await;
+            }
+        }
+        tried
+    }
+
+    /// Returns a node's status, or a short explanation of the failure.
+    pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, String>) {
+        let result = match self.status(&address, false, PROBE_TIMEOUT).await {
+            Ok(StatusResponse {
+                node: Some(status), ..
+            }) => Ok(status),
+            Ok(_) => Err("its status is empty".to_owned()),
+            Err(error) => Err(error.cause),
+        };
+        (address, result)
+    }
+
+    /// Requests a node's status. The request names no cluster, because this is how the client
+    /// learns the cluster id.
+    pub async fn status(
+        &self,
+        address: &str,
+        all_nodes: bool,
+        limit: Duration,
+    ) -> Result<StatusResponse, AttemptError> {
+        let end = Instant::now() + limit;
+        let node = match timeout_at(end, self.pool.connect(address)).await {
+            Ok(node) => node?,
+            Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
+        };
+        let mut request = node.request_to_any_cluster(StatusRequest { all_nodes });
+        request
+            .metadata_mut()
+            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+        let error = match timeout_at(end, node.cluster().status(request)).await {
+            Ok(Ok(answer)) => {
+                node.pulse().note_answer();
+                return Ok(answer.into_inner());
+            }
+            Ok(Err(status)) => AttemptError::of(&status, address),
+            // A new connection may reach another node, through a load balancer or a name with
+            // several addresses.
+            Err(_) => AttemptError::silent(address, limit),
+        };
+        Err(self.pool.evict_if_broken(&node, error))
+    }
+
+    /// Records a node's status. Returns whether it named a credible leader.
+    pub fn learn(&self, address: &str, status: NodeStatus) -> Result<bool, String> {
+        let mut routing = self.routing();
+        let term = status.term;
+        let learnt = routing.learn(address, status);
+        if learnt == Ok(true) {
+            self.elections.note_term(term);
+        }
+        if routing.confirmed {
+            self.pool.bind_to(&routing.topology.cluster_id);
+        }
+        learnt
+    }
+
+    /// Fetches the member list from a node, and saves it.
+    async fn learn_members(&self, address: &str) {
+        let ours = self.routing().topology.cluster_id.clone();
+        let members = match self.status(address, true, MEMBERS_TIMEOUT).await {
+            Ok(StatusResponse {
+                node: Some(node),
+                members,
+                ..
+            }) if node.cluster_id == ours => members,
+            _ => return,
+        };
+        let mut nodes: Vec<KnownNode> = members
+            .into_iter()
+            .filter(|member| {
+                !member.address.is_empty()
+                    && (member.cluster_id.is_empty() || member.cluster_id == ours)
+            })
+            .map(|member| KnownNode {
+                name: member.name,
+                address: member.address,
+                voter: member.voter,
+            })
+            .collect();
+        if nodes.is_empty() {
+            return;
+        }
+        nodes.sort();
+        {
+            let mut routing = self.routing();
+            (routing.topology.nodes, routing.members_known) = (nodes, true);
+        }
+        self.save().await;
+    }
+
+    /// Updates the topology file if it differs. A failure is only logged, because the file is just
+    /// a hint.
+    async fn save(&self) {
+        let Some(path) = self.file.clone() else {
+            return;
+        };
+        let _one_at_a_time = self.saving.lock().await;
+        let topology = self.topology();
+        let saved = tokio::task::spawn_blocking(move || match Topology::load(&path) {
+            Ok(Some(old)) if old == topology => Ok(()),
+            _ => topology.save(&path),
+        });
+        if let Ok(Err(error)) = saved.await {
+            tracing::warn!(%error, "cannot save the topology file");
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! The client's view of the cluster, and the choice of a node for each attempt. This module does no
+//! I/O.
+//!
+//! | a node that | is avoided by |
+//! | --- | --- |
+//! | failed within [`SUSPECT_FOR`] | all calls, if another node is available |
+//! | hung, is seeding, or lags | reads; writes too, if the leader is unknown |
+//! | is unreachable | all calls, until a probe succeeds |
+//! | belongs to another cluster | all calls, always |
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use calamus_proto::v1::NodeStatus;
+use tokio::time::Instant;
+
+use crate::discovery::topology::{KnownNode, Topology};
+use crate::model::options::ReadFrom;
+
+/// How long a node is suspect after a failure: about the duration of an election.
+pub(crate) const SUSPECT_FOR: Duration = Duration::from_secs(1);
+/// A node is no longer avoided if it has not been probed for this long, which means that the
+/// probing runtime has ended.
+const PROBED_WITHIN: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Read,
+    Write,
+}
+
+/// Which calls avoid a node until it recovers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Avoided {
+    /// The node was slow to serve a read.
+    ByReads,
+    /// The node is unreachable.
+    ByAll,
+}
+
+#[derive(Debug)]
+pub(crate) struct Routing {
+    /// The addresses that the application gave.
+    pub seeds: Vec<String>,
+    /// The addresses of seeds that resolve to several nodes. Looked up when no node responds.
+    pub resolved: Vec<String>,
+    pub topology: Topology,
+    /// Whether a node, not just the topology file, has confirmed the cluster id.
+    pub confirmed: bool,
+    /// Whether `topology` has the full member list, rather than just the first node that responded.
+    pub members_known: bool,
+    term: u64,
+    suspects: HashMap<String, Instant>,
+    /// The avoided nodes, each with the time of its last probe.
+    avoided: HashMap<String, (Avoided, Instant)>,
+    /// Addresses at which another cluster answers, with its id.
+    foreign: BTreeMap<String, String>,
+    turn: usize,
+    /// The number of completed refresh rounds.
+    pub rounds: u64,
+    /// When the last round began.
+    pub refreshed_at: Instant,
+}
+
+impl Routing {
+    pub fn new(seeds: Vec<String>, topology: Topology) -> Routing {
+        Routing {
+            seeds,
+            resolved: Vec::new(),
+            confirmed: false,
+            members_known: !topology.nodes.is_empty(),
+            topology,
+            term: 0,
+            suspects: HashMap::new(),
+            avoided: HashMap::new(),
+            foreign: BTreeMap::new(),
+            turn: 0,
+            rounds: 0,
+            refreshed_at: Instant::now(),
+        }
+    }
+
+    /// All known addresses without duplicates, including those of other clusters.
+    pub fn addresses(&self, seeds_first: bool) -> Vec<String> {
+        let members = self.topology.nodes.iter().map(|node| node.address.clone());
+        let seeds = self.seeds.iter().cloned();
+        let mut all: Vec<_> = if seeds_first {
+            seeds.chain(members).collect()
+        } else {
+            members.chain(seeds).collect()
+        };
+        all.extend_from_slice(&self.resolved);
+        let mut distinct = Vec::with_capacity(all.len());
+        for address in all {
+            if !distinct.contains(&address) {
+                distinct.push(address);
+            }
+        }
+        distinct
+    }
+
+    fn is_suspect(&self, address: &str) -> bool {
+        self.suspects
+            .get(address)
+            .is_some_and(|at| at.elapsed() < SUSPECT_FOR)
+    }
+
+    fn avoided_by(&self, address: &str) -> Option<Avoided> {
+        self.avoided
+            .get(address)
+            .filter(|(_, asked)| asked.elapsed() < PROBED_WITHIN)
+            .map(|(scope, _)| *scope)
+    }
+
+    /// The preference for a node: 0 is best, and a node that just failed comes last.
+    fn rank(&self, address: &str, failed: Option<&str>) -> u8 {
+        match self.avoided_by(address) {
+            _ if failed == Some(address) || self.is_suspect(address) => 3,
+            Some(Avoided::ByAll) => 2,
+            Some(Avoided::ByReads) => 1,
+            None => 0,
+        }
+    }
+
+    /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all
+    /// addresses belong to other clusters.
+    pub fn pick(
+        &mut self,
+        from: ReadFrom,
+        failed: Option<&str>,
+        purpose: Purpose,
+    ) -> Option<String> {
+        let leader = self
+            .topology
+            .leader
+            .as_ref()
+            .filter(|leader| from == ReadFrom::Leader && !self.foreign.contains_key(*leader));
+        if leader.is_some_and(|leader| self.rank(leader, failed) == 0) {
+            return leader.cloned();
+        }
+        let mut all = self.addresses(from == ReadFrom::Endpoints);
+        all.retain(|address| !self.foreign.contains_key(address));
+        let best = all.iter().map(|address| self.rank(address, failed)).min()?;
+        if let Some(leader) = leader {
+            // Writes go to the leader even if reads avoid it.
+            let enough = if purpose == Purpose::Write {
+                best.max(1)
+            } else {
+                best
+            };
+            if self.rank(leader, failed) <= enough.min(2) {
+                return Some(leader.clone());
+            }
+        }
+        let mut good: Vec<String> = all
+            .into_iter()
+            .filter(|address| self.rank(address, failed) == best)
+            .collect();
+        if from == ReadFrom::Endpoints && best < 3 {
+            return Some(good.swap_remove(0));
+        }
+        // Seeds may be aliases of members. Drop them, so that the load stays even.
+        let members = self.topology.nodes.len();
+        if members > 0 && best < 3 {
+            good.truncate(members);
+        }
+        let chosen = good.swap_remove(self.turn % good.len());
+        self.turn = self.turn.wrapping_add(1);
+        Some(chosen)
+    }
+
+    /// Whether a read can be hedged to another node.
+    pub fn has_other_than(&self, address: &str) -> bool {
+        let usable = |other: &String| other != address && !self.foreign.contains_key(other);
+        self.addresses(false).iter().any(usable)
+    }
+
+    /// Picks a member that is not in `asked`, preferring healthy ones. Returns `None` if `asked` is
+    /// empty or has all members.
+    pub fn pick_except(&self, asked: &[String]) -> Option<String> {
+        if asked.is_empty() {
+            return None;
+        }
+        // Only members count, because seeds may be aliases of them.
+        let unasked = |node: &&KnownNode| !asked.contains(&node.address);
+        let suspect = |node: &&KnownNode| {
+            self.is_suspect(&node.address) || self.avoided_by(&node.address).is_some()
+        };
+        self.topology
+            .nodes
+            .iter()
+            .filter(unasked)
+            .min_by_key(suspect)
+            .map(|node| node.address.clone())
+    }
+
+    /// Marks a node as suspect.
+    pub fn failed(&mut self, address: &str) {
+        self.suspects.insert(address.to_owned(), Instant::now());
+        self.topology.leader.take_if(|leader| leader == address);
+    }
+
+    /// Marks a node as avoided. Returns `true` if it was not avoided before.
+    pub fn avoid(&mut self, address: &str, scope: Avoided) -> bool {
+        let before = self.avoided_by(address);
+        self.avoided.insert(
+            address.to_owned(),
+            (
+                before.map_or(scope, |before| before.max(scope)),
+                Instant::now(),
+            ),
+        );
+        before.is_none()
+    }
+
+    /// Records a probe of a node. Returns `None` if the node is no longer avoided or no longer
+    /// known.
+    pub fn start_probe(&mut self, address: &str) -> Option<Avoided> {
+        if !self.addresses(false).iter().any(|known| known == address) {
+            return None;
+        }
+        let (scope, asked) = self.avoided.get_mut(address)?;
+        *asked = Instant::now();
+        Some(*scope)
+    }
+
+    pub fn stop_avoiding(&mut self, address: &str) {
+        self.avoided.remove(address);
+    }
+
+    /// Records that an address belongs to another cluster. `cluster_id` is empty if it is unknown.
+    pub fn mark_foreign(&mut self, address: &str, cluster_id: &str) {
+        let known = self.foreign.entry(address.to_owned()).or_default();
+        if !cluster_id.is_empty() {
+            cluster_id.clone_into(known);
+        }
+        self.topology.leader.take_if(|leader| leader == address);
+    }
+
+    /// Whether every known address belongs to another cluster.
+    pub fn only_foreign(&self) -> bool {
+        !self.foreign.is_empty()
+            && self
+                .addresses(false)
+                .iter()
+                .all(|address| self.foreign.contains_key(address))
+    }
+
+    /// Describes the addresses that belong to other clusters, if there are any.
+    pub fn foreign(&self) -> Option<String> {
+        let parts = self
+            .foreign
+            .iter()
+            .map(|(address, cluster)| match cluster.as_str() {
+                "" => format!("{address} belongs to another cluster"),
+                cluster => format!("{address} belongs to cluster {cluster}"),
+            });
+        (!self.foreign.is_empty()).then(|| parts.collect::<Vec<_>>().join(", "))
+    }
+
+    /// The error message for a client whose addresses all belong to other clusters.
+    pub fn only_foreign_message(&self) -> String {
+        format!(
+            "this client belongs to cluster {}, but {}: nothing was sent there; restart that \
+             cluster's nodes, or restart this program if you mean the other cluster",
+            self.topology.cluster_id,
+            self.foreign().unwrap_or_default()
+        )
+    }
+
+    /// Records a node's status. Returns whether it named a credible leader.
+    ///
+    /// # Errors
+    /// If the node belongs to another cluster.
+    pub fn learn(&mut self, address: &str, status: NodeStatus) -> Result<bool, String> {
+        let ours = &self.topology.cluster_id;
+        let its = &status.cluster_id;
+        if !its.is_empty() && !ours.is_empty() && ours != its {
+            let why = format!("it belongs to cluster {its}, not to {ours}");
+            self.mark_foreign(address, &status.cluster_id);
+            return Err(why);
+        }
+        if !its.is_empty() {
+            self.foreign.remove(address);
+            if ours.is_empty() {
+                // Keep this node until the member list arrives. A client without seeds would
+                // otherwise have no address.
+                let this = KnownNode {
+                    name: status.name,
+                    address: address.to_owned(),
+                    voter: status.voter,
+                };
+                self.topology = Topology::new(status.cluster_id, vec![this], None);
+                self.members_known = false;
+            } else if !self.confirmed
+                && self
+                    .topology
+                    .nodes
+                    .iter()
+                    .all(|node| node.address != status.address)
+            {
+                // The file is out of date.
+                self.members_known = false;
+            }
+            self.confirmed = true;
+        }
+        let leader = status.leader_address;
+        // Do not trust a suspect leader unless it has won a newer term: a partitioned leader
+        // answers probes, but never completes a call. If it does still lead, the other nodes
+        // forward to it.
+        let elected = leader == address && status.term > self.term;
+        let credible = !leader.is_empty()
+            && status.term >= self.term
+            && (!self.is_suspect(&leader) || elected);
+        if credible {
+            self.term = status.term;
+            self.suspects.remove(&leader);
+            self.topology.leader = Some(leader);
+        }
+        Ok(credible)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn known() -> Routing {
+        let node = |name: &str| KnownNode {
+            name: name.into(),
+            address: format!("{name}:1"),
+            voter: true,
+        };
+        let nodes = ["a", "b", "c"].map(node).to_vec();
+        Routing::new(
+            vec!["b:1".into(), "a:1".into()],
+            Topology::new("ours".into(), nodes, Some("a:1".into())),
+        )
+    }
+
+    #[tokio::test]
+    async fn a_leader_that_reads_avoid_still_receives_writes() {
+        let mut known = known();
+        let pick = |known: &mut Routing, from, purpose| known.pick(from, None, purpose).unwrap();
+        assert!(known.avoid("a:1", Avoided::ByReads) && !known.avoid("a:1", Avoided::ByReads));
+        assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Write), "a:1");
+        assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Read), "a:1");
+        known.avoid("a:1", Avoided::ByAll);
+        assert_ne!(pick(&mut known, ReadFrom::Leader, Purpose::Write), "a:1");
+        known.stop_avoiding("a:1");
+        assert_eq!(pick(&mut known, ReadFrom::Leader, Purpose::Read), "a:1");
+        // Endpoints are tried in order, then the other members. An avoided node is better than
+        // none.
+        for (address, next) in [("b:1", "a:1"), ("a:1", "c:1"), ("c:1", "b:1")] {
+            known.avoid(address, Avoided::ByReads);
+            assert_eq!(pick(&mut known, ReadFrom::Endpoints, Purpose::Read), next);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_foreign_address_is_not_picked_until_it_rejoins_the_cluster() {
+        let mut known = known();
+        let status = |cluster: &str| NodeStatus {
+            cluster_id: cluster.into(),
+            ..NodeStatus::default()
+        };
+        for address in ["a:1", "b:1", "c:1"] {
+            assert!(!known.only_foreign());
+            assert!(
+                known
+                    .learn(address, status("theirs"))
+                    .unwrap_err()
+                    .contains("theirs")
+            );
+        }
+        assert!(known.only_foreign());
+        for from in [ReadFrom::Leader, ReadFrom::Endpoints, ReadFrom::Spread] {
+            assert_eq!(known.pick(from, None, Purpose::Write), None);
+        }
+        assert!(
+            known
+                .foreign()
+                .unwrap()
+                .contains("b:1 belongs to cluster theirs")
+        );
+        known.learn("c:1", status("ours")).unwrap();
+        assert_eq!(
+            known
+                .pick(ReadFrom::Leader, Some("c:1"), Purpose::Write)
+                .as_deref(),
+            Some("c:1")
+        );
+    }
+}

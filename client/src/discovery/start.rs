@@ -1,0 +1,162 @@
+//! How a new client finds its cluster.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use rand::SeedableRng;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::discovery::connect_error::{ConnectError, refusal};
+use crate::discovery::elections::Elections;
+use crate::discovery::routing::{Avoided, Routing};
+use crate::discovery::topology::{Topology, TopologyError};
+use crate::discovery::waiting::Diagnostics;
+use crate::discovery::{Discovery, PROBE_TIMEOUT};
+use crate::model::options::Options;
+use crate::transport::connections::Pool;
+use crate::transport::credentials::Credentials;
+use crate::transport::endpoint::Endpoint;
+
+/// How long a new client waits for the other given addresses once one has answered.
+const SEEDS_GRACE: Duration = Duration::from_millis(100);
+/// How long a new client searches for its topology file's cluster while another cluster responds.
+const FOREIGN_GRACE: Duration = Duration::from_secs(2);
+
+impl Discovery {
+    /// Finds the cluster. One reachable address is enough.
+    pub async fn start(
+        seeds: Vec<String>,
+        options: &Options,
+        credentials: Credentials,
+        diagnostics: Diagnostics,
+    ) -> Result<Arc<Discovery>, ConnectError> {
+        let lists = seeds
+            .iter()
+            .map(|seed| Endpoint::list(seed))
+            .collect::<Result<Vec<_>, _>>()?;
+        let seeds: Vec<String> = lists.into_iter().flatten().map(String::from).collect();
+        let topology = match options.topology_file.as_deref().map(Topology::load) {
+            None | Some(Ok(None)) => Topology::default(),
+            Some(Ok(Some(topology))) => topology,
+            Some(Err(error)) if seeds.is_empty() => return Err(error.into()),
+            Some(Err(error)) => {
+                tracing::warn!(%error, "continuing without the topology file");
+                Topology::default()
+            }
+        };
+        if seeds.is_empty() && topology.nodes.is_empty() {
+            return Err(ConnectError::NoEndpoints);
+        }
+        let discovery = Arc::new(Discovery {
+            pool: Pool::new(
+                options.connect_timeout,
+                options.connections_per_node,
+                credentials,
+            ),
+            diagnostics,
+            elections: Elections::default(),
+            file: options.topology_file.clone(),
+            routing: Mutex::new(Routing::new(seeds, topology)),
+            refreshing: tokio::sync::Mutex::new(()),
+            saving: tokio::sync::Mutex::new(()),
+        });
+        discovery.with_diagnosis(discovery.find(options)).await?;
+        discovery.refresh_while_idle();
+        Ok(discovery)
+    }
+
+    async fn find(self: &Arc<Self>, options: &Options) -> Result<(), ConnectError> {
+        let begun = Instant::now();
+        let mut rng = rand::rngs::SmallRng::from_os_rng();
+        for failures in 1.. {
+            let tried = match self.survey().await {
+                Some(silent) => silent,
+                None => self.refresh().await,
+            };
+            if self.routing().confirmed {
+                return Ok(());
+            }
+            if let Some(error) = self.check_file_cluster(begun) {
+                return Err(error.into());
+            }
+            let wait = options.backoff.wait(failures, &mut rng);
+            if begun.elapsed() + wait >= options.deadline || refusal(&tried).is_some() {
+                return Err(ConnectError::Unreachable {
+                    waited: begun.elapsed(),
+                    tried,
+                });
+            }
+            sleep(wait).await;
+        }
+        unreachable!("the loop only ends by returning")
+    }
+
+    /// Probes all given addresses, if there are several, and avoids the unhealthy nodes. Returns
+    /// the errors if no node responds.
+    ///
+    /// Without a topology file this also chooses the cluster: the one that most addresses belong
+    /// to, with the earliest address breaking a tie. The choice must not depend on which node
+    /// responds first.
+    async fn survey(self: &Arc<Self>) -> Option<Vec<String>> {
+        let addresses = self.routing().addresses(true);
+        if self.routing().seeds.len() < 2 {
+            return None;
+        }
+        let mut probes: FuturesUnordered<_> = addresses
+            .iter()
+            .map(|address| self.probe(address.clone()))
+            .collect();
+        let mut answers = Vec::new();
+        let mut silent = Vec::new();
+        let mut end = Instant::now() + 2 * PROBE_TIMEOUT;
+        while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
+            match answer {
+                Ok(status) => {
+                    end = end.min(Instant::now() + SEEDS_GRACE);
+                    answers.push((address, status));
+                }
+                Err(why) => silent.push(format!("{address}: {why}")),
+            }
+        }
+        if answers.is_empty() {
+            self.look_up_names().await;
+            return Some(silent);
+        }
+        let ids: Vec<String> = answers
+            .iter()
+            .map(|(_, status)| status.cluster_id.clone())
+            .collect();
+        answers.sort_by_key(|(address, status)| {
+            let others = ids.iter().filter(|id| **id != status.cluster_id).count();
+            (others, addresses.iter().position(|given| given == address))
+        });
+        for (address, status) in answers {
+            let works = status.working != Some(false) && !status.leader_address.is_empty();
+            match self.learn(&address, status) {
+                Ok(_) if works => {}
+                Ok(_) => self.avoid(&address, Avoided::ByReads),
+                Err(why) => tracing::warn!(address, why, "ignoring an address"),
+            }
+        }
+        None
+    }
+
+    fn check_file_cluster(&self, begun: Instant) -> Option<TopologyError> {
+        let routing = self.routing();
+        let foreign = routing.foreign()?;
+        if !routing.only_foreign() && begun.elapsed() < FOREIGN_GRACE {
+            return None;
+        }
+        let what = format!(
+            "it belongs to cluster {}, which does not answer, and {foreign}; nothing was sent \
+             there; remove the file if you mean that cluster",
+            routing.topology.cluster_id
+        );
+        Some(TopologyError::Malformed {
+            path: self.file.clone().unwrap_or_default(),
+            what,
+        })
+    }
+}

@@ -1,0 +1,249 @@
+//! The retry loop: which node to call, when to retry, and when to give up.
+//!
+//! The rare paths are boxed, because a call's future is as large as its largest path, and is copied
+//! for every call.
+
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::discovery::frozen::LOOK_AFTER;
+use crate::discovery::routing::{Avoided, Purpose};
+use crate::model::options::ReadFrom;
+use crate::retries::Retrier;
+use crate::retries::call::{Attempt, Done, IfUnknown, Tries};
+use crate::transport::attempt_error::{
+    AttemptError, OTHER_CLUSTER, TIMEOUT, UNREACHABLE, was_closed,
+};
+use crate::transport::connections::Connection;
+
+/// How many consecutive redirects to a leader the client follows without backing off.
+const REDIRECTS: u32 = 3;
+/// The minimum time that must remain for another attempt.
+const MIN_ATTEMPT: Duration = Duration::from_millis(250);
+/// The connect timeout when the client is already connected to another node, which can forward the
+/// call.
+const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The routing and retry policy of one call.
+#[derive(Clone, Debug)]
+pub(super) struct Plan<'a> {
+    pub purpose: Purpose,
+    pub if_unknown: IfUnknown,
+    pub end: Instant,
+    /// A node to avoid in the first attempt.
+    pub exclude: Option<String>,
+    /// Receives the address of each attempt, so that a hedged read can pick another node.
+    pub asked: Option<&'a Mutex<String>>,
+}
+
+impl Retrier {
+    /// Repeats a call until it succeeds, or `plan` allows no further attempt.
+    pub(super) async fn attempts<T, F: Attempt<T>>(
+        &self,
+        plan: Plan<'_>,
+        call: &impl Fn(Connection, Duration) -> F,
+    ) -> Done<T> {
+        let Plan {
+            purpose,
+            if_unknown,
+            end,
+            exclude: mut failed,
+            asked,
+        } = plan;
+        let from = if purpose == Purpose::Read {
+            self.options.read_from
+        } else {
+            ReadFrom::Leader
+        };
+        let discovery = &self.discovery;
+        // A last attempt with no time for a response would turn a known outcome into an unknown
+        // one.
+        let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
+        let mut tries = Tries::default();
+        let mut redirects = 0;
+        let mut failures = 0;
+        let mut attempt_timeout = self.options.attempt_timeout;
+        discovery.keep_fresh();
+        loop {
+            let left = end.saturating_duration_since(Instant::now());
+            let budget = match if_unknown {
+                IfUnknown::Repeat => left.min(attempt_timeout),
+                IfUnknown::Stop => left,
+            };
+            tries.attempts += 1;
+            let picked = discovery.pick(from, failed.as_deref(), purpose);
+            let (address, result) = match picked {
+                Ok(address) => {
+                    if let Some(asked) = asked {
+                        address
+                            .clone_into(&mut asked.lock().unwrap_or_else(PoisonError::into_inner));
+                    }
+                    let result = self.attempt(&address, budget, if_unknown, call).await;
+                    (address, result)
+                }
+                Err(error) => (String::new(), Err(error)),
+            };
+            let mut error = match result {
+                Ok(value) => return Ok((value, tries)),
+                Err(error) => error,
+            };
+            tracing::debug!(
+                address,
+                reason = error.failure.reason,
+                unknown = error.unknown,
+                "attempt failed"
+            );
+            error.failure.attempts = tries.attempts;
+            let unreachable = error.failure.reason == UNREACHABLE;
+            let foreign = error.failure.reason == OTHER_CLUSTER;
+            tries.unknown += u32::from(error.unknown);
+            tries.sent += u32::from(!unreachable && !foreign);
+            if error.failure.reason == TIMEOUT {
+                attempt_timeout = attempt_timeout.saturating_mul(2);
+            }
+            if error.broken {
+                discovery.failed(&address, unreachable);
+            } else if foreign && !address.is_empty() {
+                discovery.routing().mark_foreign(&address, "");
+            }
+            let named = error
+                .leader
+                .as_deref()
+                .filter(|leader| **leader != *address);
+            // A forwarding node names the leader even if the leader did not respond. The client
+            // must not follow that hint.
+            let elsewhere = named.is_some() && !error.leader_is_silent();
+            match named {
+                Some(leader) if elsewhere => discovery.hint(leader),
+                Some(leader) => discovery.failed(leader, false),
+                None => {}
+            }
+            if !error.retryable || (error.unknown && if_unknown == IfUnknown::Stop) {
+                return Err((error, tries));
+            }
+            discovery.diagnostics.refused(&error.failure.message);
+            // If the leader rejects a write temporarily, retry there. After a worse failure, let
+            // another node forward the write. A read always moves to another node, because this one
+            // may be seeding or lagging.
+            let reads = purpose == Purpose::Read;
+            if reads && !error.broken && !foreign {
+                discovery.avoid(&address, Avoided::ByReads);
+            }
+            failed = (error.broken || error.unknown || foreign || reads).then_some(address);
+            if elsewhere && redirects < REDIRECTS {
+                redirects += 1;
+                continue;
+            }
+            redirects = 0;
+            failures += 1;
+            let wait = self.options.backoff.wait(failures, &mut rand::rng());
+            if Instant::now() + wait + least >= end {
+                return Err((error, tries));
+            }
+            // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals
+            // more.
+            let asked = timeout(
+                wait.max(Duration::from_millis(100)),
+                Box::pin(discovery.refresh()),
+            );
+            let _ = tokio::join!(sleep(wait), asked);
+            if Instant::now() + least >= end {
+                return Err((error, tries));
+            }
+        }
+    }
+
+    async fn attempt<T, F: Attempt<T>>(
+        &self,
+        address: &str,
+        budget: Duration,
+        if_unknown: IfUnknown,
+        call: &impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, AttemptError> {
+        let begun = Instant::now();
+        let pool = &self.discovery.pool;
+        let term = self.discovery.elections.term();
+        let mut first = true;
+        loop {
+            let node = match pool.connected(address) {
+                Some(node) if if_unknown == IfUnknown::Repeat || node.pulse().is_recent() => node,
+                _ => {
+                    Box::pin(self.connect_within(
+                        address,
+                        budget.saturating_sub(begun.elapsed()),
+                        if_unknown,
+                    ))
+                    .await?
+                }
+            };
+            let left = budget.saturating_sub(begun.elapsed());
+            let mut answer = pin!(call(node.clone(), left));
+            let mut answered = timeout(left.min(LOOK_AFTER), &mut answer).await;
+            if answered.is_err() && left > LOOK_AFTER {
+                answered = tokio::select! {
+                    biased;
+                    answered = timeout(budget.saturating_sub(begun.elapsed()), answer) => answered,
+                    () = Box::pin(self.discovery.gone_on_without(address, term)) => {
+                        return Err(pool.evict_if_broken(&node, AttemptError::left_behind(address)));
+                    }
+                };
+            }
+            let error = match answered {
+                Ok(Ok(value)) => {
+                    node.pulse().note_answer();
+                    return Ok(value);
+                }
+                Ok(Err(status)) if first && was_closed(&status) => {
+                    pool.evict(&node);
+                    first = false;
+                    continue;
+                }
+                Ok(Err(status)) => AttemptError::of(&status, address),
+                Err(_) => AttemptError::silent(address, left),
+            };
+            return Err(pool.evict_if_broken(&node, error));
+        }
+    }
+
+    /// Connects, and waits for a sign of life if the call cannot be repeated. Gives up early if
+    /// another node is connected or elected. That is safe, because nothing has been sent yet.
+    async fn connect_within(
+        &self,
+        address: &str,
+        budget: Duration,
+        if_unknown: IfUnknown,
+    ) -> Result<Connection, AttemptError> {
+        let pool = &self.discovery.pool;
+        let term = self.discovery.elections.term();
+        let must_answer =
+            if_unknown == IfUnknown::Stop && self.discovery.routing().has_other_than(address);
+        let mut connecting = pin!(async {
+            let node = pool.connect(address).await?;
+            if must_answer {
+                node.await_sign_of_life()
+                    .await
+                    .map_err(|error| pool.evict_if_broken(&node, error))?;
+            }
+            Ok(node)
+        });
+        let early = budget.min(SHORT_CONNECT_TIMEOUT);
+        let elapsed = match timeout(early, &mut connecting).await {
+            Ok(node) => return node,
+            Err(elapsed) => elapsed,
+        };
+        if !pool.has_other_than(address) {
+            tokio::select! {
+                connected = timeout(budget - early, connecting) => {
+                    if let Ok(node) = connected {
+                        return node;
+                    }
+                }
+                () = self.discovery.gone_on_without(address, term) => {}
+            }
+        }
+        Err(AttemptError::unreachable(address, &elapsed))
+    }
+}
