@@ -16,11 +16,10 @@ use crate::store::layout::key_fits;
 pub(crate) fn operation(request: &Request, max_ops: usize) -> Result<(), Refusal> {
     shape(request, max_ops)?;
     if let Request::RequestTxn(txn) = request {
-        for branch in [&txn.success, &txn.failure]
-            .into_iter()
-            .filter(|branch| !is_trivial(branch))
-        {
-            writes_of(branch)?;
+        for branch in [&txn.success, &txn.failure] {
+            if !is_trivial(branch) {
+                writes_of(branch)?;
+            }
         }
     }
     Ok(())
@@ -36,16 +35,16 @@ fn shape(request: &Request, max_ops: usize) -> Result<(), Refusal> {
             success,
             failure,
         }) => {
-            let left = max_ops.checked_sub(compare.len().max(success.len()).max(failure.len()));
-            let left = left.ok_or(Refusal::TOO_MANY_OPS)?;
-            compare.iter().try_for_each(|compare| key(&compare.key))?;
-            let mut all = success.iter().chain(failure);
-            all.try_for_each(|operation| {
-                shape(
-                    operation.request.as_ref().ok_or(Refusal::KEY_NOT_FOUND)?,
-                    left,
-                )
-            })
+            let longest = compare.len().max(success.len()).max(failure.len());
+            let left = max_ops.checked_sub(longest).ok_or(Refusal::TOO_MANY_OPS)?;
+            for one in compare {
+                key(&one.key)?;
+            }
+            for operation in success.iter().chain(failure) {
+                let nested = operation.request.as_ref().ok_or(Refusal::KEY_NOT_FOUND)?;
+                shape(nested, left)?;
+            }
+            Ok(())
         }
     }
 }
@@ -71,20 +70,16 @@ pub(crate) fn range(request: &RangeRequest) -> Result<(), Refusal> {
 
 fn put(request: &PutRequest) -> Result<(), Refusal> {
     key(&request.key)?;
-    match request {
-        PutRequest {
-            ignore_value: true,
-            value,
-            ..
-        } if !value.is_empty() => Err(Refusal::VALUE_PROVIDED),
-        PutRequest {
-            ignore_lease: true,
-            lease,
-            ..
-        } if *lease != 0 => Err(Refusal::LEASE_PROVIDED),
-        PutRequest { key, .. } if !key_fits(key) => Err(Refusal::TOO_LARGE),
-        _ => Ok(()),
+    if request.ignore_value && !request.value.is_empty() {
+        return Err(Refusal::VALUE_PROVIDED);
     }
+    if request.ignore_lease && request.lease != 0 {
+        return Err(Refusal::LEASE_PROVIDED);
+    }
+    if !key_fits(&request.key) {
+        return Err(Refusal::TOO_LARGE);
+    }
+    Ok(())
 }
 
 fn is_trivial(branch: &[RequestOp]) -> bool {
@@ -105,7 +100,10 @@ struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     fn put(&mut self, key: &'a Bytes) -> Result<(), Refusal> {
-        let is_new = !self.deletes.iter().any(|span| span.contains(key)) && self.puts.insert(key);
+        if self.deletes.iter().any(|span| span.contains(key)) {
+            return Err(Refusal::DUPLICATE_KEY);
+        }
+        let is_new = self.puts.insert(key);
         if is_new {
             Ok(())
         } else {
@@ -124,21 +122,21 @@ fn writes_of(branch: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
     for request in requests.clone() {
         // etcd overlooks a range without an end here, and so its clients may rely on that.
         if let Request::RequestDeleteRange(delete) = request {
-            writes.deletes.extend(
-                Some(Span::new(&delete.key, &delete.range_end)).filter(|span| span.end.is_some()),
-            );
+            let span = Span::new(&delete.key, &delete.range_end);
+            if span.end.is_some() {
+                writes.deletes.push(span);
+            }
         }
     }
     for request in requests.clone() {
         if let Request::RequestTxn(txn) = request {
             let then = writes_of(&txn.success)?;
             let otherwise = writes_of(&txn.failure)?;
-            then.puts
-                .union(&otherwise.puts)
-                .try_for_each(|key| writes.put(key))?;
-            writes
-                .deletes
-                .extend(then.deletes.into_iter().chain(otherwise.deletes));
+            for key in then.puts.union(&otherwise.puts) {
+                writes.put(key)?;
+            }
+            writes.deletes.extend(then.deletes);
+            writes.deletes.extend(otherwise.deletes);
         }
     }
     for request in requests {

@@ -11,7 +11,10 @@ pub struct Refusal(Code, &'static str);
 macro_rules! refusals {
     ($($code:ident { $($name:ident = $text:literal,)* })*) => {
         impl Refusal {
-            $($(#[doc = $text] pub const $name: Refusal = Refusal(Code::$code, concat!("etcdserver: ", $text));)*)*
+            $($(
+                #[doc = $text]
+                pub const $name: Refusal = Refusal(Code::$code, concat!("etcdserver: ", $text));
+            )*)*
             pub(crate) const ALL: &[Refusal] = &[$($(Refusal::$name,)*)*];
         }
     };
@@ -105,10 +108,13 @@ impl Refusal {
 
     /// The refusal that the layer has returned. It travels between nodes as its text.
     pub(crate) fn within(error: &TxnError) -> Option<Refusal> {
+        if error.reason != reason::LAYER_REFUSED {
+            return None;
+        }
         Self::ALL
             .iter()
             .copied()
-            .find(|known| error.reason == reason::LAYER_REFUSED && known.1 == error.message)
+            .find(|known| known.1 == error.message)
     }
 }
 

@@ -115,12 +115,8 @@ impl Snapshot {
     }
 
     pub fn view<'a>(&'a self, budget: &'a Budget) -> View<'a, ReadTxn> {
-        View::new(
-            &self.txn,
-            self.state.revision + i64::from(!self.state.deferred.is_empty()),
-            &[],
-            budget,
-        )
+        let newest = self.state.revision + i64::from(!self.state.deferred.is_empty());
+        View::new(&self.txn, newest, &[], budget)
     }
 
     pub fn must_jump(&self) -> bool {
@@ -227,39 +223,37 @@ impl Etcd {
         let limit = Instant::now() + READ_PATIENCE + 2 * self.options().election_timeout;
         let mut deadline = Some(limit);
         loop {
-            let seen = SeenTxn {
-                txn_id: self.0.acknowledged.load(Ordering::Acquire),
-                timeline: 0,
-            };
             let seen = if is_serializable {
-                seen
+                SeenTxn {
+                    txn_id: self.0.acknowledged.load(Ordering::Acquire),
+                    timeline: 0,
+                }
             } else {
                 SeenTxn::default()
             };
-            match timeout_at(limit, self.node().read_at_least(consistency, seen))
-                .await
-                .map_err(|_| Refusal::TIMEOUT)?
-            {
-                Ok((txn, _)) => {
-                    if !is_serializable {
-                        self.note_caught_up();
-                    }
-                    let snapshot = Snapshot::new(txn).map_err(status_of)?;
-                    snapshot.state.check_usable()?;
-                    if !snapshot.must_jump() {
-                        return Ok(snapshot);
-                    }
-                    drop(snapshot);
-                    // A leader of an older version stays at revision 1 if the backup had no state.
-                    if Box::pin(self.send(&Command::Continue(()).into()))
-                        .await?
-                        .revision
-                        == 1
-                    {
-                        return self.applied();
-                    }
+            let opened = timeout_at(limit, self.node().read_at_least(consistency, seen)).await;
+            let txn = match opened.map_err(|_| Refusal::TIMEOUT)? {
+                Ok((txn, _)) => txn,
+                Err(error) => {
+                    pause_or_fail(self.node(), error, &mut deadline).await?;
+                    continue;
                 }
-                Err(error) => pause_or_fail(self.node(), error, &mut deadline).await?,
+            };
+            if !is_serializable {
+                self.note_caught_up();
+            }
+
+            let snapshot = Snapshot::new(txn).map_err(status_of)?;
+            snapshot.state.check_usable()?;
+            if !snapshot.must_jump() {
+                return Ok(snapshot);
+            }
+            drop(snapshot);
+
+            let jumped = Box::pin(self.send(&Command::Continue(()).into())).await?;
+            // A leader of an older version stays at revision 1 if the backup had no state.
+            if jumped.revision == 1 {
+                return self.applied();
             }
         }
     }
@@ -287,7 +281,12 @@ impl Etcd {
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let turn = self.0.long_reads.clone().acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || (work(), drop(turn)).0).await;
+        let done = tokio::task::spawn_blocking(move || {
+            let result = work();
+            drop(turn);
+            result
+        })
+        .await;
         done.map_err(|error| Status::internal(format!("the read has not ended: {error}")))?
     }
 
@@ -308,24 +307,30 @@ impl Etcd {
             };
             request.policy = checked?;
             let proposal = self.proposals().begin(&request);
-            match proposal.end(self.send(&request).await) {
+            let sent = self.send(&request).await;
+            match proposal.end(sent) {
                 Err(status) if Refusal::OLD_POLICY.is(&status) => {
-                    drop(Box::pin(self.snapshot(false)).await?)
+                    Box::pin(self.snapshot(false)).await?;
                 }
                 reply => break reply?,
             }
         };
         if reply.is_deferred {
-            // The revision is decided, so no error may say that nothing was changed.
-            let go_on = Request::from(Command::Continue(()));
-            while Box::pin(self.send(&go_on))
-                .await
-                .map_err(|_| Refusal::TIMEOUT)?
-                .revision
-                < reply.revision
-            {}
+            Box::pin(self.complete_deferred(reply.revision)).await?;
         }
         Ok(reply)
+    }
+
+    /// Carries out the parts of a deferred delete until `revision` is visible.
+    async fn complete_deferred(&self, revision: i64) -> Result<(), Status> {
+        let go_on = Request::from(Command::Continue(()));
+        loop {
+            // The revision is decided, so no error may say that nothing was changed.
+            let reply = self.send(&go_on).await.map_err(|_| Refusal::TIMEOUT)?;
+            if reply.revision >= revision {
+                return Ok(());
+            }
+        }
     }
 
     /// Sends a request to the layer, again while that is safe.
@@ -345,15 +350,12 @@ impl Etcd {
             if Refusal::within(&error) == Some(Refusal::DELETING) {
                 // While the leader makes progress, only the client's own deadline applies.
                 let applied = Some(self.node().engine().applied().txn_id);
-                if std::mem::replace(&mut progress, applied) != applied {
+                if progress != applied {
+                    progress = applied;
                     deadline = None;
                 }
-                pause_or_fail(
-                    self.node(),
-                    TxnError::not_committed(reason::TIMEOUT, error.message),
-                    &mut deadline,
-                )
-                .await?;
+                let timeout = TxnError::not_committed(reason::TIMEOUT, error.message);
+                pause_or_fail(self.node(), timeout, &mut deadline).await?;
                 continue;
             }
             let may_repeat = error.outcome == Outcome::Unknown
@@ -429,16 +431,22 @@ impl Etcd {
     /// # Errors
     /// Fails for such a call if this node finds no leader, or its consensus has stopped.
     pub async fn check_leader(&self, metadata: &MetadataMap) -> Result<bool, Status> {
-        if metadata
+        let requires_leader = metadata
             .get("hasleader")
-            .is_none_or(|value| value != "true")
-        {
+            .is_some_and(|value| value == "true");
+        if !requires_leader {
             return Ok(false);
         }
         tokio::select! {
             biased;
             () = self.stopped() => Err(Refusal::STOPPED.into()),
-            has_leader = self.0.quorum.has_leader() => if has_leader { Ok(true) } else { Err(Refusal::NO_LEADER.into()) },
+            has_leader = self.0.quorum.has_leader() => {
+                if has_leader {
+                    Ok(true)
+                } else {
+                    Err(Refusal::NO_LEADER.into())
+                }
+            }
         }
     }
 
@@ -470,7 +478,8 @@ impl Etcd {
         let id = self.0.ids.member_id;
         let url = &self.options().url;
         let publish = async || {
-            if self.snapshot(false).await?.state.urls.get(&id) != url.as_ref() {
+            let is_published = self.snapshot(false).await?.state.urls.get(&id) == url.as_ref();
+            if !is_published {
                 let member = Member {
                     id,
                     client_ur_ls: url.iter().cloned().collect(),
@@ -514,7 +523,9 @@ async fn pause_or_fail(
     error: TxnError,
     deadline: &mut Option<Instant>,
 ) -> Result<(), Status> {
-    let is_late = Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+    let now = Instant::now();
+    let deadline = *deadline.get_or_insert(now + PATIENCE);
+    let is_late = now >= deadline;
     // If it is the leader that stops, another one follows.
     let has_stopped = matches!(*node.leadership().borrow(), Leadership::Stopped { .. });
     if !error.retryable || is_late || has_stopped || error.reason == reason::STORAGE {

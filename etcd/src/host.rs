@@ -98,10 +98,10 @@ impl Permit {
         &self,
         allows: impl Fn(&dyn Rights) -> bool,
     ) -> Result<Option<u64>, Status> {
-        self.0
-            .as_ref()
-            .map(|visitor| visitor.check(&allows))
-            .transpose()
+        match &self.0 {
+            Some(visitor) => visitor.check(&allows).map(Some),
+            None => Ok(None),
+        }
     }
 
     pub(crate) fn writes_everything(&self) -> bool {
@@ -120,12 +120,10 @@ impl Permit {
 
     /// `what` is asked only if the audit log records writes.
     pub(crate) fn begin_record(&self, what: impl FnOnce() -> String) -> WriteRecord<'_> {
-        WriteRecord(
-            self.0
-                .as_deref()
-                .filter(|visitor| visitor.audits_writes())
-                .map(|visitor| (visitor, what())),
-        )
+        match self.0.as_deref() {
+            Some(visitor) if visitor.audits_writes() => WriteRecord(Some((visitor, what()))),
+            _ => WriteRecord(None),
+        }
     }
 }
 

@@ -149,8 +149,11 @@ impl Quorum {
     }
 
     fn publish(&self, contact: Contact) {
-        self.contact
-            .send_if_modified(|published| std::mem::replace(published, contact) != contact);
+        self.contact.send_if_modified(|published| {
+            let has_changed = *published != contact;
+            *published = contact;
+            has_changed
+        });
     }
 }
 

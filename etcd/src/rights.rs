@@ -38,15 +38,20 @@ impl Etcd {
     /// Both branches count, so that the compares do not decide whether a transaction is allowed.
     pub(crate) fn allows_operation(&self, rights: &dyn Rights, operation: &Operation) -> bool {
         let changes = |span: Span, returns_previous: bool| {
-            rights.writes(&span) && (!returns_previous || rights.reads(&span))
+            if !rights.writes(&span) {
+                return false;
+            }
+            !returns_previous || rights.reads(&span)
         };
         match operation {
             Operation::RequestRange(range) => {
                 rights.reads(&Span::new(&range.key, &range.range_end))
             }
             Operation::RequestPut(put) => {
-                changes(Span::key(&put.key), put.prev_kv)
-                    && (put.lease == 0 || self.may_join_lease(rights, put.lease))
+                if !changes(Span::key(&put.key), put.prev_kv) {
+                    return false;
+                }
+                put.lease == 0 || self.may_join_lease(rights, put.lease)
             }
             Operation::RequestDeleteRange(delete) => {
                 changes(Span::new(&delete.key, &delete.range_end), delete.prev_kv)
@@ -57,9 +62,11 @@ impl Etcd {
                     .iter()
                     .chain(&txn.failure)
                     .filter_map(|one| one.request.as_ref());
-                txn.compare
+                let reads_compared = txn
+                    .compare
                     .iter()
-                    .all(|compare| rights.reads(&Span::new(&compare.key, &compare.range_end)))
+                    .all(|compare| rights.reads(&Span::new(&compare.key, &compare.range_end)));
+                reads_compared
                     && operations.all(|operation| self.allows_operation(rights, operation))
             }
         }
@@ -110,14 +117,14 @@ impl Etcd {
     /// lease's owner could no longer revoke it. No data depends on this, so the first keys are
     /// enough.
     fn may_join_lease(&self, rights: &dyn Rights, id: i64) -> bool {
-        let keys = || {
-            self.applied()
-                .ok()?
-                .view(&Budget::unlimited())
-                .leased_keys(id, 256)
-                .ok()
+        if rights.writes(&Span::ALL) {
+            return true;
+        }
+        let Ok(snapshot) = self.applied() else {
+            return false;
         };
-        rights.writes(&Span::ALL)
-            || keys().is_some_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
+        let keys = snapshot.view(&Budget::unlimited()).leased_keys(id, 256);
+        drop(snapshot);
+        keys.is_ok_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
     }
 }

@@ -70,7 +70,7 @@ impl Wording {
         if !self.is_resumed || !passes || Refusal::NO_LEADER.is(&status) {
             return status;
         }
-        if status.message().starts_with("etcdserver: ") {
+        if has_etcds_text(&status) {
             return Status::unavailable(format!("{}; try again", status.message()));
         }
         Status::with_metadata(
@@ -79,6 +79,12 @@ impl Wording {
             status.metadata().clone(),
         )
     }
+}
+
+/// Whether the Go client may take an error for one of etcd's own. That client goes by the text
+/// alone, so this does too.
+fn has_etcds_text(status: &Status) -> bool {
+    status.message().starts_with("etcdserver: ")
 }
 
 #[cfg(test)]

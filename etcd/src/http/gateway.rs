@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use super::{Http, Origin, json_page, page, whole};
 
@@ -32,8 +32,8 @@ const MAX_MESSAGES: usize = 10_000;
 #[rustfmt::skip]
 const PATHS: &[(&str, &[(&str, &str)])] = &[
     ("etcdserverpb.KV", &[
-        ("kv/range", "Range"), ("kv/put", "Put"), ("kv/deleterange", "DeleteRange"), ("kv/txn", "Txn"),
-        ("kv/compaction", "Compact"),
+        ("kv/range", "Range"), ("kv/put", "Put"), ("kv/deleterange", "DeleteRange"),
+        ("kv/txn", "Txn"), ("kv/compaction", "Compact"),
     ]),
     ("etcdserverpb.Watch", &[("watch", "Watch")]),
     ("etcdserverpb.Lease", &[
@@ -48,13 +48,14 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
         ("cluster/member/promote", "MemberPromote"),
     ]),
     ("etcdserverpb.Maintenance", &[
-        ("maintenance/alarm", "Alarm"), ("maintenance/status", "Status"), ("maintenance/defragment", "Defragment"),
-        ("maintenance/hash", "Hash"), ("maintenance/hashkv", "HashKV"), ("maintenance/snapshot", "Snapshot"),
+        ("maintenance/alarm", "Alarm"), ("maintenance/status", "Status"),
+        ("maintenance/defragment", "Defragment"), ("maintenance/hash", "Hash"),
+        ("maintenance/hashkv", "HashKV"), ("maintenance/snapshot", "Snapshot"),
         ("maintenance/transfer-leadership", "MoveLeader"), ("maintenance/downgrade", "Downgrade"),
     ]),
     ("etcdserverpb.Auth", &[
-        ("auth/enable", "AuthEnable"), ("auth/disable", "AuthDisable"), ("auth/status", "AuthStatus"),
-        ("auth/authenticate", "Authenticate"),
+        ("auth/enable", "AuthEnable"), ("auth/disable", "AuthDisable"),
+        ("auth/status", "AuthStatus"), ("auth/authenticate", "Authenticate"),
         ("auth/user/add", "UserAdd"), ("auth/user/get", "UserGet"), ("auth/user/list", "UserList"),
         ("auth/user/delete", "UserDelete"), ("auth/user/changepw", "UserChangePassword"),
         ("auth/user/grant", "UserGrantRole"), ("auth/user/revoke", "UserRevokeRole"),
@@ -64,8 +65,9 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
     ]),
     ("v3lockpb.Lock", &[("lock/lock", "Lock"), ("lock/unlock", "Unlock")]),
     ("v3electionpb.Election", &[
-        ("election/campaign", "Campaign"), ("election/proclaim", "Proclaim"), ("election/leader", "Leader"),
-        ("election/observe", "Observe"), ("election/resign", "Resign"),
+        ("election/campaign", "Campaign"), ("election/proclaim", "Proclaim"),
+        ("election/leader", "Leader"), ("election/observe", "Observe"),
+        ("election/resign", "Resign"),
     ]),
 ];
 
@@ -111,51 +113,55 @@ impl Http {
         let responses = client
             .streaming(request, path, DynamicCodec(method.output()))
             .await;
+        let responses = responses.map(tonic::Response::into_inner);
         if !method.is_server_streaming() {
-            let mut responses = responses?.into_inner();
-            let response = responses
-                .message()
-                .await?
-                .ok_or_else(|| Status::internal("the call has no response"))?;
-            // The call counts as complete only with its trailers.
-            responses.trailers().await?;
-            return Ok(page(
-                StatusCode::OK,
-                "application/json",
-                whole(render(&response)?),
-            ));
+            return single_page(responses?).await;
         }
-        let mut responses = match responses {
-            Ok(responses) => responses.into_inner().boxed(),
-            Err(status) => futures::stream::iter([Err(status)]).boxed(),
-        };
-        // As in etcd, an error before the first message also sets the HTTP status. A watch may stay
-        // silent, though.
-        let first = if method.name() == "Observe" || method.name() == "Watch" {
-            None
-        } else {
-            responses.next().await
-        };
-        let status = if let Some(Err(status)) = &first {
-            http_status(status.code())
-        } else {
-            StatusCode::OK
-        };
-        let lines = futures::stream::iter(first)
-            .chain(responses)
-            .map(|response| {
-                let line = match response.and_then(|response| render(&response)) {
-                    Ok(json) => [br#"{"result":"#, &json[..], b"}\n"].concat(),
-                    Err(status) => format!("{}\n", stream_error(&status)).into_bytes(),
-                };
-                Ok::<_, Status>(Frame::data(Bytes::from(line)))
-            });
-        Ok(page(
-            status,
-            "application/json",
-            Body::new(StreamBody::new(lines)),
-        ))
+        let may_stay_silent = matches!(method.name(), "Observe" | "Watch");
+        Ok(stream_page(responses, may_stay_silent).await)
     }
+}
+
+async fn single_page(mut responses: Streaming<DynamicMessage>) -> Result<Response<Body>, Status> {
+    let Some(response) = responses.message().await? else {
+        return Err(Status::internal("the call has no response"));
+    };
+    // The call counts as complete only with its trailers.
+    responses.trailers().await?;
+    let body = whole(render(&response)?);
+    Ok(page(StatusCode::OK, "application/json", body))
+}
+
+/// A page with one line for each response.
+async fn stream_page(
+    responses: Result<Streaming<DynamicMessage>, Status>,
+    may_stay_silent: bool,
+) -> Response<Body> {
+    let mut responses = match responses {
+        Ok(responses) => responses.boxed(),
+        Err(status) => futures::stream::iter([Err(status)]).boxed(),
+    };
+    // As in etcd, an error before the first message also sets the HTTP status.
+    let first = if may_stay_silent {
+        None
+    } else {
+        responses.next().await
+    };
+    let status = match &first {
+        Some(Err(status)) => http_status(status.code()),
+        _ => StatusCode::OK,
+    };
+
+    let responses = futures::stream::iter(first).chain(responses);
+    let lines = responses.map(|response| {
+        let line = match response.and_then(|response| render(&response)) {
+            Ok(json) => [br#"{"result":"#, &json[..], b"}\n"].concat(),
+            Err(status) => format!("{}\n", stream_error(&status)).into_bytes(),
+        };
+        Ok::<_, Status>(Frame::data(Bytes::from(line)))
+    });
+    let body = Body::new(StreamBody::new(lines));
+    page(status, "application/json", body)
 }
 
 /// Reads up to `count` messages. Unknown fields are ignored.
@@ -223,7 +229,15 @@ fn stream_error(status: &Status) -> Value {
     let http = http_status(status.code());
     let message = status.message();
     let http_status = http.canonical_reason();
-    json!({"error": {"code": code, "grpc_code": code, "http_code": http.as_u16(), "message": message, "http_status": http_status}})
+    json!({
+        "error": {
+            "code": code,
+            "grpc_code": code,
+            "http_code": http.as_u16(),
+            "message": message,
+            "http_status": http_status,
+        },
+    })
 }
 
 fn http_status(code: Code) -> StatusCode {

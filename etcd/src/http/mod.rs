@@ -88,12 +88,15 @@ impl Http {
 
     /// Reads a body, in which values take up to three times their size.
     async fn body_of(&self, body: Body) -> Result<Bytes, Status> {
-        let limited = Limited::new(body, 3 * self.etcd.options().max_request_bytes + (64 << 10));
-        let whole =
-            tokio::time::timeout(std::time::Duration::from_secs(30), limited.collect()).await;
-        match whole.map_err(|_| {
-            Status::deadline_exceeded("the request's body has not ended within 30 s")
-        })? {
+        let most_bytes = 3 * self.etcd.options().max_request_bytes + (64 << 10);
+        let limited = Limited::new(body, most_bytes);
+        let patience = std::time::Duration::from_secs(30);
+        let Ok(collected) = tokio::time::timeout(patience, limited.collect()).await else {
+            return Err(Status::deadline_exceeded(
+                "the request's body has not ended within 30 s",
+            ));
+        };
+        match collected {
             Ok(whole) => Ok(whole.to_bytes()),
             Err(error) if error.is::<http_body_util::LengthLimitError>() => {
                 Err(crate::Refusal::TOO_LARGE.into())

@@ -188,7 +188,8 @@ impl Probe {
         if self.first("serializable") == Some("true") {
             return Ok(());
         }
-        if timeout(QUORUM_LIMIT, etcd.node().reaches_quorum()).await != Ok(true) {
+        let reaches_quorum = timeout(QUORUM_LIMIT, etcd.node().reaches_quorum()).await;
+        if reaches_quorum != Ok(true) {
             return Err("RAFT NO LEADER".to_owned());
         }
         read_linearizably(etcd).await.map_err(range_error)

@@ -34,7 +34,7 @@ use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_proto::etcd::mvccpb::event::EventType;
 use serde_json::{Value, json};
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Method, Request, Response, StatusCode};
+use tonic::codegen::http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -107,56 +107,86 @@ impl Http {
             fields: HashMap::new(),
             index: 0,
         };
-        let run = async {
-            let Some(key) = parts
-                .uri
-                .path()
-                .strip_prefix("/v2/keys")
-                .filter(|key| key.is_empty() || key.starts_with('/'))
-            else {
-                return call.machines(parts.uri.path()).await;
-            };
-            let key: Vec<u8> = percent_encoding::percent_decode_str(key).collect();
-            let names = key
-                .split(|byte| *byte == b'/')
-                .filter(|name| !name.is_empty());
-            call.key = names
-                .flat_map(|name| b"/".iter().chain(name))
-                .copied()
-                .collect();
-            let query = parts.uri.query().unwrap_or_default().as_bytes();
-            let form = self.body_of(body).await?;
-            call.fields = url::form_urlencoded::parse(query)
-                .chain(url::form_urlencoded::parse(&form))
-                .map(|(name, value)| (name.into(), value.into()))
-                .collect();
-            call.sign_in(&parts.headers).await?;
-            let (status, answer) = match parts.method {
-                _ if call.is("refresh") => return Err(unsupported("refresh")),
-                Method::GET if call.is("wait") => (StatusCode::OK, call.wait().await?),
-                Method::GET => (StatusCode::OK, call.get().await?),
-                Method::PUT if call.is("dir") => return Err(unsupported("dir")),
-                Method::PUT => call.put().await?,
-                Method::DELETE => (StatusCode::OK, call.delete().await?),
-                _ => return Err(unsupported(parts.method.as_str())),
-            };
-            Ok(json_page(status, &answer))
+        let answered = self
+            .answer_v2(&mut call, &parts.method, &parts.uri, &parts.headers, body)
+            .await;
+        let mut response = match answered {
+            Ok(response) => response,
+            Err(failure) => failure_page(failure, call.index),
         };
-        let mut response = run.await.unwrap_or_else(|Failure((status, code, message), cause)| {
-            json_page(status, &json!({"errorCode": code, "message": message, "cause": cause, "index": call.index}))
-        });
         let ids = self.etcd.header(0).unwrap_or_default();
+        let cluster_id = format!("{:x}", ids.cluster_id);
         let headers = response.headers_mut();
         headers.insert(
             "x-etcd-cluster-id",
-            format!("{:x}", ids.cluster_id)
-                .try_into()
-                .expect("hex digits are ASCII"),
+            cluster_id.try_into().expect("hex digits are ASCII"),
         );
         headers.insert("x-raft-term", ids.raft_term.into());
         headers.insert("x-etcd-index", call.index.into());
         response
     }
+
+    async fn answer_v2(
+        &self,
+        call: &mut Call,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<Response<Body>, Failure> {
+        let Some(key) = key_of(uri.path()) else {
+            return call.machines(uri.path()).await;
+        };
+        call.key = key;
+        let form = self.body_of(body).await?;
+        call.fields = fields_of(uri, &form);
+        call.sign_in(headers).await?;
+
+        if call.is("refresh") {
+            return Err(unsupported("refresh"));
+        }
+        let (status, answer) = match *method {
+            Method::GET if call.is("wait") => (StatusCode::OK, call.wait().await?),
+            Method::GET => (StatusCode::OK, call.get().await?),
+            Method::PUT if call.is("dir") => return Err(unsupported("dir")),
+            Method::PUT => call.put().await?,
+            Method::DELETE => (StatusCode::OK, call.delete().await?),
+            _ => return Err(unsupported(method.as_str())),
+        };
+        Ok(json_page(status, &answer))
+    }
+}
+
+/// The key that a path names, with one slash before each of its parts. The root is empty.
+fn key_of(path: &str) -> Option<Bytes> {
+    let escaped = path.strip_prefix("/v2/keys")?;
+    if !escaped.is_empty() && !escaped.starts_with('/') {
+        return None;
+    }
+    let decoded: Vec<u8> = percent_encoding::percent_decode_str(escaped).collect();
+    let mut key = Vec::new();
+    for name in decoded.split(|byte| *byte == b'/') {
+        if !name.is_empty() {
+            key.push(b'/');
+            key.extend_from_slice(name);
+        }
+    }
+    Some(Bytes::from(key))
+}
+
+/// The fields of the query and of the form. The form takes precedence.
+fn fields_of(uri: &Uri, form: &[u8]) -> HashMap<String, String> {
+    let query = uri.query().unwrap_or_default().as_bytes();
+    url::form_urlencoded::parse(query)
+        .chain(url::form_urlencoded::parse(form))
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect()
+}
+
+fn failure_page(failure: Failure, index: i64) -> Response<Body> {
+    let Failure((status, code, message), cause) = failure;
+    let content = json!({"errorCode": code, "message": message, "cause": cause, "index": index});
+    json_page(status, &content)
 }
 
 fn unsupported(what: &str) -> Failure {
@@ -178,11 +208,11 @@ impl Call {
         let Some(text) = self.fields.get(name).filter(|text| !text.is_empty()) else {
             return Ok(None);
         };
-        let number = text.parse().ok().filter(|number| *number >= 0);
-        Ok(
-            Some(number.ok_or_else(|| Failure(INVALID, format!("{name} is not a number")))?)
-                .filter(|number| *number > 0),
-        )
+        match text.parse::<i64>() {
+            Ok(0) => Ok(None),
+            Ok(number) if number > 0 => Ok(Some(number)),
+            _ => Err(Failure(INVALID, format!("{name} is not a number"))),
+        }
     }
 
     fn fails(&self, kind: Kind) -> Failure {
@@ -228,20 +258,15 @@ impl Call {
             name: name.to_owned(),
             password: password.to_owned(),
         });
-        match AuthClient::new(self.grpc.clone())
+        let signed = AuthClient::new(self.grpc.clone())
             .authenticate(request)
-            .await
-        {
-            Ok(signed) => drop(
-                self.origin.metadata.insert(
-                    "token",
-                    signed
-                        .into_inner()
-                        .token
-                        .parse()
-                        .map_err(|_| self.fails(INTERNAL))?,
-                ),
-            ),
+            .await;
+        match signed {
+            Ok(signed) => {
+                let token = signed.into_inner().token;
+                let token = token.parse().map_err(|_| self.fails(INTERNAL))?;
+                self.origin.metadata.insert("token", token);
+            }
             Err(status) if Refusal::AUTH_NOT_ENABLED.is(&status) => {}
             Err(status) => return Err(status.into()),
         }
@@ -263,26 +288,18 @@ impl Call {
         compare: Vec<Compare>,
         then: Vec<Operation>,
     ) -> Result<(bool, Vec<KeyValue>), Failure> {
-        let otherwise = compare
-            .first()
-            .map(|_| Self::range(&Span::key(&self.key)))
-            .into_iter()
-            .collect();
-        let [success, failure] = [then, otherwise].map(|all: Vec<_>| {
-            all.into_iter()
-                .map(|one| RequestOp { request: Some(one) })
-                .collect()
+        let mut otherwise = Vec::new();
+        if !compare.is_empty() {
+            otherwise.push(Self::range(&Span::key(&self.key)));
+        }
+        let request = self.origin.request(TxnRequest {
+            compare,
+            success: branch(then),
+            failure: branch(otherwise),
         });
         let mut kv = KvClient::new(self.grpc.clone())
             .max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
-        let done = kv
-            .txn(self.origin.request(TxnRequest {
-                compare,
-                success,
-                failure,
-            }))
-            .await?
-            .into_inner();
+        let done = kv.txn(request).await?.into_inner();
         self.index = done.header.unwrap_or_default().revision;
         let pairs = done
             .responses
@@ -320,24 +337,23 @@ impl Call {
         if pairs.is_empty() && !self.key.is_empty() {
             return Err(self.fails(NOT_FOUND));
         }
+
         let mut nodes: Vec<Value> = Vec::new();
+        let name_start = self.key.len() + 1;
         for pair in &pairs {
-            let deeper = pair.key[self.key.len() + 1..]
-                .iter()
-                .position(|byte| *byte == b'/')
-                .filter(|_| !self.is("recursive"));
-            let node = match deeper {
-                Some(end) => {
-                    json!({"key": String::from_utf8_lossy(&pair.key[..self.key.len() + 1 + end]), "dir": true})
+            let slash = pair.key[name_start..].iter().position(|byte| *byte == b'/');
+            let node = match slash {
+                Some(end) if !self.is("recursive") => {
+                    let directory = String::from_utf8_lossy(&pair.key[..name_start + end]);
+                    json!({"key": directory, "dir": true})
                 }
-                None => self.node_with_ttl(pair).await?,
+                _ => self.node_with_ttl(pair).await?,
             };
             nodes.push(node);
         }
         nodes.dedup();
-        Ok(
-            json!({"action": "get", "node": {"key": String::from_utf8_lossy(&self.key), "dir": true, "nodes": nodes}}),
-        )
+        let key = String::from_utf8_lossy(&self.key);
+        Ok(json!({"action": "get", "node": {"key": key, "dir": true, "nodes": nodes}}))
     }
 
     async fn node_with_ttl(&self, pair: &KeyValue) -> Result<Value, Failure> {
@@ -370,28 +386,26 @@ impl Call {
                 range_end: Bytes::new(),
             }
         };
-        let exists = self.fields.get("prevExist").map(|_| {
-            if self.is("prevExist") {
+
+        let mut compares = Vec::new();
+        if self.fields.contains_key("prevExist") {
+            let result = if self.is("prevExist") {
                 CompareResult::Greater
             } else {
                 CompareResult::Equal
-            }
-        });
-        let exists =
-            exists.map(|result| compare(result, CompareTarget::Version, TargetUnion::Version(0)));
-        let value = self
-            .fields
-            .get("prevValue")
-            .map(|value| TargetUnion::Value(value.clone().into()));
-        let value = value.map(|value| compare(CompareResult::Equal, CompareTarget::Value, value));
-        let index = self.number("prevIndex")?.map(|index| {
-            compare(
-                CompareResult::Equal,
-                CompareTarget::Mod,
-                TargetUnion::ModRevision(index),
-            )
-        });
-        Ok([exists, value, index].into_iter().flatten().collect())
+            };
+            let operand = TargetUnion::Version(0);
+            compares.push(compare(result, CompareTarget::Version, operand));
+        }
+        if let Some(value) = self.fields.get("prevValue") {
+            let operand = TargetUnion::Value(value.clone().into());
+            compares.push(compare(CompareResult::Equal, CompareTarget::Value, operand));
+        }
+        if let Some(index) = self.number("prevIndex")? {
+            let operand = TargetUnion::ModRevision(index);
+            compares.push(compare(CompareResult::Equal, CompareTarget::Mod, operand));
+        }
+        Ok(compares)
     }
 
     /// Runs operations under the request's conditions. Returns the pairs that they replaced, and
@@ -449,14 +463,12 @@ impl Call {
         if let Some(ttl) = ttl {
             answer["node"]["ttl"] = ttl.into();
         }
-        Ok((
-            if previous.is_some() {
-                StatusCode::OK
-            } else {
-                StatusCode::CREATED
-            },
-            answer,
-        ))
+        let status = if previous.is_some() {
+            StatusCode::OK
+        } else {
+            StatusCode::CREATED
+        };
+        Ok((status, answer))
     }
 
     async fn delete(&mut self) -> Result<Value, Failure> {
@@ -485,12 +497,9 @@ impl Call {
             json!({"key": key, "modifiedIndex": self.index, "createdIndex": first.create_revision});
         if first.key != self.key {
             gone["dir"] = true.into();
+            return Ok(change(action, gone, None));
         }
-        Ok(change(
-            action,
-            gone,
-            Some(first).filter(|first| first.key == self.key),
-        ))
+        Ok(change(action, gone, Some(first)))
     }
 
     async fn wait(&mut self) -> Result<Value, Failure> {
@@ -519,14 +528,12 @@ impl Call {
         while let Some(response) = responses.message().await? {
             self.index = self.index.max(response.header.unwrap_or_default().revision);
             if response.canceled {
-                return Err(Failure(
-                    if response.compact_revision > 0 {
-                        CLEARED
-                    } else {
-                        UNAUTHORIZED
-                    },
-                    response.cancel_reason,
-                ));
+                let kind = if response.compact_revision > 0 {
+                    CLEARED
+                } else {
+                    UNAUTHORIZED
+                };
+                return Err(Failure(kind, response.cancel_reason));
             }
             if let Some(event) = response.events.first() {
                 let action = if event.r#type() == EventType::Put {
@@ -534,21 +541,30 @@ impl Call {
                 } else {
                     "delete"
                 };
-                return Ok(change(
-                    action,
-                    node(&event.kv.clone().unwrap_or_default()),
-                    event.prev_kv.as_ref(),
-                ));
+                let new = node(&event.kv.clone().unwrap_or_default());
+                return Ok(change(action, new, event.prev_kv.as_ref()));
             }
         }
         Err(self.fails(INTERNAL))
     }
 }
 
+fn branch(operations: Vec<Operation>) -> Vec<RequestOp> {
+    operations
+        .into_iter()
+        .map(|one| RequestOp { request: Some(one) })
+        .collect()
+}
+
 fn node(pair: &KeyValue) -> Value {
     let key = String::from_utf8_lossy(&pair.key);
     let value = String::from_utf8_lossy(&pair.value);
-    json!({"key": key, "value": value, "modifiedIndex": pair.mod_revision, "createdIndex": pair.create_revision})
+    json!({
+        "key": key,
+        "value": value,
+        "modifiedIndex": pair.mod_revision,
+        "createdIndex": pair.create_revision,
+    })
 }
 
 fn change(action: &str, new: Value, previous: Option<&KeyValue>) -> Value {

@@ -120,11 +120,13 @@ impl Compactor {
             return Ok(false);
         }
         let ages = Ages::read(applied)?;
-        let lacks_sample = ages.lacks_sample(state, age, self.led_time.now(reading));
-        Ok(lacks_sample
-            || self
-                .led_time
-                .is_worth_storing(reading, ages.led_time(), LedTime::SHORTEST_STEP))
+        let now = self.led_time.now(reading);
+        if ages.lacks_sample(state, age, now) {
+            return Ok(true);
+        }
+        Ok(self
+            .led_time
+            .is_worth_storing(reading, ages.led_time(), LedTime::SHORTEST_STEP))
     }
 
     pub fn store_ages(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
@@ -162,14 +164,16 @@ pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     let mut marks = Vec::new();
     let mut bytes = 0;
     writer.view().changes(Position::default(), |change| {
-        if change.at.revision >= writer.state.oldest()
-            || bytes >= SWEPT_BYTES
-            || marks.len() >= SWEPT_MARKS
-        {
+        let is_kept = change.at.revision >= writer.state.oldest();
+        let is_full = bytes >= SWEPT_BYTES || marks.len() >= SWEPT_MARKS;
+        if is_kept || is_full {
             return Ok(ControlFlow::Break(()));
         }
-        marks.extend(change.has_mark().then(|| mark(&change.key, change.at)));
-        (last, bytes) = (Some(change.at), bytes + change.bytes());
+        if change.has_mark() {
+            marks.push(mark(&change.key, change.at));
+        }
+        last = Some(change.at);
+        bytes += change.bytes();
         Ok(ControlFlow::Continue(()))
     })?;
     for mark in marks {

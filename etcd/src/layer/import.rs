@@ -24,22 +24,26 @@ pub(super) fn run(
 ) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     let is_running = writer.state.importing == Some(step.id);
-    match step
-        .step
-        .ok_or_else(|| LayerError::refused("the step of the import is empty"))?
-    {
+    let Some(work) = step.step else {
+        return Err(LayerError::refused("the step of the import is empty"));
+    };
+    match work {
         Step::Begin(_) if is_running => Ok(()),
         Step::Begin(_) => begin(writer, step.id),
         Step::Finish(_) if writer.state.imported == Some(step.id) => Ok(()),
         _ if !is_running => Err(Refusal::OTHER_IMPORT.into()),
-        Step::Leases(all) => all
-            .leases
-            .iter()
-            .try_for_each(|one| leases::store(writer, clock, one.id, one.ttl_seconds).map(drop)),
-        Step::Versions(all) => all
-            .versions
-            .into_iter()
-            .try_for_each(|version| replay(writer, version)),
+        Step::Leases(all) => {
+            for lease in &all.leases {
+                leases::store(writer, clock, lease.id, lease.ttl_seconds)?;
+            }
+            Ok(())
+        }
+        Step::Versions(all) => {
+            for version in all.versions {
+                replay(writer, version)?;
+            }
+            Ok(())
+        }
         // The host stores them.
         Step::Accounts(_) => Ok(()),
         Step::Finish(last) => finish(writer, clock, last),
@@ -50,11 +54,8 @@ fn begin(writer: &mut Writer<'_, '_>, id: u64) -> Result<(), LayerError> {
     let mut handed_out = writer.state.handed_out;
     if writer.state.importing.is_none() {
         for tree in [KEYS, LEASES] {
-            if writer
-                .txn
-                .tree_info(tree)?
-                .is_some_and(|tree| tree.entries > 0)
-            {
+            let info = writer.txn.tree_info(tree)?;
+            if info.is_some_and(|info| info.entries > 0) {
                 return Err(Refusal::IN_USE.into());
             }
         }
@@ -141,7 +142,7 @@ fn finish(writer: &mut Writer<'_, '_>, clock: &mut Clocks, last: Finish) -> Resu
         // Those revisions must not be read with another meaning.
         compacted = compacted.max(handed_out + 1);
     }
-    state.compacted = Some(compacted).filter(|compacted| *compacted > 0);
+    state.compacted = if compacted > 0 { Some(compacted) } else { None };
     // A backup of an unfinished import knows nothing of what the cluster served after that import.
     let was_restored = state.timeline != timeline;
     if !last.keep_revision || was_restored || state.revision <= handed_out {

@@ -68,7 +68,8 @@ pub(super) fn after_restore(writer: &mut Writer<'_, '_>) -> Result<(), LayerErro
     if !writer.state.deferred.is_empty() {
         return Ok(());
     }
-    if !jump(writer.state, writer.txn.wall_micros()) {
+    let follows_clock = jump(writer.state, writer.txn.wall_micros());
+    if !follows_clock {
         tracing::warn!(
             revision = writer.state.revision,
             "the clock is behind the restored revision of etcd, so the new one may not be above \

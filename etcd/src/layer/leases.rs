@@ -110,12 +110,14 @@ pub(super) fn revoke(
     clock: &mut Clocks,
     Revoke { id, keys }: Revoke,
 ) -> Result<(), LayerError> {
-    if let Some(checked) = keys
-        && checked != Revoke::hash(&writer.view().leased_keys(id, usize::MAX)?)
-    {
-        return Err(Refusal::LEASE_CHANGED.into());
+    if let Some(checked) = keys {
+        let held = writer.view().leased_keys(id, usize::MAX)?;
+        if Revoke::hash(&held) != checked {
+            return Err(Refusal::LEASE_CHANGED.into());
+        }
     }
-    if !writer.txn.delete(LEASES, &id.to_be_bytes())? {
+    let existed = writer.txn.delete(LEASES, &id.to_be_bytes())?;
+    if !existed {
         return Err(Refusal::LEASE_NOT_FOUND.into());
     }
     writer.txn.frees_space();
@@ -129,16 +131,19 @@ pub(super) fn expire(
     clock: &mut Clocks,
     id: i64,
 ) -> Result<(), LayerError> {
-    // Otherwise it is due again later.
-    let ttl = writer
-        .view()
-        .lease(id)?
-        .filter(|_| writer.state.deferred.is_empty() && writer.state.check_usable().is_ok());
-    if ttl.is_some_and(|ttl| {
-        clock
-            .living
-            .has_expired(writer.txn.now(), id.cast_unsigned(), duration(ttl))
-    }) {
+    let Some(ttl) = writer.view().lease(id)? else {
+        return Ok(());
+    };
+    let may_write = writer.state.deferred.is_empty() && writer.state.check_usable().is_ok();
+    if !may_write {
+        // It is due again later.
+        return Ok(());
+    }
+    let now = writer.txn.now();
+    if clock
+        .living
+        .has_expired(now, id.cast_unsigned(), duration(ttl))
+    {
         revoke(writer, clock, Revoke { id, keys: None })?;
     }
     Ok(())
@@ -149,12 +154,8 @@ fn ttl_of(writer: &Writer<'_, '_>, id: i64) -> Result<Option<i64>, LayerError> {
     if writer.state.importing.is_some() {
         return Err(Refusal::IMPORTING.into());
     }
-    if writer
-        .state
-        .deferred
-        .iter()
-        .any(|delete| delete.lease == Some(id))
-    {
+    let deferred = &writer.state.deferred;
+    if deferred.iter().any(|delete| delete.lease == Some(id)) {
         return Err(Refusal::DELETING.into());
     }
     writer.view().lease(id)
@@ -189,9 +190,8 @@ pub(super) fn describe(
     if keys && !writer.state.deferred.is_empty() {
         return Err(Refusal::DELETING.into());
     }
-    let keys = writer
-        .view()
-        .leased_keys(id, if keys { usize::MAX } else { 0 })?;
+    let most_keys = if keys { usize::MAX } else { 0 };
+    let keys = writer.view().leased_keys(id, most_keys)?;
     let ttl = clock
         .living
         .remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl))

@@ -163,25 +163,25 @@ impl Layer for EtcdLayer {
     ) -> Result<Reply, LayerError> {
         let command = command
             .ok_or_else(|| LayerError::refused("the leader runs an older version; upgrade it"))?;
-        if let Some(checked) = policy
-            && txn
-                .get(self.policy.0, self.policy.1)?
-                .map_or(0, |entry| entry.version.0)
-                != checked
-        {
-            return Err(Refusal::OLD_POLICY.into());
+        if let Some(checked) = policy {
+            let (tree, key) = self.policy;
+            let current = txn.get(tree, key)?.map_or(0, |entry| entry.version.0);
+            if current != checked {
+                return Err(Refusal::OLD_POLICY.into());
+            }
         }
+
         // An error leaves the cache empty.
-        let mut state = self.cached.take().map_or_else(|| State::read(&**txn), Ok)?;
-        let mut writer = Writer::new(
-            txn,
-            &mut state,
-            if matches!(command, Command::Write(_)) {
-                READ_BYTES
-            } else {
-                usize::MAX
-            },
-        );
+        let mut state = match self.cached.take() {
+            Some(state) => state,
+            None => State::read(&**txn)?,
+        };
+        let read_bytes = if matches!(command, Command::Write(_)) {
+            READ_BYTES
+        } else {
+            usize::MAX
+        };
+        let mut writer = Writer::new(txn, &mut state, read_bytes);
         if writer.state.must_jump(writer.txn.timeline().0) {
             // A store without a state has no chores, so its first request makes it jump.
             if writer.state.format != 0 && !matches!(command, Command::Continue(())) {
@@ -241,11 +241,9 @@ impl Layer for EtcdLayer {
                 Vec::new()
             };
             chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
-            chores.extend(
-                self.compactor
-                    .due(applied, &state, now)?
-                    .map(Command::Compact),
-            );
+            if let Some(revision) = self.compactor.due(applied, &state, now)? {
+                chores.push(Command::Compact(revision));
+            }
             self.upkeep = Upkeep {
                 stores_idle_times: self.clock.idle.is_due(applied, now)?,
                 stores_ages: self.compactor.must_store_ages(applied, &state, now)?,

@@ -66,15 +66,12 @@ pub(crate) struct Revoke {
 impl Revoke {
     pub fn hash(keys: &[Bytes]) -> u64 {
         let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
-        keys.iter()
-            .for_each(|key| hash.update(&key.encode_length_delimited_to_vec()));
-        u64::from_le_bytes(
-            *hash
-                .finish()
-                .as_ref()
-                .first_chunk()
-                .expect("a hash has 32 bytes"),
-        )
+        for key in keys {
+            hash.update(&key.encode_length_delimited_to_vec());
+        }
+        let digest = hash.finish();
+        let start = digest.as_ref().first_chunk().expect("a hash has 32 bytes");
+        u64::from_le_bytes(*start)
     }
 }
 

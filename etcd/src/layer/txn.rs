@@ -50,15 +50,15 @@ pub(super) fn run(
 fn choose(writer: &Writer<'_, '_>, txn: TxnRequest, puts: &mut bool) -> Result<Step, LayerError> {
     let succeeded = writer.view().all_hold(&txn.compare, writer.revision())?;
     let mut steps = Vec::new();
-    for operation in if succeeded { txn.success } else { txn.failure } {
+    let branch = if succeeded { txn.success } else { txn.failure };
+    for operation in branch {
         let request = operation.request.ok_or(Refusal::KEY_NOT_FOUND)?;
         match &request {
             Request::RequestRange(range) => writer.state.check_txn_revision(range.revision)?,
             Request::RequestPut(put) => {
                 *puts = true;
-                if (put.ignore_value || put.ignore_lease)
-                    && writer.view().stored(&put.key)?.is_none()
-                {
+                let needs_previous = put.ignore_value || put.ignore_lease;
+                if needs_previous && writer.view().stored(&put.key)?.is_none() {
                     return Err(Refusal::KEY_NOT_FOUND.into());
                 }
                 check_lease(writer, put)?;
@@ -135,9 +135,8 @@ fn execute(writer: &mut Writer<'_, '_>, step: Step) -> Result<ResponseOp, LayerE
 fn put(writer: &mut Writer<'_, '_>, put: PutRequest) -> Result<Option<KeyValue>, LayerError> {
     let previous = writer.view().stored(&put.key)?;
     // etcd overlooks a put into an open-ended range that the same transaction deletes.
-    if previous
-        .as_ref()
-        .is_some_and(|record| writer.view().is_deferred(&put.key, record))
+    if let Some(record) = &previous
+        && writer.view().is_deferred(&put.key, record)
     {
         return Err(Refusal::DUPLICATE_KEY.into());
     }
@@ -152,10 +151,10 @@ fn put(writer: &mut Writer<'_, '_>, put: PutRequest) -> Result<Option<KeyValue>,
     } else {
         put.lease
     };
-    let prev_kv = previous
-        .as_ref()
-        .filter(|_| put.prev_kv)
-        .map(|record| record.clone().into_pair(put.key.clone()));
+    let prev_kv = match &previous {
+        Some(record) if put.prev_kv => Some(record.clone().into_pair(put.key.clone())),
+        _ => None,
+    };
     writer.put(put.key, value, lease, previous)?;
     Ok(prev_kv)
 }

@@ -47,10 +47,8 @@ impl Part {
     fn take(&mut self, key: &[u8], record: &Record) -> bool {
         let has_room = self.keys < PART_KEYS && self.bytes < PART_BYTES;
         if has_room {
-            *self = Part {
-                keys: self.keys + 1,
-                bytes: self.bytes + key.len() + record.bytes(),
-            };
+            self.keys += 1;
+            self.bytes += key.len() + record.bytes();
         }
         has_room
     }
@@ -104,16 +102,18 @@ impl<'a, 'b> Writer<'a, 'b> {
             previous,
         } = change;
         let (bytes, new_record) = change.encode();
-        match new {
-            Some(_) => self.txn.put(KEYS, key, &bytes[new_record])?,
-            None => drop(self.txn.delete(KEYS, key)?),
+        if new.is_some() {
+            self.txn.put(KEYS, key, &bytes[new_record])?;
+        } else {
+            self.txn.delete(KEYS, key)?;
         }
         self.txn.put(LOG, &at.encode(), &bytes)?;
         if change.has_mark() {
             self.txn.put(MARKS, &mark(key, *at), &[])?;
         }
-        let [before, now] =
-            [previous, new].map(|record| record.as_ref().map_or(0, |record| record.lease));
+
+        let before = previous.as_ref().map_or(0, |record| record.lease);
+        let now = new.as_ref().map_or(0, |record| record.lease);
         if before != now && before != 0 {
             self.txn.delete(LEASED, &leased(before, key))?;
         }
@@ -132,9 +132,10 @@ impl<'a, 'b> Writer<'a, 'b> {
         previous: Option<Record>,
     ) -> Result<(), LayerError> {
         let at = self.reserve(1)?;
-        let (created, version) = previous
+        let created = previous
             .as_ref()
-            .map_or((at.revision, 0), |record| (record.created, record.version));
+            .map_or(at.revision, |record| record.created);
+        let version = previous.as_ref().map_or(0, |record| record.version);
         let new = Some(Record {
             value,
             created,
@@ -176,11 +177,15 @@ impl<'a, 'b> Writer<'a, 'b> {
             })
         })?;
         self.room = room;
-        let pairs = found
-            .iter()
-            .filter(|_| wants_pairs)
-            .map(|(key, record)| record.clone().into_pair(key.clone()));
-        let pairs = pairs.collect();
+
+        let pairs = if wants_pairs {
+            found
+                .iter()
+                .map(|(key, record)| record.clone().into_pair(key.clone()))
+                .collect()
+        } else {
+            Vec::new()
+        };
         let mut count = found.len() as i64;
         if fits {
             self.part = part;
@@ -224,12 +229,35 @@ impl<'a, 'b> Writer<'a, 'b> {
             let record = view
                 .stored(&key)?
                 .ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
-            if !part.take(&key, &record) {
+            let has_room = part.take(&key, &record);
+            if !has_room {
                 return Ok((found, false));
             }
             found.push((key, record));
         }
         Ok((found, true))
+    }
+
+    /// The next keys of a deferred delete of a span, and whether they are all.
+    fn span_part(
+        &self,
+        delete: &Deferred,
+        revision: i64,
+    ) -> Result<(Vec<(Bytes, Record)>, bool), LayerError> {
+        let mut part = Part::default();
+        let mut found = Vec::new();
+        let mut is_whole = true;
+        self.view().scan(&delete.span(), revision, |key, record| {
+            if delete.deletes(revision, &key, &record) {
+                is_whole = part.take(&key, &record);
+                if !is_whole {
+                    return Ok(ControlFlow::Break(()));
+                }
+                found.push((key, record));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok((found, is_whole))
     }
 
     fn remove(&mut self, first: Position, found: Vec<(Bytes, Record)>) -> Result<(), LayerError> {
@@ -255,36 +283,18 @@ impl<'a, 'b> Writer<'a, 'b> {
         let revision = self.state.revision + 1;
         let (found, is_whole) = match delete.lease {
             Some(lease) => self.leased_part(lease)?,
-            None => {
-                let mut part = Part::default();
-                let mut found = Vec::new();
-                let mut is_whole = true;
-                self.view().scan(&delete.span(), revision, |key, record| {
-                    if delete.deletes(revision, &key, &record) {
-                        is_whole = part.take(&key, &record);
-                        found.extend(is_whole.then_some((key, record)));
-                    }
-                    Ok(if is_whole {
-                        ControlFlow::Continue(())
-                    } else {
-                        ControlFlow::Break(())
-                    })
-                })?;
-                (found, is_whole)
-            }
+            None => self.span_part(&delete, revision)?,
         };
         let rest = &mut self.state.deferred[0];
         rest.sub += found.len() as u32;
         if let Some((last, _)) = found.last() {
             rest.start = after(last);
         }
-        self.remove(
-            Position {
-                revision,
-                sub: delete.sub,
-            },
-            found,
-        )?;
+        let first = Position {
+            revision,
+            sub: delete.sub,
+        };
+        self.remove(first, found)?;
         if is_whole {
             self.state.deferred.remove(0);
         }
@@ -302,7 +312,8 @@ impl<'a, 'b> Writer<'a, 'b> {
         } else {
             self.state.revision += i64::from(self.subs > 0);
         }
-        if is_deferred || self.subs > 0 && self.state.format == 0 {
+        let is_first_write = self.subs > 0 && self.state.format == 0;
+        if is_deferred || is_first_write {
             self.state.store(self.txn)?;
         }
         Ok(is_deferred)

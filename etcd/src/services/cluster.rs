@@ -50,20 +50,21 @@ impl Maintenance for Etcd {
             .members()
             .into_iter()
             .find(|member| member.name == status.leader);
-        let leader = leader.filter(|_| self.node().has_live_leader());
+        let leader = match leader {
+            Some(leader) if self.node().has_live_leader() => Some(leader),
+            _ => None,
+        };
         let quota = (status.page_count * PAGE_BYTES as u64)
             .saturating_add(self.node().engine().space().growth_bytes);
-        let alarms = self.alarms()?.into_iter();
-        let alarms = alarms.map(|alarm| {
-            format!(
-                "memberID:{} alarm:{}",
-                alarm.member_id,
-                alarm.alarm().as_str_name()
-            )
-        });
-        let no_leader = leader
-            .is_none()
-            .then(|| Status::from(Refusal::NO_LEADER).message().to_owned());
+
+        let mut errors = Vec::new();
+        if leader.is_none() {
+            errors.push(Status::from(Refusal::NO_LEADER).message().to_owned());
+        }
+        for alarm in self.alarms()? {
+            let name = alarm.alarm().as_str_name();
+            errors.push(format!("memberID:{} alarm:{name}", alarm.member_id));
+        }
         let bytes = |pages: u64| (pages * PAGE_BYTES as u64).cast_signed();
         Ok(Response::new(StatusResponse {
             header: self.local_header()?,
@@ -73,7 +74,7 @@ impl Maintenance for Etcd {
             raft_index: status.committed.map_or(0, |position| position.index),
             raft_term: status.term,
             raft_applied_index: status.applied.map_or(0, |position| position.index),
-            errors: no_leader.into_iter().chain(alarms).collect(),
+            errors,
             db_size_in_use: bytes(status.page_count.saturating_sub(status.free_pages)),
             db_size_quota: i64::try_from(quota).unwrap_or(i64::MAX),
             is_learner: !status.voter,
@@ -84,16 +85,14 @@ impl Maintenance for Etcd {
 
     /// The engine compacts its file all the time.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
-        self.open(request)
-            .await?
-            .0
-            .check(|rights| rights.has(Privilege::Membership))?;
+        let (permit, _) = self.open(request).await?;
+        permit.check(|rights| rights.has(Privilege::Membership))?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Answer<HashResponse> {
-        let HashKvResponse { header, hash, .. } =
-            self.hash_keys(self.open(request).await?.0, 0).await?;
+        let (permit, _) = self.open(request).await?;
+        let HashKvResponse { header, hash, .. } = self.hash_keys(permit, 0).await?;
         Ok(Response::new(HashResponse { header, hash }))
     }
 
@@ -106,9 +105,9 @@ impl Maintenance for Etcd {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Answer<Self::SnapshotStream> {
         let account = calamus_memory::Account::of(&request);
-        moving::snapshot(self, self.open(request).await?.0, &account)
-            .await
-            .map(Response::new)
+        let (permit, _) = self.open(request).await?;
+        let blobs = moving::snapshot(self, permit, &account).await?;
+        Ok(Response::new(blobs))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<MoveLeaderResponse> {

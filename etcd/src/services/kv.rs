@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_engine::ReadTxn;
 use calamus_memory::Account;
 use calamus_proto::etcd::etcdserverpb::kv_server::Kv;
 use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -14,6 +15,7 @@ use calamus_proto::etcd::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
     ResponseOp, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
+use calamus_replication::layer::LayerError;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
@@ -26,7 +28,7 @@ use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::Command;
 use crate::span::Span;
-use crate::store::{Budget, has_filter, memory_of};
+use crate::store::{Budget, State, Tally, View, has_filter, memory_of};
 use crate::{check, watch};
 
 /// The largest response of a read, as in etcd.
@@ -62,76 +64,40 @@ impl Kv for Etcd {
             ));
         }
         // The count fixes the revision, and checks it.
-        let counted = self
-            .read_range(
-                &permit,
-                RangeRequest {
-                    count_only: true,
-                    ..request.clone()
-                },
-            )
-            .await?;
-        let revision = Some(request.revision)
-            .filter(|given| *given > 0)
-            .or(counted.header.map(|header| header.revision));
+        let count = RangeRequest {
+            count_only: true,
+            ..request.clone()
+        };
+        let counted = self.read_range(&permit, count).await?;
+        let revision = if request.revision > 0 {
+            request.revision
+        } else {
+            counted.header.map_or(0, |header| header.revision)
+        };
         let limit = if request.count_only {
             0
+        } else if request.limit > 0 {
+            request.limit
         } else {
-            Some(request.limit)
-                .filter(|limit| *limit > 0)
-                .unwrap_or(i64::MAX)
+            i64::MAX
         };
         let last = RangeResponse {
             more: !request.count_only && counted.count > limit,
             ..counted
         };
-        let pages = Pages::new(
-            Span::new(&request.key, &request.range_end),
-            revision.unwrap_or_default(),
-            limit,
-        );
+
+        let span = Span::new(&request.key, &request.range_end);
+        let pages = Pages::new(span, revision, limit);
         let etcd = self.clone();
         let keys_only = request.keys_only;
-        let parts = futures::stream::try_unfold(Some(pages), move |pages| {
-            let etcd = etcd.clone();
-            let last = last.clone();
-            let account = account.clone();
-            async move {
-                let Some(mut pages) = pages else {
-                    return Ok(None);
-                };
-                // The last pair of a page may be the largest that there is.
-                let mut memory = account
-                    .wait_for(PAGE_BYTES + memory_of(1, etcd.options().max_request_bytes))
-                    .await;
-                let (page, pages) = etcd
-                    .clone()
-                    .on_thread(move || Ok((pages.next(&etcd)?, pages)))
-                    .await?;
-                let mut kvs: Vec<_> = page
-                    .into_iter()
-                    .map(|(key, record)| record.into_pair(key))
-                    .collect();
-                kvs.iter_mut()
-                    .filter(|_| keys_only)
-                    .for_each(|pair| pair.value = Bytes::new());
-                let rest = if pages.is_done() {
-                    last
-                } else {
-                    RangeResponse {
-                        header: last.header,
-                        ..Default::default()
-                    }
-                };
-                let pairs = kvs.len();
-                let part = RangeStreamResponse {
-                    range_response: Some(RangeResponse { kvs, ..rest }),
-                };
-                let encoded_bytes = part.encoded_len();
-                memory.shrink(memory_of(pairs, encoded_bytes));
-                account.queue(memory, || encoded_bytes);
-                Ok(Some((part, Some(pages).filter(|pages| !pages.is_done()))))
-            }
+        let parts = futures::stream::try_unfold(pages, move |pages| {
+            next_part(
+                etcd.clone(),
+                account.clone(),
+                pages,
+                last.clone(),
+                keys_only,
+            )
         });
         Ok(Response::new(parts.boxed()))
     }
@@ -139,10 +105,8 @@ impl Kv for Etcd {
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self
-            .write_within(&permit, &account, Operation::RequestPut(request))
-            .await?
-        {
+        let operation = Operation::RequestPut(request);
+        match self.write_within(&permit, &account, operation).await? {
             (Done::ResponsePut(response), header) => {
                 Ok(Response::new(PutResponse { header, ..response }))
             }
@@ -156,10 +120,8 @@ impl Kv for Etcd {
     ) -> Answer<DeleteRangeResponse> {
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
-        match self
-            .write_within(&permit, &account, Operation::RequestDeleteRange(request))
-            .await?
-        {
+        let operation = Operation::RequestDeleteRange(request);
+        match self.write_within(&permit, &account, operation).await? {
             (Done::ResponseDeleteRange(response), header) => {
                 Ok(Response::new(DeleteRangeResponse { header, ..response }))
             }
@@ -244,7 +206,8 @@ impl Etcd {
                 check,
                 move |view, state, tally| {
                     state.check_revision(request.revision)?;
-                    view.metered_range(&request, state.revision, &mut { RESPONSE_BYTES }, tally)
+                    let mut room = RESPONSE_BYTES;
+                    view.metered_range(&request, state.revision, &mut room, tally)
                 },
             )
             .await?;
@@ -269,18 +232,16 @@ impl Etcd {
         account: &Account,
         txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
-        if txn
+        let only_reads = txn
             .success
             .iter()
             .chain(&txn.failure)
-            .all(|operation| range_of(operation).is_some())
-        {
+            .all(|operation| range_of(operation).is_some());
+        if only_reads {
             return Box::pin(self.read_txn(permit, account, txn)).await;
         }
-        match self
-            .write_within(permit, account, Operation::RequestTxn(txn))
-            .await?
-        {
+        let operation = Operation::RequestTxn(txn);
+        match self.write_within(permit, account, operation).await? {
             (Done::ResponseTxn(response), header) => Ok(TxnResponse { header, ..response }),
             _ => Err(not_understood()),
         }
@@ -301,37 +262,7 @@ impl Etcd {
                 account,
                 is_serializable(&txn),
                 check,
-                move |view, state, tally| {
-                    let succeeded = view.all_hold(&txn.compare, state.revision)?;
-                    let mut room = RESPONSE_BYTES;
-                    let mut responses = Vec::new();
-                    for range in if succeeded {
-                        &txn.success
-                    } else {
-                        &txn.failure
-                    }
-                    .iter()
-                    .filter_map(range_of)
-                    {
-                        state.check_txn_revision(range.revision)?;
-                        let header = Some(ResponseHeader {
-                            revision: state.revision,
-                            ..ResponseHeader::default()
-                        });
-                        let found = view.metered_range(range, state.revision, &mut room, tally)?;
-                        responses.push(ResponseOp {
-                            response: Some(Done::ResponseRange(RangeResponse { header, ..found })),
-                        });
-                        if tally.meter.is_short() {
-                            responses.clear();
-                        }
-                    }
-                    Ok(TxnResponse {
-                        header: None,
-                        succeeded,
-                        responses,
-                    })
-                },
+                move |view, state, tally| answer_reads(&txn, view, state, tally),
             )
             .await?;
         Ok(TxnResponse {
@@ -365,11 +296,9 @@ impl Etcd {
     ) -> Result<(Done, Option<ResponseHeader>), Status> {
         let bytes = operation.encoded_len();
         let limit = self.options().max_request_bytes;
-        if bytes > limit + (512 << 10) {
-            let text = format!(
-                "grpc: received message larger than max ({bytes} vs. {})",
-                limit + (512 << 10)
-            );
+        let grpc_limit = limit + (512 << 10);
+        if bytes > grpc_limit {
+            let text = format!("grpc: received message larger than max ({bytes} vs. {grpc_limit})");
             return Err(Status::resource_exhausted(text));
         }
         check::operation(&operation, self.options().max_txn_ops)?;
@@ -377,24 +306,105 @@ impl Etcd {
             return Err(Refusal::TOO_LARGE.into());
         }
         let mut record = permit.begin_record(|| describe(&operation));
-        let reply = self
-            .call(
-                permit,
-                Command::Write(RequestOp {
-                    request: Some(operation),
-                }),
-            )
-            .await;
+        let command = Command::Write(RequestOp {
+            request: Some(operation),
+        });
+        let reply = self.call(permit, command).await;
         record.end(&reply);
+
         let reply = reply?;
-        Ok((
-            reply
-                .response
-                .and_then(|done| done.response)
-                .ok_or_else(not_understood)?,
-            self.header(reply.revision),
-        ))
+        let Some(done) = reply.response.and_then(|done| done.response) else {
+            return Err(not_understood());
+        };
+        Ok((done, self.header(reply.revision)))
     }
+}
+
+/// The next part of a `RangeStream`, and the pages after it. The last part is `last` with its
+/// pairs.
+async fn next_part(
+    etcd: Etcd,
+    account: Account,
+    mut pages: Pages,
+    last: RangeResponse,
+    keys_only: bool,
+) -> Result<Option<(RangeStreamResponse, Pages)>, Status> {
+    if pages.is_done() {
+        return Ok(None);
+    }
+    // The last pair of a page may be the largest that there is.
+    let largest_pair = memory_of(1, etcd.options().max_request_bytes);
+    let mut memory = account.wait_for(PAGE_BYTES + largest_pair).await;
+    let reader = etcd.clone();
+    let read = move || {
+        let page = pages.next(&reader)?;
+        Ok((page, pages))
+    };
+    let (page, pages) = etcd.on_thread(read).await?;
+
+    let mut kvs: Vec<_> = page
+        .into_iter()
+        .map(|(key, record)| record.into_pair(key))
+        .collect();
+    if keys_only {
+        for pair in &mut kvs {
+            pair.value = Bytes::new();
+        }
+    }
+    let rest = if pages.is_done() {
+        last
+    } else {
+        RangeResponse {
+            header: last.header,
+            ..Default::default()
+        }
+    };
+    let pairs = kvs.len();
+    let part = RangeStreamResponse {
+        range_response: Some(RangeResponse { kvs, ..rest }),
+    };
+
+    let encoded_bytes = part.encoded_len();
+    memory.shrink(memory_of(pairs, encoded_bytes));
+    account.queue(memory, || encoded_bytes);
+    Ok(Some((part, pages)))
+}
+
+/// Answers a transaction of ranges, without a header.
+fn answer_reads(
+    txn: &TxnRequest,
+    view: &View<'_, ReadTxn>,
+    state: &State,
+    tally: &mut Tally,
+) -> Result<TxnResponse, LayerError> {
+    let succeeded = view.all_hold(&txn.compare, state.revision)?;
+    let branch = if succeeded {
+        &txn.success
+    } else {
+        &txn.failure
+    };
+
+    let mut room = RESPONSE_BYTES;
+    let mut responses = Vec::new();
+    for range in branch.iter().filter_map(range_of) {
+        state.check_txn_revision(range.revision)?;
+        let header = Some(ResponseHeader {
+            revision: state.revision,
+            ..ResponseHeader::default()
+        });
+        let found = view.metered_range(range, state.revision, &mut room, tally)?;
+        responses.push(ResponseOp {
+            response: Some(Done::ResponseRange(RangeResponse { header, ..found })),
+        });
+        if tally.meter.is_short() {
+            responses.clear();
+        }
+    }
+    Ok(TxnResponse {
+        header: None,
+        succeeded,
+        responses,
+    })
 }
 
 fn range_of(operation: &RequestOp) -> Option<&RangeRequest> {
@@ -434,11 +444,10 @@ fn describe(operation: &Operation) -> String {
                 ));
             }
             Operation::RequestTxn(txn) => {
-                txn.success
-                    .iter()
-                    .chain(&txn.failure)
-                    .filter_map(|one| one.request.as_ref())
-                    .for_each(|one| collect(one, writes));
+                let both = txn.success.iter().chain(&txn.failure);
+                for nested in both.filter_map(|one| one.request.as_ref()) {
+                    collect(nested, writes);
+                }
             }
         }
     }

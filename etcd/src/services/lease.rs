@@ -138,18 +138,15 @@ impl Etcd {
         loop {
             let mut keys = None;
             if !permit.writes_everything() {
+                let snapshot = self.snapshot(false).await?;
                 let held = self
-                    .read(self.snapshot(false).await?, move |view, _| {
-                        view.leased_keys(id, usize::MAX)
-                    })
+                    .read(snapshot, move |view, _| view.leased_keys(id, usize::MAX))
                     .await?;
                 permit.check(|rights| held.iter().all(|key| rights.writes(&Span::key(key))))?;
                 keys = Some(Revoke::hash(&held));
             }
-            match self
-                .call(permit, Command::Revoke(Revoke { id, keys }))
-                .await
-            {
+            let command = Command::Revoke(Revoke { id, keys });
+            match self.call(permit, command).await {
                 Err(status) if Refusal::LEASE_CHANGED.is(&status) => {}
                 reply => return reply,
             }

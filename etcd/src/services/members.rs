@@ -28,13 +28,11 @@ use crate::host::MemberChange;
 #[tonic::async_trait]
 impl Cluster for Etcd {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        let (
-            permit,
-            MemberAddRequest {
-                peer_ur_ls,
-                is_learner,
-            },
-        ) = self.open(request).await?;
+        let (permit, request) = self.open(request).await?;
+        let MemberAddRequest {
+            peer_ur_ls,
+            is_learner,
+        } = request;
         self.require(&permit, Privilege::Membership).await?;
         let address = peer_address(&peer_ur_ls)?;
         let members = self.node().members();
@@ -107,20 +105,18 @@ impl Cluster for Etcd {
         self.require(&permit, Privilege::Membership).await?;
         let member = self.member(id).ok_or(Refusal::MEMBER_NOT_FOUND)?;
         let refusal = refusal_of_removal(&self.node().members(), &member);
-        match self
+        let removed = self
             .host()
             .change_member(member.name, MemberChange::Remove)
-            .await
-        {
+            .await;
+        match removed {
             Err(status) if status.code() == Code::FailedPrecondition => {
                 // etcd's clients compare the text, so the leader's own words go to the log.
                 tracing::warn!(why = status.message(), "the removal of a member is refused");
-                return Err(if self.member(id).is_some() {
-                    refusal
-                } else {
-                    Refusal::MEMBER_NOT_FOUND
+                if self.member(id).is_none() {
+                    return Err(Refusal::MEMBER_NOT_FOUND.into());
                 }
-                .into());
+                return Err(refusal.into());
             }
             removed => removed?,
         }
@@ -169,7 +165,8 @@ impl Cluster for Etcd {
 
     /// Needs no user, because clients look for the members before they sign in.
     async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MemberListResponse> {
-        if self.open(request).await?.1.linearizable {
+        let (_, request) = self.open(request).await?;
+        if request.linearizable {
             self.snapshot(false).await?;
         }
         Ok(Response::new(MemberListResponse {
@@ -207,9 +204,10 @@ impl Etcd {
         let check =
             |members: &[v1::Member]| check_address(members, member.raft_id, &member.address);
         self.apply_members(|members| check(members).is_err()).await;
-        check(&self.node().members())
-            .err()
-            .map_or(status, Status::from)
+        match check(&self.node().members()) {
+            Ok(()) => status,
+            Err(refusal) => refusal.into(),
+        }
     }
 
     /// The members, in the order of their ids.

@@ -131,12 +131,12 @@ impl Etcd {
         }
         let largest_pair = memory_of(1, self.options().max_request_bytes);
         let bytes = self.estimate(|view| {
-            Estimate {
+            let mut estimate = Estimate {
                 view,
                 largest_pair,
                 put_bytes: 0,
-            }
-            .of(write)
+            };
+            estimate.of(write)
         });
         account
             .reserve_at_most(bytes)
@@ -158,10 +158,8 @@ impl Etcd {
             if keys.len() == MEASURED_LEASE_KEYS {
                 return Ok(LARGEST_WRITE_BYTES);
             }
-            Ok(memory_of(
-                keys.len(),
-                keys.iter().map(|key| key.len()).sum(),
-            ))
+            let key_bytes = keys.iter().map(|key| key.len()).sum();
+            Ok(memory_of(keys.len(), key_bytes))
         });
         account
             .reserve_at_most(bytes)
@@ -252,11 +250,11 @@ impl Estimate<'_> {
     }
 
     fn of_branch(&mut self, branch: &[RequestOp]) -> Result<usize, LayerError> {
-        branch
-            .iter()
-            .filter_map(|one| one.request.as_ref())
-            .map(|operation| self.of(operation))
-            .sum()
+        let mut bytes = 0;
+        for operation in branch.iter().filter_map(|one| one.request.as_ref()) {
+            bytes += self.of(operation)?;
+        }
+        Ok(bytes)
     }
 
     fn of_range(&self, range: &RangeRequest) -> usize {
@@ -287,10 +285,8 @@ impl Estimate<'_> {
 
     fn of_span(&self, span: &Span) -> Result<usize, LayerError> {
         if span.is_one_key() {
-            return Ok(memory_of(
-                1,
-                span.start.len() + self.view.stored_bytes(&span.start)?,
-            ));
+            let record_bytes = self.view.stored_bytes(&span.start)?;
+            return Ok(memory_of(1, span.start.len() + record_bytes));
         }
         let mut bytes = 0;
         self.view.scan(span, 0, |key, record| {

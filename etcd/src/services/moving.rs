@@ -57,19 +57,20 @@ impl Import for Etcd {
         let mut steps = vec![step];
         let mut revision = 0;
         while let Some(step) = steps.pop() {
-            match (
-                self.call(&permit, Command::Import(step.clone())).await,
-                step.step,
-            ) {
+            let reply = self.call(&permit, Command::Import(step.clone())).await;
+            match (reply, step.step) {
                 // A small version may replace a large value, which its change repeats.
                 (Err(status), Some(Step::Versions(Versions { mut versions })))
                     if Refusal::TOO_LARGE.is(&status) && versions.len() > 1 =>
                 {
-                    let halves = [versions.split_off(versions.len() / 2), versions];
-                    steps.extend(halves.map(|versions| ImportStep {
-                        id: step.id,
-                        step: Some(Step::Versions(Versions { versions })),
-                    }));
+                    let second_half = versions.split_off(versions.len() / 2);
+                    // The step that is pushed last runs first.
+                    for versions in [second_half, versions] {
+                        steps.push(ImportStep {
+                            id: step.id,
+                            step: Some(Step::Versions(Versions { versions })),
+                        });
+                    }
                 }
                 (reply, _) => revision = reply?.revision,
             }
@@ -88,11 +89,9 @@ pub(super) async fn snapshot(
     account: &Account,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
     let memory = etcd.reserve_for_snapshot(account).await?;
-    let snapshot = match etcd.node().reaches_quorum().await {
-        true => Etcd::snapshot(etcd, false).await?,
-        // An operator needs it most when the quorum is lost.
-        false => Etcd::snapshot(etcd, true).await?,
-    };
+    // An operator needs a snapshot most when the quorum is lost.
+    let is_serializable = !etcd.node().reaches_quorum().await;
+    let snapshot = Etcd::snapshot(etcd, is_serializable).await?;
     permit.check(|rights| rights.has(Privilege::Backup))?;
     let accounts = etcd.host().accounts()?;
     let builder = etcd.clone();
@@ -141,13 +140,11 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
         .map_err(status_of)?;
     // A lease whose keys are being deleted still holds them at this revision. It expires after the
     // restore.
-    leases.extend(
-        snapshot
-            .state
-            .deferred
-            .iter()
-            .filter_map(|delete| Some((delete.lease?, 1))),
-    );
+    for delete in &snapshot.state.deferred {
+        if let Some(id) = delete.lease {
+            leases.push((id, 1));
+        }
+    }
     let leases = leases
         .into_iter()
         .map(|(id, ttl_seconds)| Lease { id, ttl_seconds })
@@ -160,12 +157,12 @@ fn build(etcd: &Etcd, snapshot: Snapshot, accounts: Accounts) -> Result<File, St
     while !pages.is_done() {
         for (key, record) in pages.next(etcd)? {
             let at = record.at;
-            let bytes = Version {
+            let version = Version {
                 sub: at.sub,
                 deleted: false,
                 kv: Some(record.into_pair(key)),
-            }
-            .encode_to_vec();
+            };
+            let bytes = version.encode_to_vec();
             unsorted.write_all(&bytes).map_err(scratch_failed)?;
             places.push((at, end, bytes.len()));
             end += bytes.len() as u64;

@@ -49,9 +49,8 @@ impl Lock for Etcd {
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Answer<UnlockResponse> {
         let (permit, UnlockRequest { key }) = self.open(request).await?;
-        Ok(Response::new(UnlockResponse {
-            header: self.write(&permit, delete(key)).await?.1,
-        }))
+        let (_, header) = self.write(&permit, delete(key)).await?;
+        Ok(Response::new(UnlockResponse { header }))
     }
 }
 
@@ -69,14 +68,13 @@ impl Election for Etcd {
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Answer<ProclaimResponse> {
         let (permit, ProclaimRequest { leader, value }) = self.open(request).await?;
         let place = leader.ok_or_else(no_leader_key)?;
-        match self.if_created(&permit, &place, put(&place, value)).await? {
-            TxnResponse {
-                succeeded: true,
-                header,
-                ..
-            } => Ok(Response::new(ProclaimResponse { header })),
-            _ => Err(Status::unknown("election: not leader")),
+        let done = self.if_created(&permit, &place, put(&place, value)).await?;
+        if !done.succeeded {
+            return Err(Status::unknown("election: not leader"));
         }
+        Ok(Response::new(ProclaimResponse {
+            header: done.header,
+        }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Answer<LeaderResponse> {
@@ -97,12 +95,8 @@ impl Election for Etcd {
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
         let (permit, LeaderRequest { name }) = self.open(request).await?;
-        let now = self
-            .read_range(&permit, first(&name, 0))
-            .await?
-            .header
-            .unwrap_or_default()
-            .revision;
+        let header = self.read_range(&permit, first(&name, 0)).await?.header;
+        let now = header.unwrap_or_default().revision;
         let later = changes_of(self, &Span::below(&name), now + 1).map_ok(|events| {
             futures::stream::iter(
                 events
@@ -125,9 +119,8 @@ impl Election for Etcd {
         });
         let mut shown = 0;
         let changed = tokio_stream::StreamExt::filter_map(leaders, move |leader| match leader {
-            Ok((header, Some(kv)))
-                if std::mem::replace(&mut shown, kv.mod_revision) != kv.mod_revision =>
-            {
+            Ok((header, Some(kv))) if kv.mod_revision != shown => {
+                shown = kv.mod_revision;
                 Some(Ok(LeaderResponse {
                     header,
                     kv: Some(kv),
@@ -160,24 +153,15 @@ impl Etcd {
         value: Bytes,
     ) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
         if lease == 0 {
-            lease = self
-                .grant(
-                    &permit,
-                    LeaseGrantRequest {
-                        ttl: DEFAULT_TTL,
-                        id: 0,
-                    },
-                )
-                .await?
-                .id;
+            let request = LeaseGrantRequest {
+                ttl: DEFAULT_TTL,
+                id: 0,
+            };
+            lease = self.grant(&permit, request).await?.id;
         }
         let sign = if lease < 0 { "-" } else { "" };
-        let key = [
-            &name[..],
-            format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes(),
-        ]
-        .concat()
-        .into();
+        let suffix = format!("/{sign}{:x}", lease.unsigned_abs());
+        let key = Bytes::from([&name[..], suffix.as_bytes()].concat());
         let mut place = LeaderKey {
             name,
             key,
@@ -207,11 +191,10 @@ impl Etcd {
             .as_ref()
             .map_or(written, |pair| pair.create_revision);
         // A contender that had its key before may own the lock through another call.
-        let mut leave = Leave(
-            existing
-                .is_none()
-                .then(|| (self.clone(), permit.clone(), place.key.clone(), written)),
-        );
+        let mut leave = Leave(None);
+        if existing.is_none() {
+            leave.0 = Some((self.clone(), permit.clone(), place.key.clone(), written));
+        }
         loop {
             match self.await_turn(&permit, &place).await {
                 Ok(Turn::Come(header)) => {
@@ -247,17 +230,18 @@ impl Etcd {
             return Ok(Turn::Come(header));
         };
         let from = header.unwrap_or_default().revision + 1;
-        let [before, own] =
-            [&before.key, &place.key].map(|key| changes_of(self, &Span::key(key), from));
+        let before = changes_of(self, &Span::key(&before.key), from);
+        let own = changes_of(self, &Span::key(&place.key), from);
         // An end of either stream, by a compaction, is also a reason to look again.
         let mut before = pin!(before);
         let mut own = pin!(own);
-        futures::future::select(before.next(), own.next())
+        let (change, _) = futures::future::select(before.next(), own.next())
             .await
-            .factor_first()
-            .0
-            .transpose()?;
-        Ok(Turn::LookAgain)
+            .factor_first();
+        match change {
+            Some(Err(status)) => Err(status),
+            Some(Ok(_)) | None => Ok(Turn::LookAgain),
+        }
     }
 
     /// Runs `then` if the key of `place` still is the one that was created at its revision.
@@ -311,8 +295,8 @@ struct Leave(Option<(Etcd, Permit, Bytes, i64)>);
 
 impl Drop for Leave {
     fn drop(&mut self) {
-        if let (Some((etcd, permit, key, written)), Ok(runtime)) =
-            (self.0.take(), tokio::runtime::Handle::try_current())
+        if let Some((etcd, permit, key, written)) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let txn = guarded(
                 key.clone(),

@@ -58,11 +58,11 @@ impl BoltReader {
             let meta = Meta::decode(&read_start(&file, size.into(), length)?);
             second = second.or(meta.filter(|meta| meta.page_size == size));
         }
-        let Some(meta) = second
+        let newest = second
             .into_iter()
             .chain(first)
-            .max_by_key(|meta| meta.transaction)
-        else {
+            .max_by_key(|meta| meta.transaction);
+        let Some(meta) = newest else {
             return Err(identify(&start));
         };
         let needed = meta.pages.saturating_mul(meta.page_size.into());
@@ -158,7 +158,8 @@ impl BoltReader {
 
         let room = pages * self.page_size;
         let table_end = HEADER + usize::from(header.count) * ELEMENT;
-        if table_end as u64 > room || (header.kind == BRANCH && header.count == 0) {
+        let is_empty_branch = header.kind == BRANCH && header.count == 0;
+        if table_end as u64 > room || is_empty_branch {
             return Err(bad("has an impossible number of elements"));
         }
         self.extend(&mut bytes, id, table_end)?;
@@ -170,11 +171,8 @@ impl BoltReader {
         }
         let places =
             places(&bytes, header.count, room).ok_or_else(|| bad("has a misplaced element"))?;
-        self.extend(
-            &mut bytes,
-            id,
-            places.last().map_or(0, |place| place.value.end),
-        )?;
+        let end = places.last().map_or(0, |place| place.value.end);
+        self.extend(&mut bytes, id, end)?;
         Ok(Node::Leaf(cut(&bytes.into(), places)))
     }
 
@@ -234,11 +232,8 @@ impl Walk<'_> {
         let Some(entry) = self.leaf.next() else {
             return Ok(None);
         };
-        if self
-            .previous
-            .replace(entry.key.clone())
-            .is_some_and(|previous| previous >= entry.key)
-        {
+        let previous = self.previous.replace(entry.key.clone());
+        if previous.is_some_and(|previous| previous >= entry.key) {
             return Err(damaged("the keys of a tree are out of order"));
         }
         Ok(Some(entry))
@@ -290,14 +285,10 @@ fn places(leaf: &[u8], count: u16, room: u64) -> Option<Vec<Place>> {
 }
 
 fn cut(leaf: &Bytes, places: Vec<Place>) -> Vec<Entry> {
-    let entry = |Place {
-                     key,
-                     value,
-                     is_bucket,
-                 }| Entry {
-        key: leaf.slice(key),
-        value: leaf.slice(value),
-        is_bucket,
+    let entry = |place: Place| Entry {
+        key: leaf.slice(place.key),
+        value: leaf.slice(place.value),
+        is_bucket: place.is_bucket,
     };
     places.into_iter().map(entry).collect()
 }

@@ -45,24 +45,23 @@ impl BoltWriter {
     pub fn new(file: File, page_size: usize) -> Self {
         // The meta pages are filled in last.
         let mut buffer = vec![0; 2 * page_size];
-        Header {
+        let header = Header {
             id: FREE_LIST_PAGE,
             kind: FREE_LIST,
             count: 0,
             overflow: 0,
-        }
-        .encode(&mut buffer);
+        };
+        header.encode(&mut buffer);
         buffer.resize(3 * page_size, 0);
-        let (data, lengths, leaves, buckets) = Default::default();
         Self {
             file,
             page_size,
             buffer,
             flushed: 0,
-            data,
-            lengths,
-            leaves,
-            buckets,
+            data: Vec::new(),
+            lengths: Vec::new(),
+            leaves: Vec::new(),
+            buckets: Vec::new(),
             flags: 0,
         }
     }
@@ -78,9 +77,8 @@ impl BoltWriter {
         }
         // A leaf that has spilled over fills its last page too.
         let used = HEADER + self.lengths.len() * ELEMENT + self.data.len();
-        if !self.lengths.is_empty()
-            && used + ELEMENT + key.len() + value.len() > used.next_multiple_of(self.page_size)
-        {
+        let needed = used + ELEMENT + key.len() + value.len();
+        if !self.lengths.is_empty() && needed > used.next_multiple_of(self.page_size) {
             self.end_leaf()?;
         }
         self.data.extend_from_slice(key);
@@ -131,8 +129,8 @@ impl BoltWriter {
             let mut above = Vec::new();
             let mut rest = &level[..];
             while !rest.is_empty() {
-                let children;
-                (children, rest) = rest.split_at(self.branch_width(rest));
+                let (children, later) = rest.split_at(self.branch_width(rest));
+                rest = later;
                 above.push(self.write_branch(children)?);
             }
             level = above;
@@ -143,11 +141,15 @@ impl BoltWriter {
     /// How many of `children` go into the next branch. Never one, and one is never left over.
     fn branch_width(&self, children: &[Child]) -> usize {
         let mut used = HEADER;
-        let fits = |child: &&Child| {
+        let mut fitting: usize = 0;
+        for child in children {
             used += ELEMENT + child.first_key.len();
-            used <= self.page_size
-        };
-        match children.iter().take_while(fits).count().max(2) {
+            if used > self.page_size {
+                break;
+            }
+            fitting += 1;
+        }
+        match fitting.max(2) {
             2 if children.len() == 3 => 3,
             width if children.len() == width + 1 => width - 1,
             width => width,
@@ -155,11 +157,8 @@ impl BoltWriter {
     }
 
     fn write_branch(&mut self, children: &[Child]) -> io::Result<Child> {
-        let page = self.begin_node(
-            BRANCH,
-            children.len(),
-            children.iter().map(|child| child.first_key.len()).sum(),
-        );
+        let key_bytes = children.iter().map(|child| child.first_key.len()).sum();
+        let page = self.begin_node(BRANCH, children.len(), key_bytes);
         let mut distance = children.len() * ELEMENT;
         for child in children {
             self.buffer.put_u32_le(distance as u32);
@@ -179,7 +178,8 @@ impl BoltWriter {
 
     fn end_leaf(&mut self) -> io::Result<()> {
         let page = self.begin_node(LEAF, self.lengths.len(), self.data.len());
-        let first_key = self.data[..self.lengths.first().map_or(0, |&(key, _)| key)].into();
+        let first_key_bytes = self.lengths.first().map_or(0, |&(key, _)| key);
+        let first_key = self.data[..first_key_bytes].into();
         self.leaves.push(Child { first_key, page });
         let mut distance = self.lengths.len() * ELEMENT;
         for (key, value) in self.lengths.drain(..) {
@@ -196,13 +196,13 @@ impl BoltWriter {
     fn begin_node(&mut self, kind: u16, count: usize, bytes: usize) -> u64 {
         let id = self.next_page();
         let overflow = (HEADER + count * ELEMENT + bytes).div_ceil(self.page_size) - 1;
-        Header {
+        let header = Header {
             id,
             kind,
             count: count as u16,
             overflow: overflow as u32,
-        }
-        .encode(&mut self.buffer);
+        };
+        header.encode(&mut self.buffer);
         id
     }
 

@@ -71,10 +71,12 @@ impl Meta {
     /// `None` unless `page` begins with a header and an intact meta.
     pub fn decode(page: &[u8]) -> Option<Self> {
         let (mut fields, mut sum) = page.get(HEADER..META_END)?.split_at(56);
-        if sum.get_u64_le() != fnv1a(fields)
-            || fields.get_u32_le() != MAGIC
-            || fields.get_u32_le() != FORMAT
-        {
+        if sum.get_u64_le() != fnv1a(fields) {
+            return None;
+        }
+        let magic = fields.get_u32_le();
+        let format = fields.get_u32_le();
+        if magic != MAGIC || format != FORMAT {
             return None;
         }
         let page_size = fields.get_u32_le();
@@ -84,7 +86,10 @@ impl Meta {
         let free_list = fields.get_u64_le();
         let pages = fields.get_u64_le();
         let transaction = fields.get_u64_le();
-        page_sizes().any(|size| size == page_size).then_some(Self {
+        if !page_sizes().any(|size| size == page_size) {
+            return None;
+        }
+        Some(Self {
             page_size,
             root,
             free_list,
@@ -96,13 +101,13 @@ impl Meta {
     /// The start of page `id`.
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(META_END);
-        Header {
+        let header = Header {
             id,
             kind: META,
             count: 0,
             overflow: 0,
-        }
-        .encode(&mut out);
+        };
+        header.encode(&mut out);
         for field in [MAGIC, FORMAT, self.page_size, 0] {
             out.put_u32_le(field);
         }

@@ -114,7 +114,11 @@ impl SnapshotFile {
         let versions = entries
             .filter_map(move |entry| entry.and_then(|it| version(it, &mut previous)).transpose());
         versions
-            .take_while(move |version| !std::mem::replace(&mut failed, version.is_err()))
+            .take_while(move |version| {
+                let follows_failure = failed;
+                failed = version.is_err();
+                !follows_failure
+            })
             .fuse()
     }
 
@@ -123,12 +127,9 @@ impl SnapshotFile {
         &self,
         name: &str,
     ) -> Result<impl Iterator<Item = Result<Entry, SnapshotError>>, SnapshotError> {
-        Ok(self
-            .bolt
-            .bucket(name)?
-            .map(|bucket| self.bolt.entries(&bucket))
-            .into_iter()
-            .flatten())
+        let bucket = self.bolt.bucket(name)?;
+        let walk = bucket.map(|bucket| self.bolt.entries(&bucket));
+        Ok(walk.into_iter().flatten())
     }
 
     fn records<T: Message + Default>(
@@ -172,9 +173,10 @@ fn version(
         deleted,
     } = position(&entry.key)?;
     let bad = || damaged(format!("change {sub} of revision {revision} is malformed"));
-    if revision == 0 || previous.replace((revision, sub)) == Some((revision, sub)) {
+    if revision == 0 || *previous == Some((revision, sub)) {
         return Err(bad());
     }
+    *previous = Some((revision, sub));
     if entry.value.is_empty() && !deleted {
         return Ok(None);
     }

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! file     frame, frame, ..., then zeros
-//! frame    8 bytes, little-endian: the record's length in the low 7 bytes; if the top bit is set, the low 3 bits of
-//!          the top byte count the padding after the record
+//! frame    8 bytes, little-endian: the record's length in the low 7 bytes; if the top bit is
+//!          set, the low 3 bits of the top byte count the padding after the record
 //! record   protobuf: 1 kind (2 is an entry), 3 data
 //! entry    protobuf: 1 kind (0 is a request), 3 index, 4 data
 //! request  protobuf: the number of its field tells the operation
@@ -89,7 +89,9 @@ impl Backlog {
             let is_whole = read_entries(path, |entry| {
                 // A new leader overwrites the end of the log by appending an earlier index again.
                 unsaved.split_off(&entry.index);
-                if let Some(operation) = write_in(entry).filter(|_| entry.index > saved_index) {
+                if entry.index > saved_index
+                    && let Some(operation) = write_in(entry)
+                {
                     unsaved.insert(entry.index, operation);
                 }
             })?;
@@ -119,11 +121,8 @@ fn saved_index(db: &Path) -> Result<(u64, bool), SnapshotError> {
     let bolt = BoltReader::open(file, length)?;
     let mut index = 0;
     let mut has_term = false;
-    for entry in bolt
-        .bucket(schema::META)?
-        .iter()
-        .flat_map(|meta| bolt.entries(meta))
-    {
+    let meta = bolt.bucket(schema::META)?;
+    for entry in meta.iter().flat_map(|meta| bolt.entries(meta)) {
         let entry = entry?;
         has_term |= entry.key == TERM;
         if entry.key == CONSISTENT_INDEX {

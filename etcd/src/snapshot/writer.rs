@@ -54,23 +54,20 @@ impl SnapshotWriter {
         }
         self.last = (revision, sub);
         let value = if deleted {
-            mvccpb::KeyValue {
+            let tombstone = mvccpb::KeyValue {
                 key: kv.key.clone(),
                 ..Default::default()
-            }
-            .encode_to_vec()
+            };
+            tombstone.encode_to_vec()
         } else {
             kv.encode_to_vec()
         };
-        self.bolt.push(
-            &Position {
-                revision,
-                sub,
-                deleted,
-            }
-            .encode(),
-            &value,
-        )
+        let position = Position {
+            revision,
+            sub,
+            deleted,
+        };
+        self.bolt.push(&position.encode(), &value)
     }
 
     /// Completes the database and appends its SHA-256. Returns the file, positioned at its start
@@ -100,9 +97,13 @@ impl SnapshotWriter {
         }
         self.bolt.end_bucket(schema::VERSIONS)?;
 
-        let compaction = [schema::COMPACTION_FINISHED, schema::COMPACTION_SCHEDULED].into_iter();
-        let compaction = compaction.map(|key| (key, Position::start_of(*compacted).encode()));
-        self.bucket(schema::META, compaction.filter(|_| *compacted > 0))?;
+        let mut meta = Vec::new();
+        if *compacted > 0 {
+            for key in [schema::COMPACTION_FINISHED, schema::COMPACTION_SCHEDULED] {
+                meta.push((key, Position::start_of(*compacted).encode()));
+            }
+        }
+        self.bucket(schema::META, meta)?;
         self.bucket(
             schema::LEASES,
             leases
@@ -127,10 +128,12 @@ impl SnapshotWriter {
             mut roles,
         } = accounts.clone();
         // etcd finds a user's roles and a role's permissions by binary search.
-        users.iter_mut().for_each(|user| user.roles.sort_unstable());
-        roles
-            .iter_mut()
-            .for_each(|role| role.key_permission.sort_by(|a, b| a.key.cmp(&b.key)));
+        for user in &mut users {
+            user.roles.sort_unstable();
+        }
+        for role in &mut roles {
+            role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
+        }
         // To etcd, a token of auth revision 0 is no token.
         let auth = [
             (schema::AUTH_ENABLED, vec![enabled.into()]),

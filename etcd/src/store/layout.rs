@@ -138,14 +138,9 @@ pub(crate) struct Change {
 
 impl Change {
     pub fn bytes(&self) -> usize {
-        CHANGE_HEADER_BYTES
-            + self.key.len()
-            + self
-                .new
-                .iter()
-                .chain(&self.previous)
-                .map(Record::bytes)
-                .sum::<usize>()
+        let new_bytes = self.new.as_ref().map_or(0, Record::bytes);
+        let previous_bytes = self.previous.as_ref().map_or(0, Record::bytes);
+        CHANGE_HEADER_BYTES + self.key.len() + new_bytes + previous_bytes
     }
 
     pub fn has_mark(&self) -> bool {
@@ -163,10 +158,9 @@ impl Change {
         to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
         to.put_slice(&self.key);
         let new = to.len()..to.len() + new_bytes;
-        self.new
-            .iter()
-            .chain(&self.previous)
-            .for_each(|record| record.encode(&mut to));
+        for record in self.new.iter().chain(&self.previous) {
+            record.encode(&mut to);
+        }
         (to, new)
     }
 
@@ -180,9 +174,11 @@ impl Change {
             return Err(short());
         }
         let record = |bytes: Bytes| {
-            (!bytes.is_empty())
-                .then(|| Record::decode(bytes))
-                .transpose()
+            if bytes.is_empty() {
+                Ok(None)
+            } else {
+                Record::decode(bytes).map(Some)
+            }
         };
         let key = bytes.split_to(key_bytes);
         let new = bytes.split_to(new_bytes);
@@ -201,15 +197,21 @@ impl Change {
             mod_revision: self.at.revision,
             ..KeyValue::default()
         };
+        let kind = if self.new.is_some() {
+            EventType::Put
+        } else {
+            EventType::Delete
+        };
+        let kv = Some(self.new.as_ref().map_or_else(deleted, pair));
+        let prev_kv = if with_previous {
+            self.previous.as_ref().map(pair)
+        } else {
+            None
+        };
         Event {
-            r#type: if self.new.is_some() {
-                EventType::Put
-            } else {
-                EventType::Delete
-            }
-            .into(),
-            kv: Some(self.new.as_ref().map_or_else(deleted, pair)),
-            prev_kv: self.previous.as_ref().filter(|_| with_previous).map(pair),
+            r#type: kind.into(),
+            kv,
+            prev_kv,
         }
     }
 }
@@ -219,7 +221,9 @@ pub(crate) fn mark(key: &[u8], at: Position) -> Vec<u8> {
     let mut mark = Vec::with_capacity(key.len() + 16);
     for byte in key {
         mark.push(*byte);
-        mark.extend((*byte == 0).then_some(0xFF));
+        if *byte == 0 {
+            mark.push(0xFF);
+        }
     }
     mark.put_slice(&[0, 1]);
     mark.put_slice(&at.encode());

@@ -123,7 +123,8 @@ impl<T: Trees> View<'_, T> {
         let is_sorted = target != SortTarget::Key || order == SortOrder::Descend;
         // Without an order and a filter, etcd sorts only the keys that the limit has let through,
         // and one more.
-        let reads_all = is_sorted && (order != SortOrder::None || has_filter(request));
+        let has_order_or_filter = order != SortOrder::None || has_filter(request);
+        let reads_all = is_sorted && has_order_or_filter;
         let sort = |pairs: &mut Vec<KeyValue>| {
             pairs.sort_by(|a, b| {
                 if order == SortOrder::Descend {
@@ -152,14 +153,16 @@ impl<T: Trees> View<'_, T> {
                 passed += 1;
                 bytes += size(&pair);
                 kvs.push(pair);
-                if !tally.cover(memory_of(kvs.len(), bytes) + dropped.memory_bytes) {
-                    std::mem::take(&mut kvs)
-                        .iter()
-                        .for_each(|pair| dropped.add(pair));
+                let is_covered = tally.cover(memory_of(kvs.len(), bytes) + dropped.memory_bytes);
+                if !is_covered {
+                    for pair in std::mem::take(&mut kvs) {
+                        dropped.add(&pair);
+                    }
                     bytes = 0;
                 }
             }
-            if passed > limit && !reads_all || tally.meter.is_hopeless() {
+            let has_enough = passed > limit && !reads_all;
+            if has_enough || tally.meter.is_hopeless() {
                 is_whole = false;
                 return Ok(ControlFlow::Break(()));
             }
@@ -174,6 +177,7 @@ impl<T: Trees> View<'_, T> {
                 Ok(ControlFlow::Continue(()))
             }
         })?;
+
         if tally.meter.is_short() {
             tally.earlier_bytes += dropped.memory_bytes;
             return Ok(RangeResponse::default());
@@ -183,21 +187,24 @@ impl<T: Trees> View<'_, T> {
         }
         let more = kvs.len() > limit;
         kvs.truncate(limit);
-        kvs.iter_mut()
-            .filter(|_| request.keys_only)
-            .for_each(|pair| pair.value = bytes::Bytes::new());
+        if request.keys_only {
+            for pair in &mut kvs {
+                pair.value = bytes::Bytes::new();
+            }
+        }
         bytes = kvs.iter().map(size).sum();
         *room = room.saturating_sub(bytes);
         tally.earlier_bytes += memory_of(kvs.len(), bytes);
+        let count = if is_whole {
+            seen
+        } else {
+            self.count(&span, revision)?
+        };
         Ok(RangeResponse {
             header: None,
             kvs,
             more,
-            count: if is_whole {
-                seen
-            } else {
-                self.count(&span, revision)?
-            },
+            count,
         })
     }
 
@@ -205,18 +212,16 @@ impl<T: Trees> View<'_, T> {
     pub fn all_hold(&self, compares: &[Compare], revision: i64) -> Result<bool, LayerError> {
         for compare in compares {
             let mut holds = None;
-            self.scan(
-                &Span::new(&compare.key, &compare.range_end),
-                revision,
-                |_, record| {
-                    let goes_on = *holds.insert(satisfies(compare, &record));
-                    Ok(if goes_on {
-                        ControlFlow::Continue(())
-                    } else {
-                        ControlFlow::Break(())
-                    })
-                },
-            )?;
+            let span = Span::new(&compare.key, &compare.range_end);
+            self.scan(&span, revision, |_, record| {
+                let is_satisfied = satisfies(compare, &record);
+                holds = Some(is_satisfied);
+                Ok(if is_satisfied {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                })
+            })?;
             // A missing key has zeros, but no value.
             let missing = || {
                 compare.target != CompareTarget::Value as i32
@@ -246,26 +251,25 @@ fn by(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
 }
 
 pub(crate) fn has_filter(request: &RangeRequest) -> bool {
-    [
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ] != [0; 4]
+    request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0
 }
 
 fn passes(request: &RangeRequest, record: &Record) -> bool {
-    let within =
-        |revision: i64, least: i64, most: i64| revision >= least && (most == 0 || revision <= most);
-    within(
-        record.at.revision,
-        request.min_mod_revision,
-        request.max_mod_revision,
-    ) && within(
-        record.created,
-        request.min_create_revision,
-        request.max_create_revision,
-    )
+    let within = |revision: i64, least: i64, most: i64| {
+        let is_below_most = most == 0 || revision <= most;
+        revision >= least && is_below_most
+    };
+    let modified = record.at.revision;
+    let created = record.created;
+    within(modified, request.min_mod_revision, request.max_mod_revision)
+        && within(
+            created,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
 }
 
 /// An operand of another kind than the target counts as zero, or as empty.
@@ -292,10 +296,11 @@ fn satisfies(compare: &Compare, record: &Record) -> bool {
         (Ok(CompareTarget::Lease), _) => record.lease.cmp(&0),
         (Err(_), _) => Ordering::Equal,
     };
-    CompareResult::try_from(compare.result).map_or(true, |result| match result {
-        CompareResult::Equal => ordering.is_eq(),
-        CompareResult::NotEqual => ordering.is_ne(),
-        CompareResult::Greater => ordering.is_gt(),
-        CompareResult::Less => ordering.is_lt(),
-    })
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Err(_) => true,
+    }
 }

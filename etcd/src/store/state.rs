@@ -83,12 +83,11 @@ impl Deferred {
     pub fn deletes(&self, revision: i64, key: &[u8], record: &Record) -> bool {
         let is_inside =
             self.start[..] <= *key && self.end.as_ref().is_none_or(|end| *key < end[..]);
-        is_inside
-            && record.at
-                < Position {
-                    revision,
-                    sub: self.sub,
-                }
+        let own = Position {
+            revision,
+            sub: self.sub,
+        };
+        is_inside && record.at < own
     }
 }
 
@@ -119,7 +118,8 @@ impl State {
 
     pub fn store(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
         if self.format == 0 {
-            (self.format, self.timeline) = (FORMAT, txn.timeline().0);
+            self.format = FORMAT;
+            self.timeline = txn.timeline().0;
         }
         txn.put(STATE, KEY, &self.encode_to_vec())
     }
@@ -143,11 +143,13 @@ impl State {
 
     /// Checks the revision of a read. Zero and below mean the newest.
     pub fn check_revision(&self, revision: i64) -> Result<(), Refusal> {
-        match revision {
-            _ if revision > self.revision => Err(Refusal::FUTURE),
-            1.. if revision < self.oldest() => Err(Refusal::COMPACTED),
-            _ => Ok(()),
+        if revision > self.revision {
+            return Err(Refusal::FUTURE);
         }
+        if revision > 0 && revision < self.oldest() {
+            return Err(Refusal::COMPACTED);
+        }
+        Ok(())
     }
 
     /// The same within a transaction, where etcd also compares a negative revision with the

@@ -54,11 +54,10 @@ impl Trees for ReadTxn {
     }
 
     fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        Ok(self
-            .get(tree, key)?
-            .map(|entry| entry.value.to_vec())
-            .transpose()?
-            .map(Bytes::from))
+        let Some(entry) = self.get(tree, key)? else {
+            return Ok(None);
+        };
+        Ok(Some(Bytes::from(entry.value.to_vec()?)))
     }
 
     fn count(
@@ -78,11 +77,10 @@ impl Trees for Batch {
     }
 
     fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        Ok(self
-            .get(tree, key)?
-            .map(|entry| entry.value.to_vec())
-            .transpose()?
-            .map(Bytes::from))
+        let Some(entry) = self.get(tree, key)? else {
+            return Ok(None);
+        };
+        Ok(Some(Bytes::from(entry.value.to_vec()?)))
     }
 
     fn count(
@@ -90,11 +88,10 @@ impl Trees for Batch {
         tree: &str,
         (start, end): (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Result<u64, LayerError> {
-        Ok(if self.tree_exists(tree)? {
-            self.count_range(tree, start, end)?
-        } else {
-            0
-        })
+        if !self.tree_exists(tree)? {
+            return Ok(0);
+        }
+        Ok(self.count_range(tree, start, end)?)
     }
 }
 
@@ -133,9 +130,8 @@ impl<'a, T: Trees> View<'a, T> {
 
     fn spend(&self, bytes: usize) -> Result<(), LayerError> {
         let Some(left) = self.budget.left.get().checked_sub(bytes.max(1024)) else {
-            return self
-                .may_take_long()
-                .and(Err(Refusal::READS_TOO_MUCH.into()));
+            self.may_take_long()?;
+            return Err(Refusal::READS_TOO_MUCH.into());
         };
         self.budget.left.set(left);
         Ok(())
@@ -149,11 +145,10 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The newest record of a key, even if a deferred delete will remove it.
     pub fn stored(&self, key: &[u8]) -> Result<Option<Record>, LayerError> {
-        let record = self
-            .trees
-            .value(KEYS, key)?
-            .map(Record::decode)
-            .transpose()?;
+        let record = match self.trees.value(KEYS, key)? {
+            Some(bytes) => Some(Record::decode(bytes)?),
+            None => None,
+        };
         self.spend(record.as_ref().map_or(0, Record::bytes))?;
         Ok(record)
     }
@@ -188,10 +183,12 @@ impl<'a, T: Trees> View<'a, T> {
             return self.scan_past(span, revision, &mut visit);
         }
         if span.is_one_key() {
-            let record = self
-                .stored(&span.start)?
-                .filter(|record| !self.is_deferred(&span.start, record));
-            return record.map_or(Ok(()), |record| visit(span.start.clone(), record).map(drop));
+            return match self.stored(&span.start)? {
+                Some(record) if !self.is_deferred(&span.start, &record) => {
+                    visit(span.start.clone(), record).map(drop)
+                }
+                _ => Ok(()),
+            };
         }
         let Some(mut keys) = self.trees.cursor(KEYS)? else {
             return Ok(());
@@ -199,10 +196,11 @@ impl<'a, T: Trees> View<'a, T> {
         let mut found = keys.seek(&span.start)?;
         while found && span.contains(keys.key()) {
             let record = Record::decode(self.copy(&keys)?)?;
-            if !self.is_deferred(keys.key(), &record)
-                && visit(Bytes::copy_from_slice(keys.key()), record)?.is_break()
-            {
-                break;
+            if !self.is_deferred(keys.key(), &record) {
+                let flow = visit(Bytes::copy_from_slice(keys.key()), record)?;
+                if flow.is_break() {
+                    break;
+                }
             }
             found = keys.next()?;
         }
@@ -223,14 +221,13 @@ impl<'a, T: Trees> View<'a, T> {
         let mut found = keys.seek(&span.start)?;
         let mut marked = self.next_marked(span, span.start.clone(), revision)?;
         loop {
-            let existing =
-                (found && span.contains(keys.key())).then(|| Bytes::copy_from_slice(keys.key()));
-            let Some(key) = existing
-                .iter()
-                .chain(marked.iter().map(|(key, _)| key))
-                .min()
-                .cloned()
-            else {
+            let existing = if found && span.contains(keys.key()) {
+                Some(Bytes::copy_from_slice(keys.key()))
+            } else {
+                None
+            };
+            let marked_key = marked.as_ref().map(|(key, _)| key);
+            let Some(key) = existing.iter().chain(marked_key).min().cloned() else {
                 return Ok(());
             };
             let mut record = match marked.take_if(|(marked, _)| *marked == key) {
@@ -311,11 +308,8 @@ impl<'a, T: Trees> View<'a, T> {
             let mut count = self.trees.count(KEYS, span.bounds())? as i64;
             // It has visited each leaf. One count of any size is allowed, and half of the budget
             // stays for the rest.
-            self.spend(
-                (count as usize)
-                    .saturating_mul(16)
-                    .min(self.budget.left.get() / 2),
-            )?;
+            let cost = (count as usize).saturating_mul(16);
+            self.spend(cost.min(self.budget.left.get() / 2))?;
             // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats
             // reading every key.
             if self.newest - revision <= count {
@@ -347,13 +341,13 @@ impl<'a, T: Trees> View<'a, T> {
             return Ok(());
         };
         let mut found = log.seek(&from.encode())?;
-        while found
-            && visit(Change::decode(
-                Position::decode(log.key())?,
-                self.copy(&log)?,
-            )?)?
-            .is_continue()
-        {
+        while found {
+            let at = Position::decode(log.key())?;
+            let change = Change::decode(at, self.copy(&log)?)?;
+            let flow = visit(change)?;
+            if flow.is_break() {
+                break;
+            }
             found = log.next()?;
         }
         Ok(())
@@ -364,17 +358,19 @@ impl<'a, T: Trees> View<'a, T> {
         let Some(mut log) = self.trees.cursor(LOG)? else {
             return Ok(None);
         };
-        log.first()?
-            .then(|| Position::decode(log.key()))
-            .transpose()
+        let found = log.first()?;
+        if !found {
+            return Ok(None);
+        }
+        Position::decode(log.key()).map(Some)
     }
 
     /// The time to live of a lease, in seconds.
     pub fn lease(&self, id: i64) -> Result<Option<i64>, LayerError> {
-        self.trees
-            .value(LEASES, &id.to_be_bytes())?
-            .map(|ttl| number(&ttl))
-            .transpose()
+        match self.trees.value(LEASES, &id.to_be_bytes())? {
+            Some(ttl) => number(&ttl).map(Some),
+            None => Ok(None),
+        }
     }
 
     /// All leases, with their times to live.
@@ -385,7 +381,9 @@ impl<'a, T: Trees> View<'a, T> {
         };
         let mut found = leases.first()?;
         while found {
-            all.push((number(leases.key())?, number(&self.copy(&leases)?)?));
+            let id = number(leases.key())?;
+            let ttl = number(&self.copy(&leases)?)?;
+            all.push((id, ttl));
             found = leases.next()?;
         }
         Ok(all)

@@ -202,10 +202,7 @@ impl Hub {
         let mut applied = etcd.node().applied();
         loop {
             applied.mark_unchanged();
-            let next = Some(self.watchers.lock())
-                .filter(|watchers| !watchers.all.is_empty())
-                .map(|watchers| watchers.next);
-            let Some(next) = next else {
+            let Some(next) = self.next_to_read() else {
                 self.first_joined.notified().await;
                 continue;
             };
@@ -227,6 +224,15 @@ impl Hub {
         }
     }
 
+    /// `None` while there are no watchers.
+    fn next_to_read(&self) -> Option<Position> {
+        let watchers = self.watchers.lock();
+        if watchers.all.is_empty() {
+            return None;
+        }
+        Some(watchers.next)
+    }
+
     fn hand_out(&self, from: Position, read: Read) {
         let watchers = &mut *self.watchers.lock();
         // All may have left meanwhile, and another may have joined.
@@ -240,50 +246,37 @@ impl Hub {
         } = read
         else {
             let all: Vec<Token> = watchers.all.keys().copied().collect();
-            return all
-                .into_iter()
-                .for_each(|token| watchers.dismiss(token, from.revision));
-        };
-        let mut matches: HashMap<Token, Vec<Arc<Change>>> = HashMap::new();
-        for change in changes.into_iter().map(Arc::new) {
-            let ranges = watchers
-                .by_range
-                .iter()
-                .filter(|(_, span)| span.contains(&change.key));
-            for token in watchers
-                .by_key
-                .get(&change.key)
-                .into_iter()
-                .flatten()
-                .chain(ranges.map(|(token, _)| token))
-            {
-                if watchers.all[token].from <= change.at.revision {
-                    matches.entry(*token).or_default().push(change.clone());
-                }
+            for token in all {
+                watchers.dismiss(token, from.revision);
             }
-        }
+            return;
+        };
+
+        let matches = watchers.matches(changes);
         let sent = Instant::now();
         for (token, changes) in matches {
-            if let Some(stale) = watchers
-                .all
-                .get(&token)
-                .filter(|joined| joined.mailbox.has_stale_changes(sent))
+            if let Some(joined) = watchers.all.get(&token)
+                && joined.mailbox.has_stale_changes(sent)
             {
-                let mailbox = stale.mailbox.clone();
+                let mailbox = joined.mailbox.clone();
                 watchers.set_aside(&mailbox);
             }
             let Some(joined) = watchers.all.get(&token) else {
                 continue;
             };
+            if is_part {
+                watchers.dismiss(token, from.revision);
+                continue;
+            }
             let bytes = changes.iter().map(|change| change.bytes() + 64).sum();
-            if is_part
-                || !joined.mailbox.put(Letter {
-                    token,
-                    mail: Mail::Changes(changes),
-                    bytes,
-                    sent,
-                })
-            {
+            let letter = Letter {
+                token,
+                mail: Mail::Changes(changes),
+                bytes,
+                sent,
+            };
+            let is_delivered = joined.mailbox.put(letter);
+            if !is_delivered {
                 watchers.dismiss(token, from.revision);
             }
         }
@@ -293,16 +286,35 @@ impl Hub {
 }
 
 impl Watchers {
+    /// The changes that each watcher needs.
+    fn matches(&self, changes: Vec<Change>) -> HashMap<Token, Vec<Arc<Change>>> {
+        let mut matches: HashMap<Token, Vec<Arc<Change>>> = HashMap::new();
+        for change in changes.into_iter().map(Arc::new) {
+            let of_key = self.by_key.get(&change.key).into_iter().flatten();
+            let of_ranges = self
+                .by_range
+                .iter()
+                .filter(|(_, span)| span.contains(&change.key))
+                .map(|(token, _)| token);
+            for token in of_key.chain(of_ranges) {
+                if self.all[token].from <= change.at.revision {
+                    matches.entry(*token).or_default().push(change.clone());
+                }
+            }
+        }
+        matches
+    }
+
     fn remove(&mut self, token: Token) -> Option<Joined> {
         let joined = self.all.remove(&token)?;
-        match self
-            .by_key
-            .get_mut(&joined.span.start)
-            .filter(|_| joined.span.is_one_key())
-        {
-            Some(tokens) if tokens.len() > 1 => drop(tokens.remove(&token)),
-            Some(_) => drop(self.by_key.remove(&joined.span.start)),
-            None => drop(self.by_range.remove(&token)),
+        if !joined.span.is_one_key() {
+            self.by_range.remove(&token);
+        } else if let Some(tokens) = self.by_key.get_mut(&joined.span.start) {
+            if tokens.len() > 1 {
+                tokens.remove(&token);
+            } else {
+                self.by_key.remove(&joined.span.start);
+            }
         }
         Some(joined)
     }
@@ -325,7 +337,8 @@ impl Watchers {
         let (letters, held) = &mut *mailbox.letters.lock();
         let mut behind = HashSet::new();
         letters.retain_mut(|letter| {
-            if !behind.insert(letter.token) {
+            let is_first = behind.insert(letter.token);
+            if !is_first {
                 return false;
             }
             if let Mail::Changes(changes) = &letter.mail {

@@ -173,9 +173,8 @@ impl Outlet {
                 sending.batch.fill(&mut piece, length);
             }
             left_bytes -= length;
-            pieces
-                .send(Ok(Piece::new(std::mem::take(&mut piece), permit)))
-                .map_err(|_| gone())?;
+            let full = Piece::new(std::mem::take(&mut piece), permit);
+            pieces.send(Ok(full)).map_err(|_| gone())?;
         }
         Ok(())
     }
@@ -245,9 +244,8 @@ impl Outlet {
     /// Reads the next changes of a batch from the log.
     async fn refill(&self, sending: &mut Sending) -> Result<(), Status> {
         sending.batch.drop_cache();
-        let small = (Reservation::default(), FREE_BYTES);
         let (mut memory, mut limit_bytes) = if sending.is_slow {
-            small
+            (Reservation::default(), FREE_BYTES)
         } else {
             self.cache_memory()
         };

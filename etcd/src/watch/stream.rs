@@ -202,9 +202,9 @@ struct WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.watchers
-            .keys()
-            .for_each(|token| self.etcd.hub().end_watcher(*token));
+        for token in self.watchers.keys() {
+            self.etcd.hub().end_watcher(*token);
+        }
     }
 }
 
@@ -218,12 +218,7 @@ impl WatchStream {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                Some(request) = requests.next() => match request?.request_union {
-                    Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
-                    Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await?,
-                    Some(RequestUnion::ProgressRequest(_)) => self.progress = Some(self.revision().await?),
-                    None => {}
-                },
+                Some(request) = requests.next() => self.handle(request?).await?,
                 () = mailbox.arrived.notified() => self.deliver(mailbox.count()).await?,
                 () = tokio::task::yield_now(), if !self.behind.is_empty() => self.catch_up().await?,
                 _ = ticks.tick() => self.report_idle().await?,
@@ -231,6 +226,18 @@ impl WatchStream {
             }
             self.report_progress().await?;
         }
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await?,
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress = Some(self.revision().await?);
+            }
+            None => {}
+        }
+        Ok(())
     }
 
     async fn revision(&self) -> Result<i64, Status> {
@@ -258,49 +265,20 @@ impl WatchStream {
             .filter(|filter| request.filters.contains(filter))
             .collect();
         // A slice would keep the connection's whole buffer for as long as the watcher lives.
-        (request.key, request.range_end) = (
-            Bytes::copy_from_slice(&request.key),
-            Bytes::copy_from_slice(&request.range_end),
-        );
+        request.key = Bytes::copy_from_slice(&request.key);
+        request.range_end = Bytes::copy_from_slice(&request.range_end);
         let span = Span::new(&request.key, &request.range_end);
+
         let revision = self.revision().await?;
-        let watcher_bytes = self.watcher_bytes + memory_of(&request);
-        let refusal = match self.permit.check(|rights| rights.reads(&span)) {
-            _ if request.start_revision < 0 => {
-                Status::from(Refusal::COMPACTED).message().to_owned()
-            }
-            Err(status) => reason_of(&self.etcd.refusal_of_watcher(status)?),
-            Ok(_) if request.key.len() + request.range_end.len() > MAX_SPAN_BYTES => {
-                reason_of(&Refusal::TOO_LARGE.into())
-            }
-            Ok(_) if span.is_empty() => "mvcc: watcher range is empty".to_owned(),
-            Ok(_) if request.watch_id != 0 && self.tokens.contains_key(&request.watch_id) => {
-                "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
-            }
-            Ok(_) if self.watchers.len() >= MAX_WATCHERS => {
-                format!("a stream has at most {MAX_WATCHERS} watchers")
-            }
-            Ok(_) => match self
-                .out
-                .account
-                .cover_request(&mut self.watcher_memory, watcher_bytes)
-            {
-                Ok(()) => String::new(),
-                Err(_) => NO_MEMORY.to_owned(),
-            },
-        };
-        if !refusal.is_empty() {
-            let response = self.response(NO_ID, revision);
-            return self
-                .send(WatchResponse {
-                    created: true,
-                    canceled: true,
-                    cancel_reason: refusal,
-                    ..response
-                })
-                .await;
+        if let Some(cancel_reason) = self.admit(&request, &span)? {
+            let response = WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason,
+                ..self.response(NO_ID, revision)
+            };
+            return self.send(response).await;
         }
-        self.watcher_bytes = watcher_bytes;
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..)
@@ -314,12 +292,15 @@ impl WatchStream {
         } else {
             revision + 1
         };
-        let is_joined = next > revision
-            && self
-                .etcd
-                .hub()
-                .join(token, &span, (revision, next), &self.mailbox);
-        self.behind.extend((!is_joined).then_some(token));
+        let hub = self.etcd.hub();
+        let is_joined = if next > revision {
+            hub.join(token, &span, (revision, next), &self.mailbox)
+        } else {
+            false
+        };
+        if !is_joined {
+            self.behind.push_back(token);
+        }
         self.tokens.insert(id, token);
         self.watchers.insert(
             token,
@@ -337,6 +318,45 @@ impl WatchStream {
             ..self.response(id, revision)
         })
         .await
+    }
+
+    /// Reserves the memory of a new watcher, or returns the reason with which it is cancelled.
+    fn admit(
+        &mut self,
+        request: &WatchCreateRequest,
+        span: &Span,
+    ) -> Result<Option<String>, Status> {
+        let checked = self.permit.check(|rights| rights.reads(span));
+        if request.start_revision < 0 {
+            return Ok(Some(Status::from(Refusal::COMPACTED).message().to_owned()));
+        }
+        if let Err(status) = checked {
+            let refusal = self.etcd.refusal_of_watcher(status)?;
+            return Ok(Some(reason_of(&refusal)));
+        }
+        if request.key.len() + request.range_end.len() > MAX_SPAN_BYTES {
+            return Ok(Some(reason_of(&Refusal::TOO_LARGE.into())));
+        }
+        if span.is_empty() {
+            return Ok(Some("mvcc: watcher range is empty".to_owned()));
+        }
+        if request.watch_id != 0 && self.tokens.contains_key(&request.watch_id) {
+            let reason = "mvcc: duplicate watch ID provided on the WatchStream";
+            return Ok(Some(reason.to_owned()));
+        }
+        if self.watchers.len() >= MAX_WATCHERS {
+            let reason = format!("a stream has at most {MAX_WATCHERS} watchers");
+            return Ok(Some(reason));
+        }
+
+        let watcher_bytes = self.watcher_bytes + memory_of(request);
+        let account = &self.out.account;
+        let covered = account.cover_request(&mut self.watcher_memory, watcher_bytes);
+        if covered.is_err() {
+            return Ok(Some(NO_MEMORY.to_owned()));
+        }
+        self.watcher_bytes = watcher_bytes;
+        Ok(None)
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
@@ -375,7 +395,8 @@ impl WatchStream {
             let changes = match mail {
                 Mail::Changes(changes) => changes,
                 Mail::Behind(next) => {
-                    (watcher.next, watcher.is_joined) = (next, false);
+                    watcher.next = next;
+                    watcher.is_joined = false;
                     self.behind.push_back(token);
                     continue;
                 }
@@ -404,11 +425,10 @@ impl WatchStream {
 
     /// Reads the next part of the log for the watcher whose turn it is.
     async fn catch_up(&mut self) -> Result<(), Status> {
-        let Some((token, watcher)) = self
-            .behind
-            .pop_front()
-            .and_then(|token| Some((token, self.watchers.get(&token)?)))
-        else {
+        let Some(token) = self.behind.pop_front() else {
+            return Ok(());
+        };
+        let Some(watcher) = self.watchers.get(&token) else {
             return Ok(());
         };
         let snapshot = self.etcd.snapshot(true).await?;
@@ -434,7 +454,8 @@ impl WatchStream {
                 let mut last = 0;
                 view.changes(Position::start_of(from), |change| {
                     let revision = change.at.revision;
-                    if revision > current || revision > last && bytes >= 16 * RESPONSE_BYTES {
+                    let is_full = revision > last && bytes >= 16 * RESPONSE_BYTES;
+                    if revision > current || is_full {
                         batch.through = batch.through.min(revision - 1);
                         return Ok(ControlFlow::Break(()));
                     }
@@ -451,12 +472,15 @@ impl WatchStream {
         let through = batch.through;
         // Join before sending, or a busy hub would always be ahead.
         let watcher = self.watchers.get_mut(&token).expect("it was found");
-        watcher.is_joined = through >= current
-            && self
-                .etcd
-                .hub()
-                .join(token, &watcher.span, (current, through + 1), &self.mailbox);
-        self.behind.extend((!watcher.is_joined).then_some(token));
+        let hub = self.etcd.hub();
+        watcher.is_joined = if through >= current {
+            hub.join(token, &watcher.span, (current, through + 1), &self.mailbox)
+        } else {
+            false
+        };
+        if !watcher.is_joined {
+            self.behind.push_back(token);
+        }
         self.send_events(token, batch, current).await
     }
 
@@ -480,15 +504,11 @@ impl WatchStream {
         let id = watcher.id;
         if let Err(status) = self.permit.check(|rights| rights.reads(&watcher.span)) {
             drop(batch);
-            return self
-                .end(
-                    token,
-                    WatchResponse {
-                        cancel_reason: reason_of(&status),
-                        ..self.response(id, 0)
-                    },
-                )
-                .await;
+            let response = WatchResponse {
+                cancel_reason: reason_of(&status),
+                ..self.response(id, 0)
+            };
+            return self.end(token, response).await;
         }
         self.out
             .send_batch(self.response(id, revision), batch)
@@ -498,7 +518,8 @@ impl WatchStream {
     /// Delivers the mail, and returns the revision up to which the joined watchers have everything.
     async fn settle(&mut self) -> Result<i64, Status> {
         let (count, revision) = self.etcd.hub().settle(&self.mailbox);
-        self.deliver(count).await.map(|()| revision)
+        self.deliver(count).await?;
+        Ok(revision)
     }
 
     /// Answers a request for progress, as soon as all watchers have the revision at which it came.
@@ -511,19 +532,14 @@ impl WatchStream {
         } else {
             self.settle().await?
         };
-        if self
-            .watchers
-            .values()
-            .any(|watcher| watcher.request.start_revision > asked.max(revision))
-        {
+        let starts_later = |watcher: &Watcher| watcher.request.start_revision > asked.max(revision);
+        if self.watchers.values().any(starts_later) {
             // That could take for ever, so the client must ask again.
             self.progress = None;
-        } else if revision >= asked
-            && self
-                .watchers
-                .values()
-                .all(|watcher| watcher.has_reached(revision))
-        {
+            return Ok(());
+        }
+        let has_reached = |watcher: &Watcher| watcher.has_reached(revision);
+        if revision >= asked && self.watchers.values().all(has_reached) {
             self.progress = None;
             self.send(self.response(NO_ID, revision)).await?;
         }
@@ -532,15 +548,17 @@ impl WatchStream {
 
     async fn report_idle(&mut self) -> Result<(), Status> {
         let revision = self.settle().await?;
-        let asked = self
-            .watchers
-            .values_mut()
-            .filter(|watcher| watcher.request.progress_notify);
-        let idle = asked.filter_map(|watcher| {
-            (std::mem::replace(&mut watcher.is_idle, true) && watcher.has_reached(revision))
-                .then_some(watcher.id)
-        });
-        for id in idle.collect::<Vec<_>>() {
+        let mut idle = Vec::new();
+        for watcher in self.watchers.values_mut() {
+            if !watcher.request.progress_notify {
+                continue;
+            }
+            if watcher.is_idle && watcher.has_reached(revision) {
+                idle.push(watcher.id);
+            }
+            watcher.is_idle = true;
+        }
+        for id in idle {
             self.send(self.response(id, revision)).await?;
         }
         Ok(())
