@@ -97,8 +97,11 @@ impl Gate {
             }
             _ => {}
         }
-        self.check(call, request)
-            .inspect_err(|rejection| self.calls.count(call, Ending::of(rejection.code())))
+        let checked = self.check(call, request);
+        if let Err(rejection) = &checked {
+            self.calls.count(call, Ending::of(rejection.code()));
+        }
+        checked
     }
 
     fn check(&self, call: &'static Call, request: &Request<Body>) -> Result<Admitted, Status> {
@@ -129,10 +132,13 @@ impl Gate {
         {
             return Err(rejection);
         }
-        let ticket = (!is_peer)
-            .then(|| self.limits.admit(origin, &caller, call.is_stream))
-            .transpose();
-        let ticket = ticket.map_err(|error| of_txn_error(&caller.refuse(error)))?;
+
+        let ticket = if is_peer {
+            None
+        } else {
+            let admitted = self.limits.admit(origin, &caller, call.is_stream);
+            Some(admitted.map_err(|error| of_txn_error(&caller.refuse(error)))?)
+        };
         let timer = self.calls.begin(call, caller.who(), origin.address);
         let account = match request.extensions().get::<Account>() {
             // The JSON gateway has made this call.
@@ -167,10 +173,8 @@ impl Gate {
             } else {
                 request.extensions_mut().insert(Permit::new(visit));
             }
-            if ["/Watch", "/LeaseKeepAlive"]
-                .iter()
-                .any(|name| admitted.call.path.ends_with(name))
-            {
+            let path = admitted.call.path;
+            if path.ends_with("/Watch") || path.ends_with("/LeaseKeepAlive") {
                 // Its requests never end. They are read one by one, and little of each is kept.
                 return request;
             }
@@ -190,7 +194,9 @@ impl Gate {
         if admitted.call.need == Need::Node {
             return request;
         }
-        if let Some(ticket) = admitted.ticket.as_ref().filter(|_| admitted.call.is_stream) {
+        if admitted.call.is_stream
+            && let Some(ticket) = &admitted.ticket
+        {
             request.extensions_mut().insert(ticket.clone());
         }
         request.map(|body| Body::new(RequestBody::of_call(body, admitted)))
@@ -203,10 +209,8 @@ pub fn origin_of<B>(request: &Request<B>) -> (&Arc<Connection>, &Origin) {
         .extensions()
         .get::<Arc<Connection>>()
         .expect("the server adds the connection");
-    (
-        connection,
-        connection.origin.get().expect("the handshake is over"),
-    )
+    let origin = connection.origin.get().expect("the handshake is over");
+    (connection, origin)
 }
 
 /// Returns the rejection for a call that names another cluster.
@@ -251,10 +255,13 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let admitted = self.gate.admit(&request);
-        let work = admitted
-            .as_ref()
-            .ok()
-            .map(|admitted| self.inner.call(self.gate.prepare(request, admitted)));
+        let work = match &admitted {
+            Ok(admitted) => {
+                let request = self.gate.prepare(request, admitted);
+                Some(self.inner.call(request))
+            }
+            Err(_) => None,
+        };
         ResponseFuture {
             work,
             admitted: Some(admitted),
@@ -280,16 +287,15 @@ impl<F: Future<Output = Result<Response<Body>, E>>, E> Future for ResponseFuture
             Some(work) => ready!(work.poll(cx))?,
             None => Response::default(),
         };
-        Poll::Ready(Ok(
-            match this
-                .admitted
-                .take()
-                .expect("a finished future is not polled again")
-            {
-                Ok(admitted) => admitted.answer(response),
-                Err(rejection) => rejection.into_http(),
-            },
-        ))
+        let admitted = this
+            .admitted
+            .take()
+            .expect("a finished future is not polled again");
+        let response = match admitted {
+            Ok(admitted) => admitted.answer(response),
+            Err(rejection) => rejection.into_http(),
+        };
+        Poll::Ready(Ok(response))
     }
 }
 

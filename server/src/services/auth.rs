@@ -36,15 +36,12 @@ fn failed(error: TxnError) -> Status {
 
 /// Fails for a program that mounts the services without admission.
 fn caller_of<T>(request: &Request<T>) -> Result<Caller, Status> {
-    let plain = || {
-        failed(TxnError::invalid(
-            reason::TLS_REQUIRED,
-            "users and roles need a node with TLS",
-        ))
-    };
-    Some(Caller::of(request))
-        .filter(Caller::is_active)
-        .ok_or_else(plain)
+    let caller = Caller::of(request);
+    if !caller.is_active() {
+        let text = "users and roles need a node with TLS";
+        return Err(failed(TxnError::invalid(reason::TLS_REQUIRED, text)));
+    }
+    Ok(caller)
 }
 
 #[tonic::async_trait]
@@ -70,7 +67,11 @@ impl Auth for AuthService {
         let caller = caller_of(&request)?;
         let policy = self.access.policy().map_err(failed)?;
         let (name, by) = caller.who().describe();
-        let user = policy.user(name).filter(|_| !caller.is_node());
+        let user = if caller.is_node() {
+            None
+        } else {
+            policy.user(name)
+        };
         let mut roles = policy.stored().all_roles();
         roles.retain(|role| user.is_some_and(|(user, _)| user.roles.contains(&role.name)));
         Ok(Response::new(WhoAmIResponse {
@@ -118,17 +119,14 @@ impl Auth for AuthService {
             first.name = caller.who().describe().0.to_owned();
         }
         caller.about(|| change::describe(&change));
-        let verifier = match change::user_change(&mut change).and_then(|user| user.password.take())
-        {
-            Some(password) => Some(
-                self.access
-                    .verifier_of(
-                        password.text,
-                        caller.address().expect("the caller is active"),
-                    )
-                    .await
-                    .map_err(failed)?,
-            ),
+
+        let password = change::user_change(&mut change).and_then(|user| user.password.take());
+        let verifier = match password {
+            Some(password) => {
+                let from = caller.address().expect("the caller is active");
+                let hashed = self.access.verifier_of(password.text, from).await;
+                Some(hashed.map_err(failed)?)
+            }
             None => None,
         };
         loop {
@@ -140,11 +138,8 @@ impl Auth for AuthService {
                     .await
                     .map_err(|error| of_node_error(&error))?;
             }
-            let done = self
-                .node
-                .system_txn(next.replace(policy.version()))
-                .await
-                .map_err(failed)?;
+            let replace = next.replace(policy.version());
+            let done = self.node.system_txn(replace).await.map_err(failed)?;
             if done.guards_held {
                 let unconfirmed = self.wait_for_members(done.txn_id).await;
                 return Ok(Response::new(ChangeAccessResponse {
@@ -165,7 +160,8 @@ impl AuthService {
             .await
             .map_err(failed)?;
         let policy = self.access.policy().map_err(failed)?;
-        caller.require(|_| Ok(())).map(|()| policy).map_err(failed)
+        caller.require(|_| Ok(())).map_err(failed)?;
+        Ok(policy)
     }
 
     async fn status_of(&self, member: &Member) -> Option<NodeStatus> {
@@ -180,11 +176,9 @@ impl AuthService {
     /// control.
     async fn check_all_require_tls(&self) -> Result<(), NodeError> {
         for member in self.node.members() {
-            let why = match self
-                .status_of(&member)
-                .await
-                .map(|status| status.security.unwrap_or_default().tls())
-            {
+            let status = self.status_of(&member).await;
+            let tls = status.map(|status| status.security.unwrap_or_default().tls());
+            let why = match tls {
                 Some(security::Tls::Required) => continue,
                 Some(_) => {
                     "takes connections without TLS; restart it with --certs and without \
@@ -209,12 +203,10 @@ impl AuthService {
             Some(())
         };
         let members = self.node.members();
-        let confirmed = join_all(
-            members
-                .iter()
-                .map(|member| tokio::time::timeout(CONFIRM_LIMIT, confirm(member))),
-        )
-        .await;
+        let confirmations = members
+            .iter()
+            .map(|member| tokio::time::timeout(CONFIRM_LIMIT, confirm(member)));
+        let confirmed = join_all(confirmations).await;
         members
             .iter()
             .zip(confirmed)

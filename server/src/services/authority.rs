@@ -156,14 +156,13 @@ impl Frames {
         };
         let block = block_in(first, &bytes[..length])?;
         let replacement = self.blocks.read(&block)?.map(|block| {
-            let flags = first.flags & END_STREAM | END_HEADERS;
-            Head {
+            let head = Head {
                 payload_bytes: block.len(),
                 kind: HEADERS,
-                flags,
+                flags: (first.flags & END_STREAM) | END_HEADERS,
                 stream: first.stream,
-            }
-            .frame_with(&block)
+            };
+            head.frame_with(&block)
         });
         Ok(Some(Step {
             bytes: length,
@@ -179,7 +178,8 @@ fn length_of_block_frames(first: &Head, bytes: &[u8]) -> Result<Option<usize>, M
         let Some(head) = Head::parse(&bytes[length..]) else {
             return Ok(None);
         };
-        let belongs = number == 0 || head.kind == CONTINUATION && head.stream == first.stream;
+        let is_continuation = head.kind == CONTINUATION && head.stream == first.stream;
+        let belongs = number == 0 || is_continuation;
         length += FRAME_HEADER_BYTES + head.payload_bytes;
         if !belongs || length > MAX_BLOCK_BYTES {
             return Err(Malformed);

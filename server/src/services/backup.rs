@@ -63,11 +63,11 @@ impl BackupService {
             url: place.to_string(),
             ..BackupTarget::default()
         };
-        match self
+        let listed = self
             .listings
             .list_unless_silent(targets, name, STATUS_PATIENCE)
-            .await
-        {
+            .await;
+        match listed {
             Some(Ok(catalog)) => {
                 target.newest = describe::newest(&catalog);
                 let age = |as_of| clock::age(as_of, clock::now_micros()).map(|age| age.as_secs());
@@ -100,11 +100,8 @@ impl Backup for BackupService {
         request: Request<RunBackupRequest>,
     ) -> Result<Response<Self::RunStream>, Status> {
         Caller::of(&request).about(|| {
-            format!(
-                "{:?} to {:?}",
-                request.get_ref().kind(),
-                request.get_ref().target
-            )
+            let run = request.get_ref();
+            format!("{:?} to {:?}", run.kind(), run.target)
         });
         let request = request.into_inner();
         let (sender, receiver) = mpsc::channel(EVENTS);
@@ -114,11 +111,10 @@ impl Backup for BackupService {
             .place(&request.target)
             .map_err(|error| of_run_error(&error))?;
         let client = sender.clone();
+        let is_abandoned = move || client.is_closed();
         let begun = self
             .runs
-            .begin_in(&request.target, place, request.kind(), move || {
-                client.is_closed()
-            });
+            .begin_in(&request.target, place, request.kind(), is_abandoned);
         let run = begun.map_err(|error| of_run_error(&error))?;
         tokio::task::spawn_blocking(move || serve_run(run, &engine, &targets, &request, &sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -177,7 +173,7 @@ fn serve_run(
 ) {
     let target = &request.target;
     let kind = request.kind();
-    let limit = Some(request.bytes_per_second).filter(|limit| *limit > 0);
+    let limit = (request.bytes_per_second > 0).then_some(request.bytes_per_second);
     let every = match request.every_ms {
         0 => FOLLOW_EVERY,
         millis => Duration::from_millis(millis.into()),
@@ -198,11 +194,11 @@ fn serve_run(
         }
         let event = Ok(BackupEvent { event: Some(event) });
         // The run itself notices a disconnected client.
-        let _ = if droppable {
-            sender.try_send(event).is_ok()
+        if droppable {
+            let _ = sender.try_send(event);
         } else {
-            sender.blocking_send(event).is_ok()
-        };
+            let _ = sender.blocking_send(event);
+        }
     };
     let ended = targets
         .open(target, limit)

@@ -80,13 +80,29 @@ impl Admitted {
     }
 
     fn finish(&self, status: Option<Status>) {
-        self.caller.finish(
-            status
-                .filter(|status| status.code() != Code::Ok)
-                .map(error_of)
-                .as_ref()
-                .map_or(Ok(()), Err),
-        );
+        match status {
+            Some(status) if status.code() != Code::Ok => self.caller.finish(Err(&error_of(status))),
+            _ => self.caller.finish(Ok(())),
+        }
+    }
+
+    /// Passes a message, or notes the outcome in the trailers. Returns the frame to send.
+    fn pass_frame(
+        &mut self,
+        frame: Frame<Bytes>,
+        outflow: &mut Outflow,
+    ) -> Result<Frame<Bytes>, Status> {
+        let last = match frame.into_data() {
+            Ok(message) => return self.pass(message, outflow).map(Frame::data),
+            Err(last) => last,
+        };
+        if let Some(trailers) = last.trailers_ref() {
+            self.note_status(trailers);
+        }
+        if self.call.is_audited {
+            self.finish(last.trailers_ref().and_then(Status::from_header_map));
+        }
+        Ok(last)
     }
 
     /// Checks and counts a message that is about to be sent, and returns its first slice.
@@ -271,20 +287,10 @@ impl HttpBody for ResponseBody {
         // Trailers may follow any data frame. Only those of etcd's watches hold parts of messages,
         // and its clients resume.
         let passed = match polled {
-            Poll::Ready(Some(frame)) => match frame.into_data() {
-                Ok(message) => admitted
-                    .pass(message, outflow)
-                    .map(|slice| Poll::Ready(Some(Ok(Frame::data(slice))))),
-                Err(trailers) => {
-                    trailers
-                        .trailers_ref()
-                        .inspect(|trailers| admitted.note_status(trailers));
-                    if admitted.call.is_audited {
-                        admitted.finish(trailers.trailers_ref().and_then(Status::from_header_map));
-                    }
-                    Ok(Poll::Ready(Some(Ok(trailers))))
-                }
-            },
+            Poll::Ready(Some(frame)) => {
+                let passed = admitted.pass_frame(frame, outflow);
+                passed.map(|frame| Poll::Ready(Some(Ok(frame))))
+            }
             Poll::Ready(None) => Ok(Poll::Ready(None)),
             Poll::Pending if admitted.call.is_read && admitted.call.is_stream => {
                 let checked = admitted.caller.poll_again(changed, cx);
@@ -294,13 +300,16 @@ impl HttpBody for ResponseBody {
             }
             Poll::Pending => Ok(Poll::Pending),
         };
-        passed.unwrap_or_else(|status| {
-            *body = Body::empty();
-            let mut trailers = HeaderMap::new();
-            let added = status.add_header(&mut trailers);
-            admitted.note_status(&trailers);
-            Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
-        })
+        match passed {
+            Ok(next) => next,
+            Err(status) => {
+                *body = Body::empty();
+                let mut trailers = HeaderMap::new();
+                let added = status.add_header(&mut trailers);
+                admitted.note_status(&trailers);
+                Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
+            }
+        }
     }
 
     fn is_end_stream(&self) -> bool {
@@ -310,7 +319,9 @@ impl HttpBody for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         let hint = self.body.size_hint();
         let rest = self.outflow.rest_bytes() as u64;
-        hint.exact()
-            .map_or_else(SizeHint::new, |bytes| SizeHint::with_exact(bytes + rest))
+        match hint.exact() {
+            Some(bytes) => SizeHint::with_exact(bytes + rest),
+            None => SizeHint::new(),
+        }
     }
 }

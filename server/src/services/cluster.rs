@@ -52,30 +52,51 @@ pub struct ClusterService {
 /// Calls `Node::$call` locally, and forwards the request if another node is the leader.
 macro_rules! on_leader {
     ($self:ident, $request:ident, $call:ident) => {{
-        let forwarded = $request.metadata().contains_key(FORWARDED_METADATA);
-        described(&$request).require_current(|_| Ok(())).await.map_err(|error| of_txn_error(&error))?;
+        let is_forwarded = $request.metadata().contains_key(FORWARDED_METADATA);
+        described(&$request)
+            .require_current(|_| Ok(()))
+            .await
+            .map_err(|error| of_txn_error(&error))?;
+
         let message = $request.into_inner();
         match $self.node.$call(message.clone()).await {
             Ok(response) => Ok(Response::new(response)),
-            Err(NodeError::NotLeader { leader: Some(leader) }) if !forwarded => {
+            Err(NodeError::NotLeader {
+                leader: Some(leader),
+            }) if !is_forwarded => {
                 let address = $self.node.address_of(&leader.name, &leader.address);
-                let connecting = peer::connect(address, CONNECT_TIMEOUT).await;
-                let mut client = connecting.map_err(|error| leader_unreachable(&leader.address, &error))?;
-                let mut forwarded = mark_forwarded(message);
-                // Another cluster may answer at that address by now.
-                let cluster = $self.node.engine().identity().cluster_id.to_string();
-                forwarded.metadata_mut().insert(CLUSTER_METADATA, cluster.parse().expect("hex digits are ASCII"));
-                let timed_out =
-                    |_| Err(Status::deadline_exceeded(format!("no answer in {} s", FORWARD_TIMEOUT.as_secs())));
-                let response = tokio::select! {
-                    response = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded)) => response,
+                let mut client = peer::connect(address, CONNECT_TIMEOUT)
+                    .await
+                    .map_err(|error| leader_unreachable(&leader.address, &error))?;
+
+                let forwarded = request_for_leader(&$self.node, message);
+                let call = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded));
+                let in_time = tokio::select! {
+                    in_time = call => in_time,
                     status = replaced(&$self.node, &leader) => return Err(status),
                 };
-                response.unwrap_or_else(timed_out).map_err(|error| forward_failed(&leader.address, error))
+                let response = in_time.unwrap_or_else(|_| Err(forward_timed_out()));
+                response.map_err(|error| forward_failed(&leader.address, error))
             }
             Err(error) => Err(of_node_error(&error)),
         }
     }};
+}
+
+/// Names this node's cluster in the request, because another cluster may answer at the leader's
+/// address by now.
+fn request_for_leader<T>(node: &Node, message: T) -> Request<T> {
+    let mut request = mark_forwarded(message);
+    let cluster = node.engine().identity().cluster_id.to_string();
+    request.metadata_mut().insert(
+        CLUSTER_METADATA,
+        cluster.parse().expect("hex digits are ASCII"),
+    );
+    request
+}
+
+fn forward_timed_out() -> Status {
+    Status::deadline_exceeded(format!("no answer in {} s", FORWARD_TIMEOUT.as_secs()))
 }
 
 /// Resolves to the error of a forwarded call whose leader was replaced, and still does not answer.
@@ -102,49 +123,33 @@ fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
 fn check_own_name(request: &Request<AddRequest>) -> Result<(), Status> {
     let caller = described(request);
     let wanted = &request.get_ref().name;
-    match caller.who() {
-        Who::Node(Some(name))
-            if **name != *wanted && !request.metadata().contains_key(FORWARDED_METADATA) =>
-        {
-            let text = format!(
-                "the certificate of the node {name:?} does not speak for the node {wanted:?}"
-            );
-            Err(of_txn_error(
-                &caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text)),
-            ))
-        }
-        _ => Ok(()),
+    let Who::Node(Some(name)) = caller.who() else {
+        return Ok(());
+    };
+    if **name == *wanted || request.metadata().contains_key(FORWARDED_METADATA) {
+        return Ok(());
     }
+
+    let text =
+        format!("the certificate of the node {name:?} does not speak for the node {wanted:?}");
+    let refusal = caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text));
+    Err(of_txn_error(&refusal))
 }
 
 /// The part of a status that a client needs to find a working node.
 fn for_routing(status: NodeStatus) -> NodeStatus {
-    let NodeStatus {
-        name,
-        raft_id,
-        address,
-        role,
-        term,
-        leader,
-        leader_address,
-        cluster_id,
-        ..
-    } = status;
-    let voter = status.voter;
-    let unreachable = status.unreachable;
-    let working = status.working;
     NodeStatus {
-        name,
-        raft_id,
-        address,
-        role,
-        term,
-        leader,
-        leader_address,
-        cluster_id,
-        voter,
-        unreachable,
-        working,
+        name: status.name,
+        raft_id: status.raft_id,
+        address: status.address,
+        role: status.role,
+        term: status.term,
+        leader: status.leader,
+        leader_address: status.leader_address,
+        cluster_id: status.cluster_id,
+        voter: status.voter,
+        unreachable: status.unreachable,
+        working: status.working,
         ..NodeStatus::default()
     }
 }
@@ -195,18 +200,20 @@ impl Cluster for ClusterService {
             ..self.node.status()
         };
         let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
-        let members = match request.get_ref().all_nodes {
-            false => Vec::new(),
-            true if is_seeding && !request.metadata().contains_key(FORWARDED_METADATA) => {
-                self.members_from_join_hosts(&node).await
-            }
-            true => self.all(&node).await,
+        let members = if !request.get_ref().all_nodes {
+            Vec::new()
+        } else if is_seeding && !request.metadata().contains_key(FORWARDED_METADATA) {
+            self.members_from_join_hosts(&node).await
+        } else {
+            self.all(&node).await
         };
         let backups = schedule::record::all(&self.node).await;
         let quorum = quorum_of(&members);
+
         let sees_all = Caller::of(&request)
-            .with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()));
-        if !sees_all.map_err(|error| of_txn_error(&error))? {
+            .with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()))
+            .map_err(|error| of_txn_error(&error))?;
+        if !sees_all {
             let node = Some(for_routing(node));
             let members = members.into_iter().map(for_routing).collect();
             return Ok(Response::new(StatusResponse {
@@ -269,9 +276,8 @@ impl Cluster for ClusterService {
         request: Request<FreezeRequest>,
     ) -> Result<Response<FreezeResponse>, Status> {
         described(&request);
-        Ok(Response::new(
-            self.node.freeze(request.into_inner().frozen).await,
-        ))
+        let response = self.node.freeze(request.into_inner().frozen).await;
+        Ok(Response::new(response))
     }
 
     async fn seed_from(
@@ -309,14 +315,10 @@ impl ClusterService {
             let host = host.clone();
             tokio::time::timeout(2 * STATUS_TIMEOUT, async move {
                 let request = peer::mark_forwarded(StatusRequest { all_nodes: true });
-                let answer = peer::connect(&host, STATUS_TIMEOUT)
-                    .await
-                    .ok()?
-                    .status(request)
-                    .await
-                    .ok()?
-                    .into_inner();
-                (answer.node?.cluster_id == own.cluster_id).then_some(answer.members)
+                let mut client = peer::connect(&host, STATUS_TIMEOUT).await.ok()?;
+                let answer = client.status(request).await.ok()?.into_inner();
+                let is_same_cluster = answer.node?.cluster_id == own.cluster_id;
+                is_same_cluster.then_some(answer.members)
             })
         };
         let answers = futures::future::join_all(self.node.members_at().iter().map(ask)).await;
@@ -349,26 +351,35 @@ fn quorum_of(members: &[NodeStatus]) -> Option<Quorum> {
         .iter()
         .any(|node| node.role() == Role::Leader && !node.unreachable);
     let voters: Vec<_> = members.iter().filter(|node| node.voter).collect();
+    if voters.is_empty() {
+        return None;
+    }
+
     let count = |voters: usize| i32::try_from(voters).unwrap_or(i32::MAX);
     let answer = voters.iter().filter(|node| !node.unreachable).count();
     let working = voters.iter().filter(|node| works(node, led)).count();
-    (!voters.is_empty()).then(|| Quorum {
+    let majority = voters.len() / 2 + 1;
+    Some(Quorum {
         voters: voters.len() as u32,
         answer: answer as u32,
-        tolerates: count(working) - count(voters.len() / 2 + 1),
+        tolerates: count(working) - count(majority),
     })
 }
 
 /// Whether a member counts towards a quorum. If the cluster has a leader (`led`), a node that knows
 /// none is partitioned.
 fn works(node: &NodeStatus, led: bool) -> bool {
-    const IDLE: [&str; 3] = ["stopped", "seeding", "waits"];
-    // Version 0.1.0 reports this only in the state text.
     let able = node
         .working
-        .unwrap_or_else(|| !IDLE.iter().any(|word| node.state.starts_with(word)));
+        .unwrap_or_else(|| works_by_state_text(&node.state));
     let cut_off = led && node.role() != Role::Leader && node.leader.is_empty();
     able && !node.unreachable && !cut_off
+}
+
+/// Version 0.1.0 reports only in the text of its state whether it works.
+fn works_by_state_text(state: &str) -> bool {
+    const IDLE: [&str; 3] = ["stopped", "seeding", "waits"];
+    !IDLE.iter().any(|word| state.starts_with(word))
 }
 
 /// Fetches a member's status. The member is unreachable if it does not respond or another node

@@ -50,18 +50,22 @@ pub fn raise_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         // Some systems reject more than 10,240, whatever hard limit they report.
-        let most = [limit.maximum, Some(10_240)];
-        let _ = most.into_iter().find(|most| {
-            most.is_none_or(|most| limit.current.is_some_and(|now| now < most))
-                && setrlimit(
-                    Resource::Nofile,
-                    Rlimit {
-                        current: *most,
-                        maximum: limit.maximum,
-                    },
-                )
-                .is_ok()
-        });
+        for most in [limit.maximum, Some(10_240)] {
+            let is_higher = match most {
+                Some(most) => limit.current.is_some_and(|now| now < most),
+                None => true,
+            };
+            if !is_higher {
+                continue;
+            }
+            let raised = Rlimit {
+                current: most,
+                maximum: limit.maximum,
+            };
+            if setrlimit(Resource::Nofile, raised).is_ok() {
+                break;
+            }
+        }
     }
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     if limit < LOW_LIMIT {
@@ -127,13 +131,12 @@ impl Connections {
     }
 
     fn within(reserved_from: u64, closed_from: u64) -> Arc<Connections> {
-        let (open, failed_accepts) = Default::default();
         Arc::new(Connections {
             began: Instant::now(),
             reserved_from,
             closed_from,
-            open,
-            failed_accepts,
+            open: Mutex::default(),
+            failed_accepts: AtomicU64::new(0),
         })
     }
 
@@ -205,12 +208,9 @@ impl Connections {
     async fn unreserved_copy(&self, stream: &TcpStream) -> Option<TcpStream> {
         tokio::task::yield_now().await;
         for _ in 0..5 {
-            let copy = stream
-                .as_fd()
-                .try_clone_to_owned()
-                .ok()
-                .filter(|copy| descriptor(copy) < self.reserved_from);
-            if let Some(copy) = copy {
+            if let Ok(copy) = stream.as_fd().try_clone_to_owned()
+                && descriptor(&copy) < self.reserved_from
+            {
                 return TcpStream::from_std(copy.into()).ok();
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -230,10 +230,11 @@ impl Connections {
             one.close();
         }
         let found = !idle.is_empty();
-        if open
+
+        let is_warning_due = open
             .warned_at
-            .is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL)
-        {
+            .is_none_or(|warned_at| warned_at.elapsed() > WARN_INTERVAL);
+        if is_warning_due {
             open.warned_at = Some(Instant::now());
             tracing::warn!(
                 connections = open.capacity,
@@ -315,11 +316,14 @@ impl Connection {
     /// Whether this connection still exceeds the capacity, because too few others have closed since
     /// it arrived.
     pub fn is_over_capacity(&self) -> bool {
-        self.over_capacity
-            && self.all.upgrade().is_some_and(|all| {
-                let open = all.open.lock();
-                open.by_id.len() > open.capacity
-            })
+        if !self.over_capacity {
+            return false;
+        }
+        let Some(all) = self.all.upgrade() else {
+            return false;
+        };
+        let open = all.open.lock();
+        open.by_id.len() > open.capacity
     }
 }
 

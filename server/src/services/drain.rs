@@ -71,7 +71,8 @@ impl Drain {
                 .iter()
                 .filter(|connection| connection.has_calls())
                 .count();
-            if clients.is_empty() || busy == 0 && began.elapsed() >= LATE_CALLS {
+            let are_all_done = busy == 0 && began.elapsed() >= LATE_CALLS;
+            if clients.is_empty() || are_all_done {
                 return;
             }
             if began.elapsed() >= DRAIN_LIMIT {
@@ -136,7 +137,10 @@ impl Drain {
                 () = &mut begun => break,
                 Some(_) = open.join_next() => {}
                 greeted = incoming.next() => match greeted {
-                    Some(Ok(greeted)) => drop(open.spawn(self.clone().serve_one(server.clone(), service.clone(), greeted))),
+                    Some(Ok(greeted)) => {
+                        let drain = self.clone();
+                        open.spawn(drain.serve_one(server.clone(), service.clone(), greeted));
+                    }
                     Some(Err(_)) => {}
                     None => break,
                 },
@@ -170,10 +174,10 @@ impl Drain {
                 () = self.ends(&connection) => {}
             }
         };
-        if let Err(error) = server
+        let served = server
             .serve_with_incoming_shutdown(service, only, end)
-            .await
-        {
+            .await;
+        if let Err(error) = served {
             tracing::debug!(%error, "cannot serve a connection");
         }
     }

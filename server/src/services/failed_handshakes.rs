@@ -24,7 +24,7 @@ pub fn report(from: SocketAddr, at: SocketAddr, why: &str) {
     let why: String = why.chars().take(REASON_CHARS).collect();
     let admitted = LOGGED.lock().admit(from.ip(), &why, Instant::now());
     if let Some(skipped) = admitted {
-        let not_logged_before = Some(skipped).filter(|count| *count > 0);
+        let not_logged_before = (skipped > 0).then_some(skipped);
         tracing::warn!(%from, %at, why, not_logged_before, "a TLS handshake failed");
     }
 }
@@ -34,8 +34,8 @@ pub fn explain(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::Other(why))) => why.to_string(),
         Some(Error::NoCertificatesPresented) => {
-            "the caller has presented no certificate, or has none of an authority \
-                                                 in --trusted-ca-file"
+            "the caller has presented no certificate, or has none of an authority in \
+             --trusted-ca-file"
                 .to_owned()
         }
         Some(Error::AlertReceived(alert)) => {
@@ -79,8 +79,11 @@ impl Logged {
             self.since = now;
             self.lines.clear();
         }
-        if self.lines.len() < LINES_PER_WINDOW && self.lines.insert((from, why.to_owned())) {
-            return Some(std::mem::take(&mut self.skipped));
+        if self.lines.len() < LINES_PER_WINDOW {
+            let is_new = self.lines.insert((from, why.to_owned()));
+            if is_new {
+                return Some(std::mem::take(&mut self.skipped));
+            }
         }
         self.skipped += 1;
         None

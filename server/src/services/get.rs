@@ -62,7 +62,8 @@ pub async fn run(
         point.txn_id = txn.txn_id().0;
         let tree = tree.clone();
         let key = key.clone();
-        match Box::pin(read_pool::run(move || find(txn, &tree, &key, max_bytes))).await?? {
+        let lookup = Box::pin(read_pool::run(move || find(txn, &tree, &key, max_bytes))).await??;
+        match lookup {
             Lookup::Copied(entry) => {
                 let answer = GetResponse {
                     entry,
@@ -85,15 +86,14 @@ enum Lookup {
 /// Copies an entry of at most `max_bytes`, and drops the snapshot.
 fn find(txn: ReadTxn, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Lookup, TxnError> {
     let Some(found) = txn.get(tree, key).map_err(scan::read_failed)? else {
-        return scan::check_tree_exists(&txn, tree).map(|()| Lookup::Copied(None));
+        scan::check_tree_exists(&txn, tree)?;
+        return Ok(Lookup::Copied(None));
     };
     if found.value.len() > max_bytes {
         return Ok(Lookup::TooLarge(found.value.len()));
     }
-    let value = calamus_etcd::value_of(
-        tree,
-        found.value.to_vec().map_err(scan::read_failed)?.into(),
-    );
+    let stored = found.value.to_vec().map_err(scan::read_failed)?;
+    let value = calamus_etcd::value_of(tree, stored.into());
     Ok(Lookup::Copied(Some(Entry {
         key: key.clone(),
         value,

@@ -86,7 +86,8 @@ impl Handshakes {
                         }
                         socket = sockets.next() => {
                             if let Ok(socket) = socket? {
-                                running.spawn(this.clone().greet(socket, tokio::time::Instant::now() + limit));
+                                let deadline = tokio::time::Instant::now() + limit;
+                                running.spawn(this.clone().greet(socket, deadline));
                             }
                         }
                     }
@@ -102,7 +103,8 @@ impl Handshakes {
     ) -> io::Result<Greeted> {
         let address = socket.tcp().peer_addr()?;
         let connection = socket.connect_info();
-        let ends = (address, socket.tcp().local_addr()?);
+        let port = socket.tcp().local_addr()?;
+        let report = |why: &str| failed_handshakes::report(address, port, why);
         let place = self
             .limits
             .connect(client_address(address))
@@ -112,30 +114,27 @@ impl Handshakes {
                 !connection.is_peer.load(Ordering::Relaxed)
             });
         }
-        let (mut transport, chain) = self.secure(socket, ends, deadline).await?;
-        let proof = timeout_at(deadline, Proof::at(&self.door, chain, address.ip()))
-            .await
-            .inspect_err(|_| {
-                failed_handshakes::report(
-                    ends.0,
-                    ends.1,
-                    "the host names of the caller's certificate do not resolve in time",
-                );
-            })?;
+
+        let (mut transport, chain) = self.secure(socket, (address, port), deadline).await?;
+        let proof = match timeout_at(deadline, Proof::at(&self.door, chain, address.ip())).await {
+            Ok(proof) => proof,
+            Err(elapsed) => {
+                report("the host names of the caller's certificate do not resolve in time");
+                return Err(elapsed.into());
+            }
+        };
         if let Some(why) = proof.refusal() {
-            failed_handshakes::report(ends.0, ends.1, why);
+            report(why);
         }
+
         let greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
         if !proof.has_tls() && greeting.first() == Some(&TLS_HANDSHAKE) {
-            failed_handshakes::report(
-                ends.0,
-                ends.1,
-                "the caller speaks TLS, and this port has no certificate",
-            );
+            report("the caller speaks TLS, and this port has no certificate");
         }
         if matches!(proof, Proof::Barred(_)) {
             cut_soon(&connection, |_| true);
         }
+
         self.record(&proof, address);
         let _ = connection.origin.set(Origin {
             address,
@@ -171,12 +170,8 @@ impl Handshakes {
             Some(_) => return Ok((Box::new(socket), None)),
         }
         let stream = accept_tls(tls, socket, Http::OneAndTwo, ends, deadline).await?;
-        let chain = stream
-            .get_ref()
-            .1
-            .peer_certificates()
-            .unwrap_or_default()
-            .to_vec();
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
         Ok((Box::new(stream), Some(chain)))
     }
 
@@ -200,19 +195,23 @@ impl Handshakes {
 
     fn warn_of_expiry(&self, name: &str, certificate: &Certificate) {
         let mut warned = self.warned.lock();
-        if certificate.expires_soon()
-            && warned
-                .get(name)
-                .is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
-        {
-            warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
-            warned.insert(name.to_owned(), Instant::now());
-            tracing::warn!(
-                "the certificate of {} {}; see `calamus pki renew`",
-                certificate.holder,
-                certificate.expiry()
-            );
+        if !certificate.expires_soon() {
+            return;
         }
+        let is_reported = warned
+            .get(name)
+            .is_some_and(|at| at.elapsed() < WARN_INTERVAL);
+        if is_reported {
+            return;
+        }
+
+        warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
+        warned.insert(name.to_owned(), Instant::now());
+        tracing::warn!(
+            "the certificate of {} {}; see `calamus pki renew`",
+            certificate.holder,
+            certificate.expiry()
+        );
     }
 }
 
@@ -240,12 +239,17 @@ pub async fn accept_tls<S: Transport>(
         Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec()];
     }
     let accepted = timeout_at(deadline, TlsAcceptor::from(config).accept(socket)).await;
-    let accepted = accepted.inspect_err(|_| {
-        failed_handshakes::report(from, at, "the caller has not finished in time")
-    })?;
-    accepted.inspect_err(|error| {
-        failed_handshakes::report(from, at, &failed_handshakes::explain(error))
-    })
+    match accepted {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(error)) => {
+            failed_handshakes::report(from, at, &failed_handshakes::explain(&error));
+            Err(error)
+        }
+        Err(elapsed) => {
+            failed_handshakes::report(from, at, "the caller has not finished in time");
+            Err(elapsed.into())
+        }
+    }
 }
 
 /// Reads the greeting of HTTP/2, or enough to see that the client sends something else.
@@ -263,10 +267,9 @@ async fn read_greeting(transport: &mut Box<dyn Transport>) -> io::Result<Vec<u8>
 /// Ends the connections whose certificate is revoked, or whose authority is no longer trusted.
 /// Renewal and expiry end none.
 pub fn cut_distrusted(connections: &Connections) {
-    connections
-        .all()
-        .iter()
-        .for_each(|connection| cut_if_distrusted(connection));
+    for connection in &connections.all() {
+        cut_if_distrusted(connection);
+    }
 }
 
 fn cut_if_distrusted(connection: &Connection) {
@@ -284,10 +287,11 @@ pub fn cut_soon(connection: &Arc<Connection>, still: fn(&Connection) -> bool) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {
         tokio::time::sleep(GRACE).await;
-        connection
-            .upgrade()
-            .filter(|connection| still(connection))
-            .inspect(|connection| connection.cut());
+        if let Some(connection) = connection.upgrade()
+            && still(&connection)
+        {
+            connection.cut();
+        }
     });
 }
 

@@ -63,19 +63,16 @@ impl Health {
             reporter,
             not_ready,
         };
-        health
-            .report(Some(
-                "this node has not caught up with a leader since it started",
-            ))
-            .await;
+        let why = "this node has not caught up with a leader since it started";
+        health.report(Some(why)).await;
         health
     }
 
     /// Sets whether the node is ready to serve. Every call notifies the clients that watch the
     /// health.
     pub async fn set(&self, ready: bool) {
-        self.report((!ready).then_some("this node is not serving"))
-            .await;
+        let not_ready = (!ready).then_some("this node is not serving");
+        self.report(not_ready).await;
     }
 
     /// As [`Self::set`], with the reason why the node is not ready.
@@ -98,16 +95,19 @@ impl Health {
         loop {
             tokio::time::sleep(election / 2).await;
             let reached = node.reaches_quorum().await;
-            if let Some(serves) = outage.change(reached, Instant::now(), election * GRACE) {
-                if serves {
+            match outage.change(reached, Instant::now(), election * GRACE) {
+                Some(true) => {
                     tracing::info!("a leader with a quorum is reachable again: health is SERVING");
-                } else {
+                    self.report(None).await;
+                }
+                Some(false) => {
                     tracing::warn!(
                         "no leader with a quorum is reachable: health is NOT_SERVING; local reads \
                          work"
                     );
+                    self.report(Some(CUT_OFF)).await;
                 }
-                self.report((!serves).then_some(CUT_OFF)).await;
+                None => {}
             }
         }
     }
@@ -125,12 +125,15 @@ impl Outage {
     fn change(&mut self, reached: bool, now: Instant, grace: Duration) -> Option<bool> {
         if reached {
             self.lost = None;
-            return std::mem::take(&mut self.reported).then_some(true);
+            let was_reported = std::mem::take(&mut self.reported);
+            return was_reported.then_some(true);
         }
         let lost = *self.lost.get_or_insert(now);
-        let due = !self.reported && now - lost >= grace;
-        self.reported |= due;
-        due.then_some(false)
+        if self.reported || now - lost < grace {
+            return None;
+        }
+        self.reported = true;
+        Some(false)
     }
 }
 

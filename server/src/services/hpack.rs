@@ -33,14 +33,16 @@ const HUFFMAN: u8 = 0x80;
 /// The names of the static table. The first has the index 1.
 #[rustfmt::skip]
 const STATIC_NAMES: [&str; 61] = [
-    ":authority", ":method", ":method", ":path", ":path", ":scheme", ":scheme", ":status", ":status", ":status",
-    ":status", ":status", ":status", ":status", "accept-charset", "accept-encoding", "accept-language", "accept-ranges",
-    "accept", "access-control-allow-origin", "age", "allow", "authorization", "cache-control", "content-disposition",
-    "content-encoding", "content-language", "content-length", "content-location", "content-range", "content-type",
-    "cookie", "date", "etag", "expect", "expires", "from", "host", "if-match", "if-modified-since", "if-none-match",
-    "if-range", "if-unmodified-since", "last-modified", "link", "location", "max-forwards", "proxy-authenticate",
-    "proxy-authorization", "range", "referer", "refresh", "retry-after", "server", "set-cookie",
-    "strict-transport-security", "transfer-encoding", "user-agent", "vary", "via", "www-authenticate",
+    ":authority", ":method", ":method", ":path", ":path", ":scheme", ":scheme", ":status",
+    ":status", ":status", ":status", ":status", ":status", ":status", "accept-charset",
+    "accept-encoding", "accept-language", "accept-ranges", "accept", "access-control-allow-origin",
+    "age", "allow", "authorization", "cache-control", "content-disposition", "content-encoding",
+    "content-language", "content-length", "content-location", "content-range", "content-type",
+    "cookie", "date", "etag", "expect", "expires", "from", "host", "if-match", "if-modified-since",
+    "if-none-match", "if-range", "if-unmodified-since", "last-modified", "link", "location",
+    "max-forwards", "proxy-authenticate", "proxy-authorization", "range", "referer", "refresh",
+    "retry-after", "server", "set-cookie", "strict-transport-security", "transfer-encoding",
+    "user-agent", "vary", "via", "www-authenticate",
 ];
 
 /// The bytes break the rules of HTTP/2, or exceed a limit. The connection cannot continue.
@@ -92,11 +94,13 @@ impl Blocks {
         let mut fields = Vec::with_capacity(16);
         while let Some(&first) = block.first() {
             if first & INDEXED != 0 {
-                fields.push(self.indexed(take_integer(&mut block, 7)?)?);
+                let index = take_integer(&mut block, 7)?;
+                fields.push(self.indexed(index)?);
             } else if first & LITERAL_TO_STORE != 0 {
                 fields.push(self.literal_to_store(&mut block)?);
             } else if first & TABLE_SIZE != 0 {
-                self.resize(take_integer(&mut block, 5)?)?;
+                let limit_bytes = take_integer(&mut block, 5)?;
+                self.resize(limit_bytes)?;
             } else {
                 fields.push(self.literal(&mut block)?);
             }
@@ -152,7 +156,8 @@ impl Blocks {
     fn take_name(&self, block: &mut &[u8], prefix_bits: u32) -> Result<Bytes, Malformed> {
         let index = take_integer(block, prefix_bits)?;
         if index == 0 {
-            return Ok(take_string(block)?.decode()?.into_owned().into());
+            let name = take_string(block)?.decode()?;
+            return Ok(name.into_owned().into());
         }
         match STATIC_NAMES.get(index - 1) {
             Some(name) => Ok(Bytes::from_static(name.as_bytes())),

@@ -114,7 +114,8 @@ impl Walk {
             bytes = &bytes[count..];
             while self.open.pop_if(|(_, end)| *end == self.offset).is_some() {
                 self.expect = Expect::Key;
-                (self.varint, self.varint_bits) = (0, 0);
+                self.varint = 0;
+                self.varint_bits = 0;
             }
         }
         self.offset += bytes.len();
@@ -137,7 +138,8 @@ impl Walk {
             (Expect::Key, 5) => Expect::Until(self.offset + 4),
             (Expect::Length(number), _) => {
                 self.entries += usize::from(shape.has_entries());
-                let field_end = self.offset + value.min((end - self.offset) as u64) as usize;
+                let left_bytes = (end - self.offset) as u64;
+                let field_end = self.offset + value.min(left_bytes) as usize;
                 match shape.of_field(number) {
                     Some(inner) if self.open.len() <= DEEPEST => {
                         self.open.push((inner, field_end));
@@ -240,14 +242,14 @@ impl Incoming {
                 self.walk.entries.max(likely_entries)
             };
             let bytes = self.walk.memory_with(entries);
-            if shape != Shape::StreamRequest || bytes <= FREE_BYTES || !self.memory.is_empty() {
+            let must_wait =
+                shape == Shape::StreamRequest && bytes > FREE_BYTES && self.memory.is_empty();
+            if !must_wait {
                 return Poll::Ready(self.cover().map(|()| data));
             }
             let account = self.account.clone();
-            self.waiting = Some((
-                data,
-                async move { account.wait_for_request(bytes).await }.boxed(),
-            ));
+            let turn = async move { account.wait_for_request(bytes).await };
+            self.waiting = Some((data, turn.boxed()));
         }
         let (_, turn) = self.waiting.as_mut().expect("it was set");
         self.memory = ready!(turn.poll_unpin(cx));
@@ -274,8 +276,8 @@ impl Incoming {
                 self.walk = Walk::default();
             }
             if self.received_bytes < HEADER_BYTES {
-                let (part, later) =
-                    rest.split_at(rest.len().min(HEADER_BYTES - self.received_bytes));
+                let missing_bytes = HEADER_BYTES - self.received_bytes;
+                let (part, later) = rest.split_at(rest.len().min(missing_bytes));
                 self.header[self.received_bytes..][..part.len()].copy_from_slice(part);
                 self.received_bytes += part.len();
                 rest = later;
@@ -285,13 +287,15 @@ impl Incoming {
                 let [_, length @ ..] = self.header;
                 self.walk = Walk::new(shape, u32::from_be_bytes(length) as usize);
             }
-            let (part, later) = rest.split_at(rest.len().min(self.walk.length - self.walk.offset));
+
+            let missing_bytes = self.walk.length - self.walk.offset;
+            let (part, later) = rest.split_at(rest.len().min(missing_bytes));
             self.walk.pass(part);
             rest = later;
             if self.walk.offset == self.walk.length {
                 self.received_bytes = 0;
-                if !self.memory.is_empty() || self.walk.memory_with(self.walk.entries) > FREE_BYTES
-                {
+                let is_large = self.walk.memory_with(self.walk.entries) > FREE_BYTES;
+                if is_large || !self.memory.is_empty() {
                     break;
                 }
             }

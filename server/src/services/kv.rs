@@ -32,9 +32,13 @@ pub struct KvService {
 
 /// The `Kv` service of `node`, unless an injected fault hides it.
 pub fn server(node: &Node) -> Option<KvServer<KvService>> {
+    if faults::kv_is_shut() {
+        return None;
+    }
     let server = KvServer::new(KvService { node: node.clone() })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES);
-    (!faults::kv_is_shut()).then(|| server.max_encoding_message_size(MAX_MESSAGE_BYTES))
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    Some(server)
 }
 
 /// Decodes the consistency level of a request.
@@ -47,15 +51,9 @@ pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        reply(
-            run_txn(
-                &self.node,
-                &Caller::of(&request),
-                &Account::of(&request),
-                request.into_inner(),
-            )
-            .await,
-        )
+        let caller = Caller::of(&request);
+        let account = Account::of(&request);
+        reply(run_txn(&self.node, &caller, &account, request.into_inner()).await)
     }
 
     async fn txn_stream(
@@ -71,22 +69,21 @@ impl Kv for KvService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Reply<OpenSessionResponse> {
-        reply(
-            permitted::open_session(&self.node, &Caller::of(&request), request.into_inner()).await,
-        )
+        let caller = Caller::of(&request);
+        reply(permitted::open_session(&self.node, &caller, request.into_inner()).await)
     }
 
     async fn close_session(
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Reply<CloseSessionResponse> {
-        reply(
-            permitted::close_session(&self.node, &Caller::of(&request), request.into_inner()).await,
-        )
+        let caller = Caller::of(&request);
+        reply(permitted::close_session(&self.node, &caller, request.into_inner()).await)
     }
 
     async fn resolve(&self, request: Request<ResolveRequest>) -> Reply<ResolveResponse> {
-        reply(permitted::resolve(&self.node, &Caller::of(&request), request.into_inner()).await)
+        let caller = Caller::of(&request);
+        reply(permitted::resolve(&self.node, &caller, request.into_inner()).await)
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
@@ -96,25 +93,17 @@ impl Kv for KvService {
             let key = key.clone();
             move |rights: &Rights| rights.key(Action::Read, &tree, &key)
         })?;
-        reply(
-            get::run(
-                &self.node,
-                &Account::of(&request),
-                request.into_inner(),
-                std::future::ready(()),
-            )
-            .await,
-        )
+
+        let account = Account::of(&request);
+        let at_once = std::future::ready(());
+        reply(get::run(&self.node, &account, request.into_inner(), at_once).await)
     }
 
     type ScanStream = scan::ScanStream;
 
     async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
-        require_range(
-            &request,
-            &request.get_ref().tree,
-            request.get_ref().range.as_ref(),
-        )?;
+        let ScanRequest { tree, range, .. } = request.get_ref();
+        require_range(&request, tree, range.as_ref())?;
         let values = ValueScan::asked_by(&request).map_err(|error| of_txn_error(&error))?;
         let account = Account::of(&request);
         let started = scan::start(&self.node, &account, request.into_inner(), values).await;
@@ -124,35 +113,27 @@ impl Kv for KvService {
     }
 
     async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
-        let described = self
-            .trees(&Caller::of(&request), request.into_inner())
-            .await;
-        reply(
-            described.map(|DescribeTreesResponse { trees, read_point }| {
-                let info = |tree: TreeDescription| TreeInfo {
-                    name: tree.name,
-                    entries: tree.entries,
-                    pages: tree.bytes / PAGE,
-                };
-                ListTreesResponse {
-                    trees: trees.into_iter().map(info).collect(),
-                    read_point,
-                }
-            }),
-        )
+        let caller = Caller::of(&request);
+        let described = self.trees(&caller, request.into_inner()).await;
+        let DescribeTreesResponse { trees, read_point } =
+            described.map_err(|error| of_txn_error(&error))?;
+
+        let info = |tree: TreeDescription| TreeInfo {
+            name: tree.name,
+            entries: tree.entries,
+            pages: tree.bytes / PAGE,
+        };
+        let trees = trees.into_iter().map(info).collect();
+        Ok(Response::new(ListTreesResponse { trees, read_point }))
     }
 
     async fn describe_trees(
         &self,
         request: Request<DescribeTreesRequest>,
     ) -> Reply<DescribeTreesResponse> {
-        reply(
-            self.trees(
-                &Caller::of(&request),
-                request.into_inner().list.unwrap_or_default(),
-            )
-            .await,
-        )
+        let caller = Caller::of(&request);
+        let list = request.into_inner().list.unwrap_or_default();
+        reply(self.trees(&caller, list).await)
     }
 }
 
@@ -207,10 +188,8 @@ impl KvService {
         request: ListTreesRequest,
     ) -> Result<DescribeTreesResponse, TxnError> {
         let seen = request.at_least.unwrap_or_default();
-        let (txn, read_point) = self
-            .node
-            .read_at_least(consistency(request.consistency)?, seen)
-            .await?;
+        let consistency = consistency(request.consistency)?;
+        let (txn, read_point) = self.node.read_at_least(consistency, seen).await?;
         // The number of trees is unbounded, so list them in the read pool.
         let listed = read_pool::run(move || txn.trees()).await?;
         let mut trees: Vec<_> = listed
@@ -224,14 +203,16 @@ impl KvService {
                 depth: state.height.into(),
             })
             .collect();
+
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
             trees.retain(|tree| rights.knows_tree(&tree.name));
-            for tree in trees
-                .iter_mut()
-                .filter(|tree| rights.range(Action::Read, &tree.name, None).is_err())
-            {
-                (tree.entries, tree.bytes, tree.depth) = (0, 0, 0);
+            for tree in &mut trees {
+                if rights.range(Action::Read, &tree.name, None).is_err() {
+                    tree.entries = 0;
+                    tree.bytes = 0;
+                    tree.depth = 0;
+                }
             }
         })?;
         Ok(DescribeTreesResponse {

@@ -14,42 +14,22 @@ use crate::access::rights::{Action, Rights};
 impl Leases for KvService {
     async fn grant(&self, request: Request<GrantLeaseRequest>) -> Reply<LeaseState> {
         let caller = Caller::of(&request);
-        reply(
-            match caller.require_current(Rights::writes_anywhere).await {
-                Ok(()) => {
-                    self.node
-                        .grant_lease(request.into_inner(), owner_id(&caller))
-                        .await
-                }
-                Err(error) => Err(error),
-            },
-        )
+        reply(self.grant_for(&caller, request.into_inner()).await)
     }
 
     async fn renew(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
-        reply(
-            match self
-                .check_lease(&Caller::of(&request), *request.get_ref())
-                .await
-            {
-                Ok(()) => self.node.renew_lease(request.into_inner()).await,
-                Err(error) => Err(error),
-            },
-        )
+        let caller = Caller::of(&request);
+        reply(self.renew_for(&caller, request.into_inner()).await)
     }
 
     async fn describe(&self, request: Request<LeaseRequest>) -> Reply<LeaseState> {
-        reply(
-            self.describe_for(&Caller::of(&request), request.into_inner())
-                .await,
-        )
+        let caller = Caller::of(&request);
+        reply(self.describe_for(&caller, request.into_inner()).await)
     }
 
     async fn revoke(&self, request: Request<LeaseRequest>) -> Reply<RevokeLeaseResponse> {
-        reply(
-            self.revoke_for(&Caller::of(&request), request.into_inner())
-                .await,
-        )
+        let caller = Caller::of(&request);
+        reply(self.revoke_for(&caller, request.into_inner()).await)
     }
 }
 
@@ -58,6 +38,24 @@ impl KvService {
     async fn check_lease(&self, caller: &Caller, request: LeaseRequest) -> Result<(), TxnError> {
         caller.require_current(|_| Ok(())).await?;
         check_owner(&self.node, caller, Owned::Lease(request.lease_id)).await
+    }
+
+    async fn grant_for(
+        &self,
+        caller: &Caller,
+        request: GrantLeaseRequest,
+    ) -> Result<LeaseState, TxnError> {
+        caller.require_current(Rights::writes_anywhere).await?;
+        self.node.grant_lease(request, owner_id(caller)).await
+    }
+
+    async fn renew_for(
+        &self,
+        caller: &Caller,
+        request: LeaseRequest,
+    ) -> Result<LeaseState, TxnError> {
+        self.check_lease(caller, request).await?;
+        self.node.renew_lease(request).await
     }
 
     /// Lists only keys that the caller may read: an operator may have bound others to the lease.

@@ -48,11 +48,12 @@ pub struct Usage {
 impl Usage {
     /// Whether anything but the table refers to it. Unread answers outlive their calls.
     fn is_in_use(self: &Arc<Self>) -> bool {
-        Arc::strong_count(self) > 1
-            || self
-                .memory
-                .get()
-                .is_some_and(|client| Arc::strong_count(client) > 1)
+        if Arc::strong_count(self) > 1 {
+            return true;
+        }
+        self.memory
+            .get()
+            .is_some_and(|client| Arc::strong_count(client) > 1)
     }
 
     /// Counts a request for an HTTP page; `None` if this address has too many unread.
@@ -170,11 +171,15 @@ impl Limits {
         let usage = self.addresses.of(&address);
         let limit = self.config.client_connections as usize;
         let before = usage.connections.fetch_add(1, Relaxed);
-        Some(Place {
+        let place = Place {
             usage,
             is_surplus: before >= limit,
-        })
-        .filter(|_| before < limit + SURPLUS_CONNECTIONS)
+        };
+        if before >= limit + SURPLUS_CONNECTIONS {
+            // Dropping the place takes the count back.
+            return None;
+        }
+        Some(place)
     }
 
     /// Counts a new call.
@@ -208,17 +213,20 @@ impl Limits {
             limit_mib: client_mib as usize,
         };
         let before = ticket.counter().fetch_add(1, Relaxed);
-        match is_stream {
-            true if before >= client_streams as usize => Err(reached(
+        if is_stream && before >= client_streams as usize {
+            return Err(reached(
                 format_args!("this client has {client_streams} open streams"),
                 "--client-streams",
-            )),
-            false if before >= client_calls as usize => Err(reached(
+            ));
+        }
+        if !is_stream && before >= client_calls as usize {
+            return Err(reached(
                 format_args!("this client has {client_calls} calls in flight"),
                 "--client-calls",
-            )),
-            _ => ticket.check_answers().map(|()| Arc::new(ticket)),
+            ));
         }
+        ticket.check_answers()?;
+        Ok(Arc::new(ticket))
     }
 }
 
@@ -265,10 +273,10 @@ impl Ticket {
     /// still wait. Fails if the calls of that message must be refused.
     pub fn keep(&self, bytes: usize) -> Result<(), TxnError> {
         self.usage.request_bytes.fetch_add(bytes, Relaxed);
-        self.usage
-            .request_bytes
-            .fetch_sub(self.bytes.swap(bytes, Relaxed), Relaxed);
-        self.check_requests(1).and_then(|()| self.check_answers())
+        let before = self.bytes.swap(bytes, Relaxed);
+        self.usage.request_bytes.fetch_sub(before, Relaxed);
+        self.check_requests(1)?;
+        self.check_answers()
     }
 
     /// For a stream of requests: this many of the bytes that it has kept are answered.
@@ -280,12 +288,9 @@ impl Ticket {
     /// Large answers wait for their memory instead. So this fails only for a client that leaves
     /// many small ones unread.
     fn check_answers(&self) -> Result<(), TxnError> {
-        if !self
-            .usage
-            .memory
-            .get()
-            .is_some_and(|client| client.is_overdrawn())
-        {
+        let memory = self.usage.memory.get();
+        let is_overdrawn = memory.is_some_and(|client| client.is_overdrawn());
+        if !is_overdrawn {
             return Ok(());
         }
         let limit_mib = ANSWER_FACTOR * self.limit_mib;

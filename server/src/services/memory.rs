@@ -26,11 +26,11 @@ const MEASURED_ENTRIES: usize = 2048;
 
 impl Link for Connection {
     fn cut(&self) -> bool {
-        let is_peer = self.is_peer.load(std::sync::atomic::Ordering::Relaxed);
-        if !is_peer {
-            Connection::cut(self);
+        if self.is_peer.load(std::sync::atomic::Ordering::Relaxed) {
+            return false;
         }
-        !is_peer
+        Connection::cut(self);
+        true
     }
 }
 
@@ -90,10 +90,9 @@ fn estimate(snapshot: &ReadTxn, txn: &TxnRequest) -> usize {
         snapshot,
         left_entries: MEASURED_ENTRIES,
     };
-    let bytes = estimate
-        .of_branch(&txn.operations)
-        .max(estimate.of_branch(&txn.otherwise));
-    bytes.min(LARGEST_TXN_BYTES)
+    let operations = estimate.of_branch(&txn.operations);
+    let otherwise = estimate.of_branch(&txn.otherwise);
+    operations.max(otherwise).min(LARGEST_TXN_BYTES)
 }
 
 struct Estimate<'a> {
@@ -114,7 +113,8 @@ impl Estimate<'_> {
             // A read that fails here fails on the leader too, and returns nothing.
             match &operation.kind {
                 Some(Kind::Get(get)) => {
-                    bytes += largest_written.max(self.of_key(&get.tree, &get.key).unwrap_or(0))
+                    let stored = self.of_key(&get.tree, &get.key).unwrap_or(0);
+                    bytes += largest_written.max(stored);
                 }
                 Some(Kind::Scan(scan)) => bytes += all_written + self.of_scan(scan).unwrap_or(0),
                 Some(Kind::GetValues(get)) => {
@@ -151,7 +151,12 @@ impl Estimate<'_> {
             (false, _) => cursor.seek(range.start())?,
             (true, None) => cursor.last()?,
             (true, Some(end)) => {
-                cursor.seek_back(end)? && (cursor.key() < end || cursor.previous()?)
+                let found = cursor.seek_back(end)?;
+                if found && cursor.key() >= end {
+                    cursor.previous()?
+                } else {
+                    found
+                }
             }
         };
         let mut bytes = 0;
@@ -186,11 +191,12 @@ impl Estimate<'_> {
 }
 
 fn entries_within(limit: u32) -> usize {
-    (if limit == 0 {
+    let entries = if limit == 0 {
         MAX_SCAN_ENTRIES
     } else {
         limit.min(MAX_SCAN_ENTRIES)
-    }) as usize
+    };
+    entries as usize
 }
 
 #[cfg(test)]

@@ -93,11 +93,8 @@ pub async fn routes(
     runs: Runs,
     wishes: SeedPreference,
 ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
-    routes_with(
-        &Monitor::new(node, &Access::plain(node), targets.fixed(), runs, || 0),
-        wishes,
-    )
-    .await
+    let monitor = Monitor::new(node, &Access::plain(node), targets.fixed(), runs, || 0);
+    routes_with(&monitor, wishes).await
 }
 
 pub(crate) async fn routes_with(
@@ -123,7 +120,11 @@ pub(crate) async fn routes_with(
     // Many tools still use only the v1alpha reflection protocol.
     let reflection = described().build_v1()?;
     let reflection_alpha = described().build_v1alpha()?;
-    let ranges = RangesServer::new(kv::KvService { node: node.clone() });
+
+    let data = kv::KvService { node: node.clone() };
+    let ranges = RangesServer::new(data.clone());
+    let values = ValuesServer::new(data.clone());
+    let leases = LeasesServer::new(data).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let cluster = cluster::ClusterService {
         node: node.clone(),
         wishes,
@@ -133,29 +134,24 @@ pub(crate) async fn routes_with(
     let cluster = ClusterServer::new(cluster)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let backup = BackupServer::new(backup::BackupService::new(
-        node.clone(),
-        targets.clone(),
-        runs.clone(),
-    ))
-    .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let backup = backup::BackupService::new(node.clone(), targets.clone(), runs.clone());
+    let backup = BackupServer::new(backup).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let watch = WatchServer::new(watches.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let auth = AuthServer::new(auth::AuthService {
+        node: node.clone(),
+        access: access.clone(),
+    });
+
     let routes = kv::server(node)
         .map(Routes::new)
         .unwrap_or_default()
         .add_service(ranges)
-        .add_service(ValuesServer::new(kv::KvService { node: node.clone() }))
-        .add_service(
-            LeasesServer::new(kv::KvService { node: node.clone() })
-                .max_encoding_message_size(MAX_MESSAGE_BYTES),
-        )
+        .add_service(values)
+        .add_service(leases)
         .add_service(watch)
         .add_service(cluster)
         .add_service(backup)
-        .add_service(AuthServer::new(auth::AuthService {
-            node: node.clone(),
-            access: access.clone(),
-        }))
+        .add_service(auth)
         .add_service(MonitorServer::new(monitor::MonitorService(monitor.clone())))
         .add_service(node.raft_server())
         .add_service(health_server)

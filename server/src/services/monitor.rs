@@ -33,18 +33,10 @@ impl MonitorCalls for MonitorService {
         if request.get_ref().all_nodes {
             let _survey = SURVEYS.acquire().await;
             let this = self.0.node.engine().identity().raft_id.0;
-            let others = self
-                .0
-                .node
-                .members()
-                .into_iter()
-                .filter(|member| member.raft_id != this);
-            nodes.extend(
-                futures::future::join_all(others.map(|member| self.ask(member)))
-                    .await
-                    .into_iter()
-                    .flatten(),
-            );
+            let members = self.0.node.members();
+            let others = members.into_iter().filter(|member| member.raft_id != this);
+            let answers = futures::future::join_all(others.map(|member| self.ask(member))).await;
+            nodes.extend(answers.into_iter().flatten());
             nodes.sort_by(|a, b| a.name.cmp(&b.name));
         }
         Ok(Response::new(ActivityResponse { nodes }))
@@ -66,10 +58,11 @@ impl MonitorCalls for MonitorService {
         let filter = &request.get_ref().filter;
         Caller::of(&request).about(|| filter.clone());
         let refused = |why: String| of_txn_error(&TxnError::invalid(reason::BAD_OPERATION, why));
-        if !log::replace_filter(log::check_filter(filter).map_err(refused)?) {
-            return Err(refused(
-                "the program that runs this node has a log of its own".to_owned(),
-            ));
+        let checked = log::check_filter(filter).map_err(refused)?;
+        let is_replaced = log::replace_filter(checked);
+        if !is_replaced {
+            let why = "the program that runs this node has a log of its own";
+            return Err(refused(why.to_owned()));
         }
         Ok(Response::new(SetLogFilterResponse {
             previous: self.0.note_setting("log", filter, "calamus config log"),

@@ -38,26 +38,7 @@ async fn checked_txn(
     caller: &Caller,
     request: TxnRequest,
 ) -> Result<TxnResponse, TxnError> {
-    let check = async {
-        caller
-            .require_current(|rights| rights.txn(&request))
-            .await?;
-        let used = owned_things(&request);
-        if used.is_empty() {
-            return Ok(());
-        }
-        for owned in used {
-            match check_owner(node, caller, owned).await {
-                // The leader decides: the lease may be in the branch that does not run, or the
-                // session may hold the answer already. Ids are random, so no other user gets this
-                // id meanwhile.
-                Err(error) if error.reason == reason::NO_SUCH_LEASE => {}
-                checked => checked?,
-            }
-        }
-        // A deposed leader may have caught up meanwhile.
-        caller.require(|rights| rights.txn(&request))
-    };
+    let check = check_txn(node, caller, &request);
     // Only a follower's check waits. It must not outlast the time that the client has given.
     if request.timeout_ms == 0 || node.leads() {
         check.await?;
@@ -68,44 +49,58 @@ async fn checked_txn(
                 "this node reached no leader in time; nothing was changed",
             )
         };
-        tokio::time::timeout(Duration::from_millis(request.timeout_ms.into()), check)
-            .await
-            .map_err(late)??;
+        let limit = Duration::from_millis(request.timeout_ms.into());
+        tokio::time::timeout(limit, check).await.map_err(late)??;
     }
+
     let masks =
         caller.with_user(|user| user.and_then(|(_, rights)| Masks::of(rights, &request)))?;
-    let mut record = WriteRecord {
-        caller,
-        what: caller
-            .audits_writes()
-            .then(|| describe_writes(&request))
-            .flatten(),
+    let what = if caller.audits_writes() {
+        describe_writes(&request)
+    } else {
+        None
     };
+    let mut record = WriteRecord { caller, what };
+
     let mut result = match masks {
         Some(masks) => masks.run(node, request).await,
         None => node.txn(request).await,
     };
     // A session may repeat a response that has a mask, although the user has gained the right
     // since.
-    result.iter_mut().for_each(withheld::apply);
+    if let Ok(response) = &mut result {
+        withheld::apply(response);
+    }
+
     if let Some(what) = record.what.take() {
-        let note = |done: &TxnResponse| {
-            format!(
-                "txn {}{}: ",
-                done.txn_id,
-                if done.guards_held {
-                    ""
-                } else {
-                    ", guards failed"
-                }
-            )
+        let line = match &result {
+            Ok(done) if done.guards_held => format!("txn {}: {what}", done.txn_id),
+            Ok(done) => format!("txn {}, guards failed: {what}", done.txn_id),
+            Err(_) => what,
         };
-        caller.record(
-            &(result.as_ref().map(note).unwrap_or_default() + &what),
-            result.as_ref().map(drop),
-        );
+        caller.record(&line, result.as_ref().map(drop));
     }
     result
+}
+
+/// Checks the caller's rights, and that the session and the leases are the caller's own.
+async fn check_txn(node: &Node, caller: &Caller, request: &TxnRequest) -> Result<(), TxnError> {
+    caller.require_current(|rights| rights.txn(request)).await?;
+    let used = owned_things(request);
+    if used.is_empty() {
+        return Ok(());
+    }
+
+    for owned in used {
+        match check_owner(node, caller, owned).await {
+            // The leader decides: the lease may be in the branch that does not run, or the session
+            // may hold the answer already. Ids are random, so no other user gets this id meanwhile.
+            Err(error) if error.reason == reason::NO_SUCH_LEASE => {}
+            checked => checked?,
+        }
+    }
+    // A deposed leader may have caught up meanwhile.
+    caller.require(|rights| rights.txn(request))
 }
 
 /// The session of a transaction, and the leases of both its branches.
@@ -155,11 +150,10 @@ fn describe_writes(request: &TxnRequest) -> Option<String> {
         )
     };
     let mut parts: Vec<String> = writes.by_ref().take(AUDITED_WRITES).map(describe).collect();
-    parts.extend(
-        Some(writes.count())
-            .filter(|more| *more > 0)
-            .map(|more| format!("and {more} more")),
-    );
+    let more = writes.count();
+    if more > 0 {
+        parts.push(format!("and {more} more"));
+    }
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
@@ -170,10 +164,10 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
     const NONE: &[u8] = &[];
     Some(match operation.kind.as_ref()? {
         Kind::Put(put) => ("put", &put.tree, [&put.key, NONE]),
-        Kind::PutLeased(leased) => leased
-            .put
-            .as_ref()
-            .map(|put| ("put_leased", &*put.tree, [&put.key[..], NONE]))?,
+        Kind::PutLeased(leased) => {
+            let put = leased.put.as_ref()?;
+            ("put_leased", &put.tree, [&put.key, NONE])
+        }
         Kind::Delete(delete) => ("delete", &delete.tree, [&delete.key, NONE]),
         Kind::DeleteRange(delete) => match &delete.range {
             Some(range) if !range.prefix.is_empty() => {
@@ -214,7 +208,8 @@ pub fn owner_id(caller: &Caller) -> u64 {
         return 0;
     }
     let hash = digest(&SHA256, caller.who().describe().0.as_bytes());
-    u64::from_le_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes")).max(1)
+    let first_bytes = hash.as_ref().first_chunk().expect("a hash has 32 bytes");
+    u64::from_le_bytes(*first_bytes).max(1)
 }
 
 /// Something that belongs to a user, by its id.
@@ -277,13 +272,11 @@ pub async fn resolve(
     request: ResolveRequest,
 ) -> Result<ResolveResponse, TxnError> {
     caller.require_current(|_| Ok(())).await?;
-    check_owner(
-        node,
-        caller,
-        Owned::Session(request.transaction.unwrap_or_default().id),
-    )
-    .await?;
+    let session_id = request.transaction.unwrap_or_default().id;
+    check_owner(node, caller, Owned::Session(session_id)).await?;
     let mut response = node.resolve(request).await?;
-    response.committed.iter_mut().for_each(withheld::apply);
+    if let Some(committed) = &mut response.committed {
+        withheld::apply(committed);
+    }
     Ok(response)
 }

@@ -22,20 +22,14 @@ const PART_BYTES: usize = 32 << 20;
 #[tonic::async_trait]
 impl Ranges for KvService {
     async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
-        require_range(
-            &request,
-            &request.get_ref().tree,
-            request.get_ref().range.as_ref(),
-        )?;
+        let SplitRequest { tree, range } = request.get_ref();
+        require_range(&request, tree, range.as_ref())?;
         reply(self.first_part(request.into_inner()).await)
     }
 
     async fn count(&self, request: Request<CountRequest>) -> Reply<CountResponse> {
-        require_range(
-            &request,
-            &request.get_ref().tree,
-            request.get_ref().range.as_ref(),
-        )?;
+        let CountRequest { tree, range, .. } = request.get_ref();
+        require_range(&request, tree, range.as_ref())?;
         reply(self.count_keys(request.into_inner()).await)
     }
 }
@@ -54,13 +48,12 @@ impl KvService {
         scan::check_tree_name(&request.tree)?;
         let range = scan::check_range(request.range.as_ref(), "the range to count")?;
         let seen = request.at_least.unwrap_or_default();
-        let (txn, point) = self
-            .node
-            .read_at_least(consistency(request.consistency)?, seen)
-            .await?;
+        let consistency = consistency(request.consistency)?;
+        let (txn, point) = self.node.read_at_least(consistency, seen).await?;
         scan::check_tree_exists(&txn, &request.tree)?;
         let count = read_pool::run(move || {
-            txn.count_range(&request.tree, range.bounds().0, range.bounds().1)
+            let (start, end) = range.bounds();
+            txn.count_range(&request.tree, start, end)
         })
         .await?;
         Ok(CountResponse {
@@ -80,8 +73,8 @@ fn split(
     let mut next = next.map(Bytes::from);
     let mut values = None;
     // The part ends with the key that fills it, so only that key can be of any size.
-    if let Some((key, is_only)) =
-        last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?
+    let last = last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?;
+    if let Some((key, is_only)) = last
         && let Some(end) = end_of_first_values(txn, &tree, &key)?
     {
         if is_only {
@@ -113,22 +106,31 @@ fn last_key(
     start: &[u8],
     end: Option<&[u8]>,
 ) -> Result<Option<(Bytes, bool)>, ReadError> {
-    let Some(view) = txn
-        .open_tree(tree)?
-        .filter(|view| view.state().kind == TreeKind::Multi)
-    else {
+    let Some(view) = txn.open_tree(tree)? else {
         return Ok(None);
     };
+    if view.state().kind != TreeKind::Multi {
+        return Ok(None);
+    }
     let mut keys = view.keys();
     let found = match end {
         None => keys.last()?,
-        Some(end) => keys.seek_back(end)? && (keys.key() < end || keys.previous()?),
+        Some(end) => {
+            let found = keys.seek_back(end)?;
+            if found && keys.key() >= end {
+                keys.previous()?
+            } else {
+                found
+            }
+        }
     };
     if !found || keys.key() < start {
         return Ok(None);
     }
     let key = Bytes::copy_from_slice(keys.key());
-    Ok(Some((key, !keys.previous()? || keys.key() < start)))
+    let has_previous = keys.previous()?;
+    let is_only = !has_previous || keys.key() < start;
+    Ok(Some((key, is_only)))
 }
 
 /// The first value of a key that does not fit into one part, if there is one.
@@ -140,7 +142,8 @@ fn end_of_first_values(txn: &ReadTxn, tree: &str, key: &[u8]) -> Result<Option<B
         if count == PART_VALUES || bytes >= PART_BYTES {
             return Ok(Some(Bytes::copy_from_slice(values.value())));
         }
-        (count, bytes) = (count + 1, bytes + values.value().len());
+        count += 1;
+        bytes += values.value().len();
     }
     Ok(None)
 }

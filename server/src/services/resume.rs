@@ -133,21 +133,21 @@ async fn answer_until(
         return Ok(response);
     }
     Ok(response.map(|body| {
-        Body::new(EndingBody {
+        let ending = EndingBody {
             open: Some((body, end)),
             wording,
-        })
-        .into()
+        };
+        ResponseBody::from(Body::new(ending))
     }))
 }
 
 /// Changes the error in these headers or trailers, if they have one.
 fn reword(headers: &mut HeaderMap, wording: Option<Wording>) {
     let Some(wording) = wording else { return };
-    if headers
+    let has_error = headers
         .get(Status::GRPC_STATUS)
-        .is_none_or(|code| code == "0")
-    {
+        .is_some_and(|code| code != "0");
+    if !has_error {
         return;
     }
     if let Some(status) = Status::from_header_map(headers) {

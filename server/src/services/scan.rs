@@ -94,10 +94,8 @@ async fn produce(
         let turn = async {
             let place = sender.reserve().await.ok()?;
             account.taken().await;
-            Some((
-                place,
-                chunk_memory(&account, scan.next_bytes, read_point.is_some()).await,
-            ))
+            let memory = chunk_memory(&account, scan.next_bytes, read_point.is_some()).await;
+            Some((place, memory))
         };
         let (place, (mut memory, max_bytes)) = tokio::select! {
             biased;
@@ -111,7 +109,8 @@ async fn produce(
         });
         let entries = match copied.await {
             Ok((Ok(entries), copier, snapshot)) => {
-                (scan, txn) = (copier, snapshot);
+                scan = copier;
+                txn = snapshot;
                 entries
             }
             Ok((Err(error), ..)) => return place.send(Err(of_txn_error(&read_failed(error)))),
@@ -216,6 +215,7 @@ impl Scan {
             self.done = is_last || self.left == Some(0);
             return Ok(entries);
         }
+
         let mut entries = Vec::new();
         let mut bytes = 0;
         self.done = true;

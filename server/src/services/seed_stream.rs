@@ -88,7 +88,8 @@ struct ChunkSender {
 impl ChunkSender {
     /// Waits until the rate limit allows `bytes`, then sends the message.
     fn send(&mut self, chunk: Chunk, bytes: usize) -> Result<(), StreamAbort> {
-        std::thread::sleep(self.limiter.reserve(bytes as u64, self.began.elapsed()));
+        let pause = self.limiter.reserve(bytes as u64, self.began.elapsed());
+        std::thread::sleep(pause);
         let message = Ok(BackupStreamChunk { chunk: Some(chunk) });
         self.sender
             .blocking_send(message)
@@ -104,23 +105,19 @@ impl ChunkSender {
             |frame: &Frame| Bytes::from([&frame.header()[..], frame.payload().bytes()].concat());
         let frames: Vec<_> = frames.iter().map(encode).collect();
         let bytes = frames.iter().map(Bytes::len).sum();
-        self.send(
-            Chunk::Frames(BackupFrames {
-                first_index,
-                frames,
-            }),
-            bytes,
-        )
+        let message = BackupFrames {
+            first_index,
+            frames,
+        };
+        self.send(Chunk::Frames(message), bytes)
     }
 
     fn end(&mut self, last: Option<LogId>, chain: u64) -> Result<(), StreamAbort> {
-        self.send(
-            Chunk::End(BackupStreamEnd {
-                last: log_id(last),
-                chain: format!("{chain:016x}"),
-            }),
-            0,
-        )
+        let end = BackupStreamEnd {
+            last: log_id(last),
+            chain: format!("{chain:016x}"),
+        };
+        self.send(Chunk::End(end), 0)
     }
 }
 
@@ -150,13 +147,11 @@ fn pages_and_frames(engine: &Engine, out: &mut ChunkSender) -> Result<(), Stream
             SeedChunk::Manifest(_) => {}
             SeedChunk::Pages { first, bytes, .. } => {
                 let length = bytes.len();
-                out.send(
-                    Chunk::Pages(BackupPages {
-                        first: first.0.into(),
-                        bytes,
-                    }),
-                    length,
-                )?;
+                let pages = BackupPages {
+                    first: first.0.into(),
+                    bytes,
+                };
+                out.send(Chunk::Pages(pages), length)?;
             }
             SeedChunk::PagesDone {
                 target,
@@ -206,7 +201,8 @@ fn frames(
         let idle = matches!(next, TailNext::TimedOut);
         let closed = matches!(next, TailNext::Closed);
         if let TailNext::Frame(frame) = next {
-            (last, chain) = (Some(frame.log_id()), frame.chain());
+            last = Some(frame.log_id());
+            chain = frame.chain();
             bytes += frame.frame_bytes();
             buffered.push(frame);
         }

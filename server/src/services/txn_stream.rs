@@ -92,8 +92,6 @@ async fn serve(
     mut requests: Streaming<TxnStreamRequest>,
     responses: &mpsc::Sender<Result<TxnStreamResponse, Status>>,
 ) -> Result<(), Status> {
-    let caller = &owner.caller;
-    let ticket = owner.ticket.as_deref();
     let large_values = Semaphore::new(LARGE_VALUES);
     // A call passes through these three in order.
     let mut waiting = VecDeque::<WaitingCall>::new();
@@ -113,13 +111,8 @@ async fn serve(
                 .map_or(1, stream_call::Request::slots);
             taken_slots += slots;
             // tokio's own budget would cut a batch of answers into small messages.
-            running.push(tokio::task::unconstrained(run(
-                node,
-                owner,
-                call,
-                slots,
-                &large_values,
-            )));
+            let work = run(node, owner, call, slots, &large_values);
+            running.push(tokio::task::unconstrained(work));
         }
         tokio::select! {
             // Collect all answers that are ready before sending any.
@@ -132,32 +125,69 @@ async fn serve(
             }
             Ok(permit) = responses.reserve(), if !finished.is_empty() => {
                 let count = next_message_length(&finished);
-                let bytes = finished.range(..count).map(|call| call.bytes).sum();
+                let bytes: usize = finished.range(..count).map(|call| call.bytes).sum();
                 unanswered_bytes -= bytes;
-                ticket.inspect(|ticket| ticket.release(bytes));
-                let calls = finished.drain(..count).inspect(|call| taken_slots -= call.slots);
-                permit.send(Ok(TxnStreamResponse { answers: calls.map(|call| call.answer).collect() }));
-            }
-            message = requests.message(), if end.is_none() && taken_slots < STREAM_SLOTS => match message {
-                Ok(Some(message)) if message.calls.len() > STREAM_SLOTS => end = Some(Err(too_many(message.calls.len()))),
-                Ok(Some(message)) => {
-                    let arrived = owner.meter.as_ref().and_then(|meter| meter.calls.now());
-                    let memory = Some(owner.account.take_requests()).filter(|memory| !memory.is_empty()).map(Arc::from);
-                    let wait = |call: StreamCall| {
-                        WaitingCall { bytes: call.encoded_len(), call, arrived, refusal: None, memory: memory.clone() }
-                    };
-                    waiting = message.calls.into_iter().map(wait).collect();
-                    unanswered_bytes += waiting.iter().map(|call| call.bytes).sum::<usize>();
-                    if let Some(Err(error)) = ticket.map(|ticket| ticket.keep(unanswered_bytes)) {
-                        let refusal = Arc::new(caller.refuse(error));
-                        waiting.iter_mut().for_each(|call| call.refusal = Some(refusal.clone()));
-                    }
+                if let Some(ticket) = &owner.ticket {
+                    ticket.release(bytes);
                 }
-                last => end = Some(last.map(drop)),
-            },
+
+                let mut answers = Vec::with_capacity(count);
+                for call in finished.drain(..count) {
+                    taken_slots -= call.slots;
+                    answers.push(call.answer);
+                }
+                permit.send(Ok(TxnStreamResponse { answers }));
+            }
+            message = requests.message(), if end.is_none() && taken_slots < STREAM_SLOTS => {
+                match message {
+                    Ok(Some(message)) if message.calls.len() > STREAM_SLOTS => {
+                        end = Some(Err(too_many(message.calls.len())));
+                    }
+                    Ok(Some(message)) => waiting = receive(owner, message, &mut unanswered_bytes),
+                    Ok(None) => end = Some(Ok(())),
+                    Err(status) => end = Some(Err(status)),
+                }
+            }
             else => return end.unwrap_or(Ok(())),
         }
     }
+}
+
+/// Returns the calls of a message, and adds their size to `unanswered_bytes`. If the client has
+/// reached a limit, each call carries the refusal.
+fn receive(
+    owner: &StreamOwner,
+    message: TxnStreamRequest,
+    unanswered_bytes: &mut usize,
+) -> VecDeque<WaitingCall> {
+    let arrived = owner.meter.as_ref().and_then(|meter| meter.calls.now());
+    let reservations = owner.account.take_requests();
+    let memory: Option<Arc<[Reservation]>> = if reservations.is_empty() {
+        None
+    } else {
+        Some(Arc::from(reservations))
+    };
+
+    let wait = |call: StreamCall| WaitingCall {
+        bytes: call.encoded_len(),
+        call,
+        arrived,
+        refusal: None,
+        memory: memory.clone(),
+    };
+    let mut waiting: VecDeque<WaitingCall> = message.calls.into_iter().map(wait).collect();
+    *unanswered_bytes += waiting.iter().map(|call| call.bytes).sum::<usize>();
+
+    let Some(ticket) = &owner.ticket else {
+        return waiting;
+    };
+    if let Err(error) = ticket.keep(*unanswered_bytes) {
+        let refusal = Arc::new(owner.caller.refuse(error));
+        for call in &mut waiting {
+            call.refusal = Some(refusal.clone());
+        }
+    }
+    waiting
 }
 
 struct WaitingCall {
@@ -206,10 +236,10 @@ async fn run<'a>(
     } else {
         Call::txn()
     };
-    let admitted = refusal.map_or_else(
-        || caller.check_token_time(),
-        |error| Err(Arc::unwrap_or_clone(error)),
-    );
+    let admitted = match refusal {
+        Some(error) => Err(Arc::unwrap_or_clone(error)),
+        None => caller.check_token_time(),
+    };
     let result = match admitted.map(|()| call.request) {
         Err(refusal) => Err(refusal),
         // The client then closes the stream.
@@ -231,6 +261,7 @@ async fn run<'a>(
     };
     let result =
         result.unwrap_or_else(|error| stream_answer::Result::Error(status::in_stream(&error)));
+
     if let (Some(meter), Some(arrived)) = (meter, arrived) {
         let code = if let stream_answer::Result::Error(error) = &result {
             error.code.into()
@@ -268,24 +299,26 @@ async fn permitted_get(
     let wanted = caller
         .is_active()
         .then(|| (get.tree.clone(), get.key.clone()));
-    let check = |rights: &Rights| {
-        wanted
-            .as_ref()
-            .map_or(Ok(()), |(tree, key)| rights.key(Action::Read, tree, key))
+    let check = |rights: &Rights| match &wanted {
+        Some((tree, key)) => rights.key(Action::Read, tree, key),
+        None => Ok(()),
     };
     caller.require(check)?;
     let answer = get::run(node, account, get, turn).await;
-    caller.require(check).and(answer)
+    caller.require(check)?;
+    answer
 }
 
 /// How many answers go into the next message: at least one, however large.
 fn next_message_length(finished: &VecDeque<FinishedCall<'_>>) -> usize {
     let mut bytes = 0;
-    let fitting = finished.iter().take_while(|call| {
+    for (earlier, call) in finished.iter().enumerate() {
         bytes += call.answer.encoded_len();
-        bytes <= MESSAGE_BYTES
-    });
-    fitting.count().max(1)
+        if bytes > MESSAGE_BYTES {
+            return earlier.max(1);
+        }
+    }
+    finished.len().max(1)
 }
 
 fn too_many(calls: usize) -> Status {

@@ -35,8 +35,8 @@ impl ValueScan {
             return Ok(None);
         }
         if request.get_ref().reverse || request.get_ref().keys_only {
-            let why = "a scan of a multi-value tree is ascending and has the values; Values.List reads \
-                 only the keys";
+            let why = "a scan of a multi-value tree is ascending and has the values; Values.List \
+                       reads only the keys";
             return Err(TxnError::invalid(reason::BAD_OPERATION, why));
         }
         Ok(Some(ValueScan::default()))
@@ -46,8 +46,8 @@ impl ValueScan {
     pub fn check_kind(txn: &ReadTxn, tree: &str) -> Result<(), TxnError> {
         let state = txn.tree(tree).map_err(read_failed)?;
         if state.is_some_and(|state| state.kind != TreeKind::Multi) {
-            let why = "this tree has one value under each key; read it with a plain scan; nothing was \
-                 read";
+            let why = "this tree has one value under each key; read it with a plain scan; nothing \
+                       was read";
             return Err(TxnError::invalid(reason::TREE_KIND, why));
         }
         Ok(())
@@ -72,7 +72,9 @@ impl ValueScan {
         while is_at_key && range.contains(keys.key()) {
             let key = Bytes::copy_from_slice(keys.key());
             let mut values = keys.values()?;
-            let mut is_at_value = values.seek(&std::mem::take(&mut first_value))?;
+            // Only the first key continues at a value.
+            let from = std::mem::take(&mut first_value);
+            let mut is_at_value = values.seek(&from)?;
             while is_at_value {
                 let value = Bytes::copy_from_slice(values.value());
                 if bytes >= room.bytes || entries.len() as u64 >= room.entries {

@@ -25,15 +25,10 @@ const OVERHEAD_BYTES: usize = 32;
 #[tonic::async_trait]
 impl Values for KvService {
     async fn list(&self, request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
-        require_range(
-            &request,
-            &request.get_ref().tree,
-            request.get_ref().keys.as_ref(),
-        )?;
-        reply(
-            self.list_values(&Account::of(&request), request.into_inner())
-                .await,
-        )
+        let ListValuesRequest { tree, keys, .. } = request.get_ref();
+        require_range(&request, tree, keys.as_ref())?;
+        let account = Account::of(&request);
+        reply(self.list_values(&account, request.into_inner()).await)
     }
 }
 
@@ -47,11 +42,10 @@ impl KvService {
         let keys = scan::check_range(request.keys.as_ref(), "the range of keys")?;
         let values = scan::check_range(request.values.as_ref(), "the range of values")?;
         let seen = request.at_least.unwrap_or_default();
-        let (txn, point) = self
-            .node
-            .read_at_least(consistency(request.consistency)?, seen)
-            .await?;
+        let consistency = consistency(request.consistency)?;
+        let (txn, point) = self.node.read_at_least(consistency, seen).await?;
         scan::check_tree_exists(&txn, &request.tree)?;
+
         // A page may end anywhere. So the call never waits for memory, but gets a small page.
         let mut memory = Reservation::default();
         let is_granted = account.try_cover(&mut memory, MEMORY_FACTOR * PAGE_BYTES);
@@ -123,14 +117,17 @@ fn page(
                 });
                 break;
             }
-            (left, bytes) = (left - 1, bytes + value.len() + OVERHEAD_BYTES);
+            left -= 1;
+            bytes += value.len() + OVERHEAD_BYTES;
             listed.push(value);
             at_value = cursor.next()?;
         }
-        (left, bytes) = (
-            left - u32::from(listed.is_empty()),
-            bytes + key.len() + OVERHEAD_BYTES,
-        );
+
+        // A key without listed values counts as one entry.
+        if listed.is_empty() {
+            left -= 1;
+        }
+        bytes += key.len() + OVERHEAD_BYTES;
         page.keys.push(KeyValues {
             key,
             values: listed,

@@ -30,11 +30,8 @@ impl Watch for Watches {
         &self,
         request: Request<WatchBatchesRequest>,
     ) -> Result<Response<BoxStream<WatchBatchesResponse>>, Status> {
-        let watches = permit(
-            self,
-            &request,
-            request.get_ref().watch.clone().unwrap_or_default(),
-        )?;
+        let watch = request.get_ref().watch.clone().unwrap_or_default();
+        let watches = permit(self, &request, watch)?;
         let account = Account::of(&request);
         let messages = watches
             .start_batched(&account, request.into_inner())

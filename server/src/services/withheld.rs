@@ -130,8 +130,10 @@ fn blank(results: &mut [OperationResult], mask: &[u8]) {
         let is_withheld = mask
             .get(at / 8)
             .is_some_and(|bits| bits & (1 << (at % 8)) != 0);
+        if !is_withheld {
+            continue;
+        }
         match &mut result.kind {
-            _ if !is_withheld => {}
             Some(ResultKind::Put(put)) => *put = Default::default(),
             Some(ResultKind::Delete(delete)) => *delete = Default::default(),
             Some(ResultKind::DeleteRange(delete)) => *delete = Default::default(),
