@@ -25,6 +25,8 @@ const QUEUED_LINES: usize = 16_384;
 const OLD_FILES: u32 = 9;
 /// For successful sign-ins, and for failed ones together with refusals.
 const LINES_PER_SECOND: u32 = 200;
+/// A longer name is cut.
+const WHO_BYTES: usize = 256;
 /// A longer description is cut.
 const WHAT_BYTES: usize = 2048;
 /// How long a stopping node waits for the file.
@@ -85,22 +87,8 @@ impl Audit {
             None if has_tls || config.audit_writes => Sink::Log,
             Some(word) if word == Path::new("log") => Sink::Log,
             Some(path) if path != Path::new("off") => {
-                let file =
-                    Rotating::open(path, u64::from(config.audit_mib) << 20).map_err(|error| {
-                        let next = "create its directory, or pass another file or `log` to --audit";
-                        Failure::new(
-                            format!("cannot open the audit file {}", path.display()),
-                            error,
-                            next,
-                        )
-                    })?;
-                let (sender, jobs) = mpsc::sync_channel(QUEUED_LINES);
-                let lost = lost.clone();
-                let thread = std::thread::Builder::new()
-                    .name("audit".into())
-                    .spawn(move || file.run(&jobs, &lost));
-                thread.map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
-                Sink::File(sender)
+                let max_bytes = u64::from(config.audit_mib) << 20;
+                Sink::File(start_writer(path, max_bytes, lost.clone())?)
             }
             _ => Sink::Off,
         };
@@ -127,17 +115,15 @@ impl Audit {
             self.lost.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let start = |text: &str, bytes| text.floor_char_boundary(bytes);
-        (event.who, event.what) = (
-            &event.who[..start(event.who, 256)],
-            &event.what[..start(event.what, WHAT_BYTES)],
-        );
+
+        event.who = &event.who[..event.who.floor_char_boundary(WHO_BYTES)];
+        event.what = &event.what[..event.what.floor_char_boundary(WHAT_BYTES)];
         let lost = self.lost.swap(0, Ordering::Relaxed);
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
         let line = Line {
             time,
             event,
-            lost_before: Some(lost).filter(|lost| *lost > 0),
+            lost_before: (lost > 0).then_some(lost),
         };
         let line = serde_json::to_string(&line).expect("strings and numbers are always JSON");
         match &self.sink {
@@ -161,11 +147,34 @@ impl Audit {
 
     /// Waits a limited time until all lines are in the file.
     pub fn flush(&self) {
+        let Sink::File(jobs) = &self.sink else {
+            return;
+        };
         let (done, flushed) = mpsc::sync_channel(1);
-        if matches!(&self.sink, Sink::File(jobs) if jobs.try_send(Job::Flush(done)).is_ok()) {
+        if jobs.try_send(Job::Flush(done)).is_ok() {
             let _ = flushed.recv_timeout(FLUSH_LIMIT);
         }
     }
+}
+
+/// Opens the file, and starts the thread that writes it.
+fn start_writer(
+    path: &Path,
+    max_bytes: u64,
+    lost: Arc<AtomicU64>,
+) -> Result<SyncSender<Job>, Failure> {
+    let file = Rotating::open(path, max_bytes).map_err(|error| {
+        let what = format!("cannot open the audit file {}", path.display());
+        let next = "create its directory, or pass another file or `log` to --audit";
+        Failure::new(what, error, next)
+    })?;
+
+    let (sender, jobs) = mpsc::sync_channel(QUEUED_LINES);
+    std::thread::Builder::new()
+        .name("audit".into())
+        .spawn(move || file.run(&jobs, &lost))
+        .map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
+    Ok(sender)
 }
 
 /// A file that moves to `FILE.1` when it is full.
@@ -193,18 +202,21 @@ impl Rotating {
         let mut is_failing = false;
         for job in jobs {
             match job {
-                Job::Flush(done) => drop((self.file.sync_data(), done.send(()))),
-                Job::Line(line, reported) => {
-                    let failure = self.append(line.as_bytes()).err();
-                    lost.fetch_add(
-                        if failure.is_some() { reported + 1 } else { 0 },
-                        Ordering::Relaxed,
-                    );
-                    if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
-                        tracing::error!(file = %self.path.display(), %error, "audit lines are being lost");
-                    }
-                    is_failing = failure.is_some();
+                Job::Flush(done) => {
+                    let _ = self.file.sync_data();
+                    let _ = done.send(());
                 }
+                Job::Line(line, reported) => match self.append(line.as_bytes()) {
+                    Ok(()) => is_failing = false,
+                    Err(error) => {
+                        lost.fetch_add(reported + 1, Ordering::Relaxed);
+                        if !is_failing {
+                            let file = self.path.display();
+                            tracing::error!(%file, %error, "audit lines are being lost");
+                        }
+                        is_failing = true;
+                    }
+                },
             }
         }
     }

@@ -115,7 +115,8 @@ impl Caller {
     ) -> Result<Caller, TxnError> {
         let has_etcd_token = call.need == Need::Etcd && etcd::token_of(headers).is_some();
         if access.is_inactive() && !has_etcd_token {
-            return check_plain(access, call).map(|()| Caller(None));
+            check_plain(access, call)?;
+            return Ok(Caller(None));
         }
         let who = identify(access, proof, call, headers);
         let is_routing = call.serves_routing() && headers.contains_key(ROUTING_METADATA);
@@ -128,7 +129,7 @@ impl Caller {
         } else {
             call.need
         };
-        let (standing, claimed, what, is_recorded) = Default::default();
+
         let caller = Caller(Some(Arc::new(State {
             access: access.clone(),
             who: who.clone().unwrap_or(Who::Anonymous),
@@ -136,11 +137,11 @@ impl Caller {
             from,
             call,
             need,
-            standing,
+            standing: OnceLock::new(),
             allowed_at: AtomicU64::new(u64::MAX),
-            claimed,
-            what,
-            is_recorded,
+            claimed: OnceLock::new(),
+            what: OnceLock::new(),
+            is_recorded: AtomicBool::new(false),
         })));
         let can_wait = matches!(call.need, Need::Data | Need::Right(_))
             && !call.is_for_new_nodes
@@ -185,6 +186,11 @@ impl Caller {
         self.0.as_ref().map(|state| client_address(state.from))
     }
 
+    /// The state of a caller whose rights depend on the policy.
+    fn limited_state(&self) -> Option<&State> {
+        self.0.as_deref().filter(|state| state.needs_policy())
+    }
+
     /// Fails once the caller's token has expired.
     pub fn check_token_time(&self) -> Result<(), TxnError> {
         match self.who() {
@@ -201,48 +207,28 @@ impl Caller {
         &self,
         with: impl FnOnce(Option<(&StoredUser, &Rights)>) -> T,
     ) -> Result<T, TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+        let Some(state) = self.limited_state() else {
             return Ok(with(None));
         };
         let policy = state.access.policy()?;
-        state
-            .user(&policy)
-            .map(with)
-            .map_err(|error| self.refuse(error))
+        let user = state.user(&policy).map_err(|error| self.refuse(error))?;
+        Ok(with(user))
     }
 
     /// Checks the need of the call, and `check`, by this node's policy.
     pub fn require(&self, check: impl FnOnce(&Rights) -> Verdict) -> Result<(), TxnError> {
         let Some(state) = &self.0 else { return Ok(()) };
-        let verdict = |(user, rights): (&StoredUser, &Rights)| {
-            let needed = if let Need::Right(privilege) = state.need {
-                rights.has(privilege)
-            } else {
-                Ok(())
-            };
-            needed.and_then(|()| check(rights)).map_err(|what| {
-                if state.access.ports.hides_etcd {
-                    return etcd_is_hidden();
-                }
-                let text = format!(
-                    "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` \
-                     shows the user's rights",
-                    user.name
-                );
-                TxnError::invalid(reason::PERMISSION_DENIED, text)
-            })
-        };
-        self.with_user(|user| user.map_or(Ok(()), verdict))?
-            .map_err(|error| self.refuse(error))
+        let verdict = self.with_user(|user| match user {
+            Some((user, rights)) => state.check_user(user, rights, check),
+            None => Ok(()),
+        })?;
+        verdict.map_err(|error| self.refuse(error))
     }
 
     /// Repeats the checks of the admission, if the call needs a privilege.
     pub fn check_privilege(&self) -> Result<(), TxnError> {
-        if self
-            .0
-            .as_ref()
-            .is_some_and(|state| matches!(state.need, Need::Right(_)))
-        {
+        let Some(state) = &self.0 else { return Ok(()) };
+        if matches!(state.need, Need::Right(_)) {
             self.check_token_time()?;
             self.require(|_| Ok(()))?;
         }
@@ -254,10 +240,8 @@ impl Caller {
         &self,
         check: impl FnOnce(&Rights) -> Verdict,
     ) -> Result<(), TxnError> {
-        if let Some(state) = self
-            .0
-            .as_ref()
-            .filter(|state| state.needs_policy() && !state.access.node.leads())
+        if let Some(state) = self.limited_state()
+            && !state.access.node.leads()
         {
             Box::pin(state.access.node.read(Consistency::Linearizable)).await?;
         }
@@ -270,7 +254,7 @@ impl Caller {
     where
         C: Fn(&Rights) -> Verdict + Send + Sync + 'static,
     {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+        let Some(state) = self.limited_state() else {
             return Ok(());
         };
         state.standing.get_or_init(|| Box::new(check()));
@@ -279,12 +263,15 @@ impl Caller {
 
     /// Checks a read again, if the policy has changed since it was last allowed.
     pub fn check_again(&self) -> Result<(), TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+        let Some(state) = self.limited_state() else {
             return Ok(());
         };
         let version = state.access.policy()?.version();
         if state.allowed_at.load(Ordering::Relaxed) != version {
-            self.require(|rights| state.standing.get().map_or(Ok(()), |check| check(rights)))?;
+            self.require(|rights| match state.standing.get() {
+                Some(check) => check(rights),
+                None => Ok(()),
+            })?;
             state.allowed_at.store(version, Ordering::Relaxed);
         }
         Ok(())
@@ -297,17 +284,20 @@ impl Caller {
         changed: &mut Option<Pin<Box<OwnedNotified>>>,
         cx: &mut Context<'_>,
     ) -> Result<(), TxnError> {
-        let Some(state) = self.0.as_ref().filter(|state| state.needs_policy()) else {
+        let Some(state) = self.limited_state() else {
             return Ok(());
         };
-        while changed
-            .as_mut()
-            .is_none_or(|changed| changed.as_mut().poll(cx).is_ready())
-        {
+        loop {
+            let is_waiting = match changed {
+                Some(notified) => notified.as_mut().poll(cx).is_pending(),
+                None => false,
+            };
+            if is_waiting {
+                return Ok(());
+            }
             *changed = Some(Box::pin(state.access.changed.clone().notified_owned()));
             self.check_again()?;
         }
-        Ok(())
     }
 
     /// Names the subject of the call for the audit log.
@@ -332,7 +322,9 @@ impl Caller {
 
     /// Records the error if it is a refusal, and returns it.
     pub fn refuse(&self, error: TxnError) -> TxnError {
-        if let Some(state) = self.0.as_ref().filter(|_| REFUSALS.contains(&error.reason)) {
+        if let Some(state) = &self.0
+            && REFUSALS.contains(&error.reason)
+        {
             state.is_recorded.store(true, Ordering::Relaxed);
             state.record(state.what.get().unwrap_or(&error.message), Err(&error));
         }
@@ -349,21 +341,17 @@ impl Caller {
     /// Records that an administrative stream has begun. It may run for days.
     pub fn record_start(&self) {
         if let Some(state) = &self.0 {
-            state.record(
-                format!("start {}", state.what.get().map_or("", String::as_str)).trim_end(),
-                Ok(()),
-            );
+            let what = format!("start {}", state.subject());
+            state.record(what.trim_end(), Ok(()));
         }
     }
 
     /// Records the end of an administrative call, unless it has its line already.
     pub fn finish(&self, outcome: Result<(), &TxnError>) {
-        if let Some(state) = self
-            .0
-            .as_ref()
-            .filter(|state| !state.is_recorded.swap(true, Ordering::Relaxed))
-        {
-            state.record(state.what.get().map_or("", String::as_str), outcome);
+        let Some(state) = &self.0 else { return };
+        let was_recorded = state.is_recorded.swap(true, Ordering::Relaxed);
+        if !was_recorded {
+            state.record(state.subject(), outcome);
         }
     }
 }
@@ -374,9 +362,50 @@ impl State {
             self.need,
             Need::Nothing | Need::Tls | Need::Node | Need::Etcd
         );
-        let has_limits =
-            self.access.tls.is_some() || self.access.ports.hides_etcd && self.need == Need::Data;
+        let may_reach_hidden_keys = self.access.ports.hides_etcd && self.need == Need::Data;
+        let has_limits = self.access.tls.is_some() || may_reach_hidden_keys;
         has_limits && !is_open && !matches!(self.who, Who::Node(_))
+    }
+
+    /// Checks the need of the call, and then `check`.
+    fn check_user(
+        &self,
+        user: &StoredUser,
+        rights: &Rights,
+        check: impl FnOnce(&Rights) -> Verdict,
+    ) -> Result<(), TxnError> {
+        if let Need::Right(privilege) = self.need {
+            rights
+                .has(privilege)
+                .map_err(|what| self.denial(user, &what))?;
+        }
+        check(rights).map_err(|what| self.denial(user, &what))
+    }
+
+    /// The error for a user who may not do `what`.
+    fn denial(&self, user: &StoredUser, what: &str) -> TxnError {
+        if self.access.ports.hides_etcd {
+            return etcd_is_hidden();
+        }
+        let text = format!(
+            "the user {:?} may not {what}; nothing was changed; `calamus auth whoami` shows the \
+             user's rights",
+            user.name
+        );
+        TxnError::invalid(reason::PERMISSION_DENIED, text)
+    }
+
+    /// Whether the call needs neither a certificate nor a token.
+    fn may_be_anonymous(&self, policy: &Policy) -> bool {
+        if self.is_client && !self.access.is_on(policy) {
+            return true;
+        }
+        self.access.allow_plain && !policy.is_enabled() && !self.call.is_about_users()
+    }
+
+    /// The subject of the call, for the audit log.
+    fn subject(&self) -> &str {
+        self.what.get().map_or("", String::as_str)
     }
 
     /// The caller's user, or `None` while access control is off.
@@ -387,37 +416,27 @@ impl State {
         let user = match &self.who {
             Who::Node(_) => return Ok(None),
             _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
-            Who::Anonymous if self.is_client && !self.access.is_on(policy) => None,
-            Who::Anonymous
-                if self.access.allow_plain
-                    && !policy.is_enabled()
-                    && !self.call.is_about_users() =>
-            {
-                None
-            }
+            Who::Anonymous if self.may_be_anonymous(policy) => return Ok(None),
             Who::Anonymous => {
                 let text = "this call needs a certificate or a token: pass --certs with a user's \
                      directory, or --user";
                 return Err(TxnError::invalid(reason::NOT_SIGNED_IN, text));
             }
-            Who::Certificate(_) if !self.access.is_on(policy) => None,
-            Who::Certificate(name) => Some(policy.user(name).ok_or_else(|| {
-                let text = format!(
-                    "the certificate names {name:?}, who is not a user; `calamus user add` \
-                     creates one"
-                );
-                TxnError::invalid(reason::UNKNOWN_USER, text)
-            })?),
-            Who::Token(token) => Some(policy.holder_of(token).ok_or_else(bad_token)?),
+            Who::Certificate(_) if !self.access.is_on(policy) => return Ok(None),
+            Who::Certificate(name) => policy.user(name).ok_or_else(|| unknown_user(name))?,
+            Who::Token(token) => policy.holder_of(token).ok_or_else(bad_token)?,
         };
-        Ok(user.filter(|_| self.access.is_on(policy)))
+        if !self.access.is_on(policy) {
+            return Ok(None);
+        }
+        Ok(Some(user))
     }
 
     fn record(&self, what: &str, outcome: Result<(), &TxnError>) {
-        let (who, by) = self
-            .claimed
-            .get()
-            .map_or(self.who.describe(), |name| (name, "password"));
+        let (who, by) = match self.claimed.get() {
+            Some(name) => (name.as_str(), "password"),
+            None => self.who.describe(),
+        };
         let (outcome, reason) = match outcome {
             Ok(()) => ("ok", ""),
             Err(error) if REFUSALS.contains(&error.reason) => ("refused", error.reason),
@@ -436,24 +455,39 @@ impl State {
     }
 }
 
+fn unknown_user(name: &str) -> TxnError {
+    let text = format!(
+        "the certificate names {name:?}, who is not a user; `calamus user add` creates one"
+    );
+    TxnError::invalid(reason::UNKNOWN_USER, text)
+}
+
 fn etcd_is_hidden() -> TxnError {
-    let text = "etcd's keys are served only at the addresses of --etcd-listen, because these have TLS \
-         and this port checks no caller; use such an address, or start the node with \
-         --peer-trusted-ca-file or with --etcd";
+    let text = "etcd's keys are served only at the addresses of --etcd-listen, because these have \
+                TLS and this port checks no caller; use such an address, or start the node with \
+                --peer-trusted-ca-file or with --etcd";
     TxnError::invalid(reason::PERMISSION_DENIED, text)
 }
 
 /// Fails unless this call may come without TLS.
 fn check_plain(access: &Access, call: &Call) -> Result<(), TxnError> {
-    let is_open = access.tls.is_none() || access.allow_plain && !access.policy()?.is_enabled();
-    let text = if !is_open {
-        "this node requires TLS: pass --certs DIR, or give the client the cluster's ca.crt"
-    } else if call.is_about_users() || access.tls.is_some() && call.changes_users_of_etcd() {
-        "users and roles need TLS: start the nodes with --certs, and pass --certs here too"
-    } else {
-        return Ok(());
-    };
-    Err(TxnError::invalid(reason::TLS_REQUIRED, text))
+    let has_tls = access.tls.is_some();
+    if has_tls {
+        let is_open = access.allow_plain && !access.policy()?.is_enabled();
+        if !is_open {
+            let text =
+                "this node requires TLS: pass --certs DIR, or give the client the cluster's ca.crt";
+            return Err(TxnError::invalid(reason::TLS_REQUIRED, text));
+        }
+    }
+
+    let changes_guarded_users = has_tls && call.changes_users_of_etcd();
+    if call.is_about_users() || changes_guarded_users {
+        let text =
+            "users and roles need TLS: start the nodes with --certs, and pass --certs here too";
+        return Err(TxnError::invalid(reason::TLS_REQUIRED, text));
+    }
+    Ok(())
 }
 
 fn identify(
@@ -484,6 +518,7 @@ fn identify(
         Proof::Certificate { who, .. } => who.clone(),
         Proof::Client { user, .. } => user.clone().map_or(Who::Anonymous, Who::Certificate),
     };
+
     match (call.need, headers.get(TOKEN_METADATA)) {
         (Need::Node, _) if !matches!(by_certificate, Who::Node(_)) => Err(TxnError::invalid(
             reason::NOT_A_NODE,

@@ -104,7 +104,11 @@ impl Call {
 
     /// Whether it reads or writes for a client, and should be quick.
     pub fn is_data(&self) -> bool {
-        self.need == Data || self.need == Etcd && !self.is_audited
+        match self.need {
+            Data => true,
+            Etcd => !self.is_audited,
+            _ => false,
+        }
     }
 
     /// Its place in [`CALLS`].
@@ -128,8 +132,8 @@ impl Call {
     pub fn changes_users_of_etcd(&self) -> bool {
         let only_signs_in =
             self.path.ends_with("/Authenticate") || self.path.ends_with("/AuthStatus");
-        self.path.starts_with(crate::etcd::AUTH_PREFIX) && !only_signs_in
-            || self.path.starts_with("/importpb.")
+        let manages_users = self.path.starts_with(crate::etcd::AUTH_PREFIX) && !only_signs_in;
+        manages_users || self.path.starts_with("/importpb.")
     }
 
     /// The name for people, such as `Kv.Get`.
@@ -149,12 +153,11 @@ impl Call {
 
     /// The name in metrics, which tells the two versions of reflection apart.
     pub fn label(&self) -> String {
-        self.name()
-            + if self.path.contains(".v1alpha.") {
-                "Alpha"
-            } else {
-                ""
-            }
+        let mut label = self.name();
+        if self.path.contains(".v1alpha.") {
+            label.push_str("Alpha");
+        }
+        label
     }
 }
 

@@ -22,13 +22,11 @@ pub fn load(config: &ServeConfig) -> Result<Ports, Failure> {
     let ports = Ports::load(config)?;
     if ports.has_tls() {
         // A core file would hold the key, tokens and passwords.
-        let _ = setrlimit(
-            Resource::Core,
-            Rlimit {
-                current: Some(0),
-                maximum: Some(0),
-            },
-        );
+        let no_core = Rlimit {
+            current: Some(0),
+            maximum: Some(0),
+        };
+        let _ = setrlimit(Resource::Core, no_core);
     }
     if let Door::Marked(tls) = &*ports.own {
         // A wildcard has a better error of its own.
@@ -45,10 +43,8 @@ pub fn load(config: &ServeConfig) -> Result<Ports, Failure> {
 
 fn check_fits(material: &Material, engine: &Engine) -> Result<(), FileError> {
     let identity = engine.identity();
-    material.check_fits(
-        Some(&identity.name),
-        identity.advertise.rsplit_once(':').map(|(host, _)| host),
-    )
+    let host = identity.advertise.rsplit_once(':').map(|(host, _)| host);
+    material.check_fits(Some(&identity.name), host)
 }
 
 /// Checks the flags against the open database. Its peers' service would let any plain connection
@@ -79,7 +75,10 @@ pub(super) fn must_require_tls() -> Failure {
 pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) -> Infallible {
     // As etcd, the node takes any certificate of etcd's flags as its own. The other side's
     // handshake says if it is wrong.
-    let must_fit = Some(engine).filter(|_| matches!(*ports.own, Door::Marked(_)));
+    let must_fit = match *ports.own {
+        Door::Marked(_) => Some(engine),
+        _ => None,
+    };
     tokio::select! {
         never = follow(ports.own.tls(), must_fit, &changed) => never,
         never = follow(ports.client_tls.as_ref(), None, &changed) => never,
@@ -101,9 +100,13 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
             warned_at = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+
         let files = tls.clone();
         let engine = must_fit.cloned();
-        let check = move |new: &Material| engine.map_or(Ok(()), |engine| check_fits(new, &engine));
+        let check = move |new: &Material| match engine {
+            Some(engine) => check_fits(new, &engine),
+            None => Ok(()),
+        };
         let reload = tokio::task::spawn_blocking(move || files.reload(check));
         let reloaded = reload.await.unwrap_or(Ok(false));
         if reloaded == Ok(true) {
@@ -116,6 +119,7 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
             changed();
             warned_at = None;
         }
+
         // Files are copied one by one, so only an error that stays is worth a line.
         let error = reloaded.err();
         repeats = if error == last_error {
@@ -123,7 +127,9 @@ async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn(
         } else {
             0
         };
-        if let Some(error) = error.as_ref().filter(|_| repeats == 2) {
+        if repeats == 2
+            && let Some(error) = &error
+        {
             warn!("keeping the earlier TLS files: {error}");
         }
         last_error = error;
@@ -138,9 +144,8 @@ fn warn_about(material: &Material) {
     {
         warn!("{warning}");
     }
-    if let Some(first) = material
-        .first_to_expire()
-        .filter(|first| first.expires_soon())
+    if let Some(first) = material.first_to_expire()
+        && first.expires_soon()
     {
         warn!(
             "the certificate of {} {}; see `calamus pki renew`",

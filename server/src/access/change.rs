@@ -34,27 +34,11 @@ pub fn apply(
         Change::Enable(_) if stored.enabled => {
             return Err(Refused("access control is on already".to_owned()));
         }
-        Change::Enable(user) => {
-            if find_user(&mut stored, &user.name).is_err() {
-                add_user(&mut stored, &user.name)?;
-            }
-            let add_roles = user
-                .add_roles
-                .iter()
-                .cloned()
-                .chain([ADMIN.to_owned()])
-                .collect();
-            change_user(
-                &mut stored,
-                &UserChange {
-                    add_roles,
-                    ..user.clone()
-                },
-                verifier,
-            )?;
-            stored.enabled = true;
+        Change::Enable(user) => enable(&mut stored, user, verifier)?,
+        Change::Disable(_) => {
+            stored.enabled = false;
+            stored.etcd_enabled = false;
         }
-        Change::Disable(_) => (stored.enabled, stored.etcd_enabled) = (false, false),
         Change::AddUser(user) => {
             add_user(&mut stored, &user.name)?;
             change_user(&mut stored, user, verifier)?;
@@ -69,13 +53,28 @@ pub fn apply(
         Change::RemoveRole(name) => {
             find_role(&mut stored, name)?;
             stored.roles.retain(|role| role.name != *name);
-            stored
-                .users
-                .iter_mut()
-                .for_each(|user| user.roles.retain(|role| role != name));
+            for user in &mut stored.users {
+                user.roles.retain(|role| role != name);
+            }
         }
     }
     checked(stored)
+}
+
+/// Turns access control on, and makes `user` an admin.
+fn enable(
+    stored: &mut Stored,
+    user: &UserChange,
+    verifier: Option<Verifier>,
+) -> Result<(), NodeError> {
+    if find_user(stored, &user.name).is_err() {
+        add_user(stored, &user.name)?;
+    }
+    let mut as_admin = user.clone();
+    as_admin.add_roles.push(ADMIN.to_owned());
+    change_user(stored, &as_admin, verifier)?;
+    stored.enabled = true;
+    Ok(())
 }
 
 /// Passes a policy that may be stored.
@@ -85,7 +84,8 @@ pub fn checked(stored: Stored) -> Result<Stored, NodeError> {
             "users and roles would take more than {MAX_POLICY_BYTES} bytes; remove some"
         )));
     }
-    if (stored.enabled || stored.etcd_enabled) && !Policy::new(0, stored.clone()).has_manager() {
+    let checks_users = stored.enabled || stored.etcd_enabled;
+    if checks_users && !Policy::new(0, stored.clone()).has_manager() {
         let text =
             "no user would be left who may manage users; give the role admin to another user first";
         return Err(Refused(text.to_owned()));
@@ -184,26 +184,25 @@ fn change_user(
                 quote(name.as_bytes())
             ))
         };
-        user.roles.remove(
-            user.roles
-                .iter()
-                .position(|role| role == name)
-                .ok_or_else(missing)?,
-        );
+        let at = user
+            .roles
+            .iter()
+            .position(|role| role == name)
+            .ok_or_else(missing)?;
+        user.roles.remove(at);
     }
     if verifier.is_some() || change.remove_password {
-        (user.verifier, user.bcrypt) = (verifier, Vec::new());
+        user.verifier = verifier;
+        user.bcrypt = Vec::new();
     }
     Ok(())
 }
 
 /// Validates the grants and privileges of a request.
 fn check_rights(rights: &AccessRole) -> Result<(), NodeError> {
-    if rights
-        .privileges
-        .iter()
-        .any(|number| !Privilege::try_from(*number).is_ok_and(|one| one != Privilege::Unspecified))
-    {
+    let is_known =
+        |number: &i32| Privilege::try_from(*number).is_ok_and(|one| one != Privilege::Unspecified);
+    if !rights.privileges.iter().all(is_known) {
         return Err(Invalid(
             "a privilege is unspecified, or unknown to this version".to_owned(),
         ));
@@ -218,9 +217,9 @@ fn check_rights(rights: &AccessRole) -> Result<(), NodeError> {
         if !(grant.read || grant.write) {
             return Err(Invalid("a grant needs read, write or both".to_owned()));
         }
-        if !(grant.tree_is_prefix && grant.tree.is_empty()
-            || grant.tree == calamus_etcd::KEYS && !grant.tree_is_prefix)
-        {
+        let is_for_all_trees = grant.tree_is_prefix && grant.tree.is_empty();
+        let is_for_etcd = !grant.tree_is_prefix && grant.tree == calamus_etcd::KEYS;
+        if !is_for_all_trees && !is_for_etcd {
             validate::check_tree(&grant.tree).map_err(|(_, why)| Invalid(why))?;
         }
     }
@@ -239,23 +238,22 @@ fn find_grant<'a>(role: &'a mut AccessRole, wanted: &Grant) -> Option<&'a mut Gr
 fn grant(stored: &mut Stored, rights: &AccessRole) -> Result<(), NodeError> {
     check_rights(rights)?;
     check_name(&rights.name)?;
-    if let Err(at) = stored
+    let place = stored
         .roles
-        .binary_search_by(|role| role.name.cmp(&rights.name))
-    {
-        stored.roles.insert(
-            at,
-            AccessRole {
-                name: rights.name.clone(),
-                ..AccessRole::default()
-            },
-        );
+        .binary_search_by(|role| role.name.cmp(&rights.name));
+    if let Err(at) = place {
+        let new = AccessRole {
+            name: rights.name.clone(),
+            ..AccessRole::default()
+        };
+        stored.roles.insert(at, new);
     }
     let role = find_role(stored, &rights.name)?;
     for wanted in &rights.grants {
         match find_grant(role, wanted) {
             Some(grant) => {
-                (grant.read, grant.write) = (grant.read || wanted.read, grant.write || wanted.write)
+                grant.read |= wanted.read;
+                grant.write |= wanted.write;
             }
             None => role.grants.push(wanted.clone()),
         }
@@ -280,19 +278,25 @@ fn revoke(role: &mut AccessRole, rights: &AccessRole) -> Result<(), NodeError> {
         ))
     };
     for wanted in &rights.grants {
-        let held = find_grant(role, wanted)
-            .filter(|grant| grant.read && wanted.read || grant.write && wanted.write);
-        let grant = held.ok_or_else(|| missing(describe_grant(wanted)))?;
-        (grant.read, grant.write) = (grant.read && !wanted.read, grant.write && !wanted.write);
+        let Some(grant) = find_grant(role, wanted) else {
+            return Err(missing(describe_grant(wanted)));
+        };
+        let loses_read = grant.read && wanted.read;
+        let loses_write = grant.write && wanted.write;
+        if !loses_read && !loses_write {
+            return Err(missing(describe_grant(wanted)));
+        }
+        grant.read &= !wanted.read;
+        grant.write &= !wanted.write;
     }
     role.grants.retain(|grant| grant.read || grant.write);
     for privilege in rights.privileges() {
         let at = role
             .privileges
             .iter()
-            .position(|held| *held == i32::from(privilege));
-        role.privileges
-            .remove(at.ok_or_else(|| missing(privilege_word(privilege).to_owned()))?);
+            .position(|held| *held == i32::from(privilege))
+            .ok_or_else(|| missing(privilege_word(privilege).to_owned()))?;
+        role.privileges.remove(at);
     }
     Ok(())
 }
@@ -351,25 +355,18 @@ pub fn describe(change: &Change) -> String {
     let name = |name: &String| quote(name.as_bytes());
     let user = |user: &UserChange| {
         let mut parts = vec![name(&user.name)];
-        parts.extend(
-            user.password
-                .as_ref()
-                .map(|_| "set the password".to_owned()),
-        );
-        parts.extend(
-            user.remove_password
-                .then(|| "remove the password".to_owned()),
-        );
-        parts.extend(
-            user.add_roles
-                .iter()
-                .map(|role| format!("add the role {}", name(role))),
-        );
-        parts.extend(
-            user.remove_roles
-                .iter()
-                .map(|role| format!("remove the role {}", name(role))),
-        );
+        if user.password.is_some() {
+            parts.push("set the password".to_owned());
+        }
+        if user.remove_password {
+            parts.push("remove the password".to_owned());
+        }
+        for role in &user.add_roles {
+            parts.push(format!("add the role {}", name(role)));
+        }
+        for role in &user.remove_roles {
+            parts.push(format!("remove the role {}", name(role)));
+        }
         parts.join(", ")
     };
     match change {

@@ -29,7 +29,8 @@ pub fn token_of(headers: &HeaderMap) -> Option<&[u8]> {
         .get("token")
         .or_else(|| headers.get(TOKEN_METADATA))?
         .as_bytes();
-    Some(value.strip_prefix(b"Bearer ").unwrap_or(value)).filter(|token| !token.is_empty())
+    let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
+    (!token.is_empty()).then_some(token)
 }
 
 pub struct Visit {
@@ -79,8 +80,11 @@ impl Visit {
                 .holder_of(token)
                 .ok_or((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),
         };
-        user.map(|user| Some(user).filter(|_| is_on))
-            .map_err(|(reason, refusal)| self.refuse(reason, refusal))
+        match user {
+            Ok(user) if is_on => Ok(Some(user)),
+            Ok(_) => Ok(None),
+            Err((reason, refusal)) => Err(self.refuse(reason, refusal)),
+        }
     }
 
     /// Records a refusal in the audit log.
@@ -139,15 +143,11 @@ impl Rights {
         if span.is_empty() || span.range_end().is_empty() {
             return self.key(action, KEYS, &start).is_ok();
         }
-        self.range(
-            action,
-            KEYS,
-            Some(&Range {
-                start,
-                ..range_of(span)
-            }),
-        )
-        .is_ok()
+        let range = Range {
+            start,
+            ..range_of(span)
+        };
+        self.range(action, KEYS, Some(&range)).is_ok()
     }
 }
 

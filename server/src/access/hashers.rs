@@ -68,7 +68,8 @@ impl Hashers {
         let hasher = turn.queue.hashers.clone().acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             let result = work(&turn);
-            drop((hasher, place));
+            drop(hasher);
+            drop(place);
             result
         });
         done.await.map_err(|_| {
@@ -109,9 +110,10 @@ impl Turn {
     /// The token of a sign-in that has succeeded with this `secret` since this one arrived.
     pub fn shared(&self, user: &str, secret: &[u8]) -> Option<Issued> {
         let proofs = self.queue.proofs.lock();
-        let proof = proofs
-            .get(user)
-            .filter(|proof| proof.found_at >= self.arrived_at)?;
+        let proof = proofs.get(user)?;
+        if proof.found_at < self.arrived_at {
+            return None;
+        }
         hmac::verify(&self.queue.key, secret, proof.fingerprint.as_ref()).ok()?;
         Some(proof.issued.clone())
     }

@@ -148,7 +148,8 @@ impl Access {
     /// Whether users are checked. With TLS required, etcd's switch guards this API too, or its
     /// users could use it to do anything.
     pub fn is_on(&self, policy: &Policy) -> bool {
-        policy.is_enabled() || !self.allow_plain && policy.guards_etcd()
+        let is_on_through_etcd = !self.allow_plain && policy.guards_etcd();
+        policy.is_enabled() || is_on_through_etcd
     }
 
     /// Whether calls need neither a check nor a record.
@@ -171,8 +172,8 @@ impl Access {
         {
             return Ok(());
         }
-        let text = "this node has not caught up with its cluster, so it does not know the users yet; use \
-             another node";
+        let text = "this node has not caught up with its cluster, so it does not know the users \
+                    yet; use another node";
         Err(TxnError::not_committed(reason::RECOVERING, text))
     }
 
@@ -195,7 +196,9 @@ impl Access {
     /// takes plain connections, and has joined just as access control was turned on.
     pub async fn keep_current(&self) -> Failure {
         while self.tls.is_some() {
-            if self.policy().is_ok_and(|policy| policy.is_enabled()) && self.allow_plain {
+            // Reading the policy wakes the streams that wait for a change.
+            let is_enabled = self.policy().is_ok_and(|policy| policy.is_enabled());
+            if is_enabled && self.allow_plain {
                 return certificates::must_require_tls();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -215,18 +218,17 @@ impl Access {
             (Some(_), true) => security::Tls::Optional,
             (Some(_), false) => security::Tls::Required,
         };
+        let access_control =
+            self.tls.is_some() && self.policy().is_ok_and(|policy| self.is_on(&policy));
+        let expires_at = first.map(|first| {
+            let since_epoch = first.expires.duration_since(UNIX_EPOCH);
+            since_epoch.unwrap_or_default().as_secs()
+        });
         Security {
             tls: tls.into(),
             exposed: self.listens_beyond_loopback && self.allow_plain,
-            access_control: self.tls.is_some()
-                && self.policy().is_ok_and(|policy| self.is_on(&policy)),
-            expires_at: first.map(|first| {
-                first
-                    .expires
-                    .duration_since(UNIX_EPOCH)
-                    .unwrap_or_default()
-                    .as_secs()
-            }),
+            access_control,
+            expires_at,
             expires_first: first
                 .map(|first| first.holder.to_string())
                 .unwrap_or_default(),

@@ -74,12 +74,13 @@ impl Verifier {
 
     /// Returns a token if the password is right. Takes tens of milliseconds.
     pub fn sign_in(&self, password: &str, claims: &Claims, cluster: ClusterId) -> Option<String> {
-        let key = self
-            .derive(password)
-            .filter(|key| key.public_key().as_ref() == self.public_key)?;
-        Some(hex::encode(
-            [key.sign(&claims.signed(cluster)).as_ref(), &claims.encode()].concat(),
-        ))
+        let key = self.derive(password)?;
+        if key.public_key().as_ref() != self.public_key {
+            return None;
+        }
+        let signature = key.sign(&claims.signed(cluster));
+        let token = [signature.as_ref(), &claims.encode()].concat();
+        Some(hex::encode(token))
     }
 
     pub fn has_signed(&self, claims: &Claims, cluster: ClusterId, signature: &[u8]) -> bool {
@@ -115,13 +116,11 @@ impl Claims {
         let (signature, rest) = bytes.split_first_chunk()?;
         let (expiry, user) = rest.split_first_chunk()?;
         let user = String::from_utf8(user.to_vec()).ok()?;
-        Some((
-            Claims {
-                user,
-                expires_micros: u64::from_be_bytes(*expiry),
-            },
-            *signature,
-        ))
+        let claims = Claims {
+            user,
+            expires_micros: u64::from_be_bytes(*expiry),
+        };
+        Some((claims, *signature))
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -126,12 +126,11 @@ impl Policy {
                 .iter()
                 .filter_map(|grant| Area::of(grant).ok())
                 .collect();
-            (
-                role.name.clone(),
-                (areas, role.privileges().collect::<Vec<_>>()),
-            )
+            let privileges: Vec<Privilege> = role.privileges().collect();
+            (role.name, (areas, privileges))
         };
         let roles: HashMap<_, _> = stored.all_roles().into_iter().map(prepare).collect();
+
         let rights = |user: &StoredUser| {
             let (areas, privileges): (Vec<_>, Vec<_>) = user
                 .roles
@@ -167,13 +166,13 @@ impl Policy {
         if version == known {
             return Ok(None);
         }
-        let bytes = entry
-            .map_or(Ok(Vec::new()), |entry| entry.value.to_vec())
-            .map_err(|error| unreadable(&error))?;
-        Ok(Some(Policy::new(
-            version,
-            Stored::decode(&bytes[..]).map_err(|error| unreadable(&error))?,
-        )))
+
+        let bytes = match entry {
+            Some(entry) => entry.value.to_vec().map_err(|error| unreadable(&error))?,
+            None => Vec::new(),
+        };
+        let stored = Stored::decode(&bytes[..]).map_err(|error| unreadable(&error))?;
+        Ok(Some(Policy::new(version, stored)))
     }
 
     pub fn version(&self) -> u64 {
@@ -191,13 +190,12 @@ impl Policy {
 
     /// The user of a token, unless the password has changed.
     pub fn holder_of(&self, token: &Token) -> Option<(&StoredUser, &Rights)> {
-        let has_key = |user: &StoredUser| {
-            user.verifier
-                .as_ref()
-                .is_some_and(|v| v.public_key == token.public_key)
-        };
-        self.user(&token.claims.user)
-            .filter(|(user, _)| has_key(user))
+        let (user, rights) = self.user(&token.claims.user)?;
+        let verifier = user.verifier.as_ref()?;
+        if verifier.public_key != token.public_key {
+            return None;
+        }
+        Some((user, rights))
     }
 
     pub fn stored(&self) -> &Stored {

@@ -127,10 +127,10 @@ impl Ports {
         let mut rules = Rules::default();
         rules.protocols = protocols.clone();
         rules.allowed_hosts = items(&flags.client_cert_allowed_hostname);
-        let client_tls = flags
-            .files()?
-            .map(|files| Tls::load_for(files, Duty::Server, rules))
-            .transpose()?;
+        let client_tls = match flags.files()? {
+            Some(files) => Some(Tls::load_for(files, Duty::Server, rules)?),
+            None => None,
+        };
         let clients = ClientDoor {
             tls: client_tls.clone(),
             allows_plain: false,
@@ -157,10 +157,8 @@ impl Ports {
         }
 
         let metrics_have_tls = ports.metrics.iter().any(|(_, tls)| tls.is_some());
-        if ports.client_tls.is_some()
-            && ports.etcd.is_empty()
-            && (config.etcd.is_on() || !metrics_have_tls)
-        {
+        let is_only_for_metrics = metrics_have_tls && !config.etcd.is_on();
+        if ports.client_tls.is_some() && ports.etcd.is_empty() && !is_only_for_metrics {
             let next = "add --etcd-listen; the node's own port takes --certs, or --peer-cert-file";
             return Err(misfit(
                 "--cert-file protects only the addresses of --etcd-listen, which is not set",
@@ -175,9 +173,10 @@ impl Ports {
 
     /// The files by which the own port tells its callers apart. Without them, it trusts all.
     pub fn identifying_tls(&self) -> Option<&Tls> {
-        self.own
-            .tls()
-            .filter(|_| !matches!(*self.own, Door::Encrypted { .. }))
+        if matches!(*self.own, Door::Encrypted { .. }) {
+            return None;
+        }
+        self.own.tls()
     }
 
     /// Every set of files.

@@ -60,9 +60,10 @@ impl Checked {
     /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then
     /// does not count.
     pub fn check_again(&self) -> Result<(), String> {
-        self.by
-            .iter()
-            .try_for_each(|tls| tls.current().check_client(&self.chain, self.at).map(drop))
+        for tls in &self.by {
+            tls.current().check_client(&self.chain, self.at)?;
+        }
+        Ok(())
     }
 }
 
@@ -229,26 +230,26 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
     if hosts.is_empty() || hosts.iter().any(|host| host.parse().is_ok_and(is_from)) {
         return true;
     }
-    let names: Vec<&String> = hosts
+
+    let names: Vec<String> = hosts
         .iter()
         .filter(|host| host.parse::<IpAddr>().is_err())
+        .cloned()
         .collect();
     if names.is_empty() {
         return false;
     }
+
     // All lookups run at once, because a name that does not resolve may take seconds.
     let mut lookups = tokio::task::JoinSet::new();
     for name in names.iter().filter(|name| !name.starts_with('*')) {
-        let name = (*name).clone();
-        lookups.spawn(async move {
-            let found = tokio::net::lookup_host((name, 0)).await;
-            found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == from))
-        });
+        lookups.spawn(resolves_to(name.clone(), from));
     }
-    let names: Vec<String> = names.into_iter().cloned().collect();
     lookups.spawn_blocking(move || {
-        dns_lookup::lookup_addr(&from)
-            .is_ok_and(|found| names.iter().any(|name| covers(name, &found)))
+        let Ok(found) = dns_lookup::lookup_addr(&from) else {
+            return false;
+        };
+        names.iter().any(|name| covers(name, &found))
     });
     while let Some(matches) = lookups.join_next().await {
         if matches.unwrap_or(false) {
@@ -256,6 +257,13 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
         }
     }
     false
+}
+
+async fn resolves_to(name: String, wanted: IpAddr) -> bool {
+    let Ok(mut found) = tokio::net::lookup_host((name, 0)).await else {
+        return false;
+    };
+    found.any(|address| address.ip().to_canonical() == wanted)
 }
 
 /// Whether a name in a certificate covers the result of a reverse lookup. As in etcd, `*.` stands

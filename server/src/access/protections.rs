@@ -10,6 +10,7 @@
 //! under which the node has last served.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 
 use calamus_disk::Disk;
 use calamus_tls::Version;
@@ -127,25 +128,14 @@ const KINDS: &[Kind] = &[
         name: "audit",
         part_of: None,
         what: "an audit log (--audit)",
-        is_given: |config, _| {
-            config
-                .security
-                .audit
-                .as_ref()
-                .is_some_and(|place| place.as_os_str() != "off")
-        },
+        is_given: |config, _| audit_place(config).is_some_and(|place| place != "off"),
     },
     Kind {
         name: "audit-file",
         part_of: Some("audit"),
         what: "an audit file (--audit FILE)",
         is_given: |config, _| {
-            let place = config
-                .security
-                .audit
-                .as_ref()
-                .map(|place| place.as_os_str());
-            place.is_some_and(|place| place != "off" && place != "log")
+            audit_place(config).is_some_and(|place| place != "off" && place != "log")
         },
     },
     Kind {
@@ -153,15 +143,20 @@ const KINDS: &[Kind] = &[
         part_of: None,
         what: "writes in the audit log (--audit-writes)",
         is_given: |config, _| {
-            let is_off = config
-                .security
-                .audit
-                .as_ref()
-                .is_some_and(|place| place.as_os_str() == "off");
+            let is_off = audit_place(config).is_some_and(|place| place == "off");
             config.security.audit_writes && !is_off
         },
     },
 ];
+
+/// The value of `--audit`.
+fn audit_place(config: &ServeConfig) -> Option<&OsStr> {
+    config
+        .security
+        .audit
+        .as_ref()
+        .map(|place| place.as_os_str())
+}
 
 fn has_client_tls(ports: &Ports) -> bool {
     ports.client_tls.is_some() && ports.etcd.iter().any(|port| port.door.tls().is_some())
@@ -199,8 +194,10 @@ impl Protections {
         let mut now: BTreeSet<String> = given.map(|kind| kind.name.to_owned()).collect();
         // With TLS the audit goes to the log by default, and a later release may know more kinds.
         let has_default_audit = ports.has_tls() && config.security.audit.is_none();
-        let is_kept =
-            |name: &&String| kind_of(name).is_none() || (*name == "audit" && has_default_audit);
+        let is_kept = |name: &&String| {
+            let is_default_audit = *name == "audit" && has_default_audit;
+            is_default_audit || kind_of(name).is_none()
+        };
         now.extend(before.iter().filter(is_kept).cloned());
         Protections { before, now }.with_targets(config, targets)
     }
@@ -212,11 +209,8 @@ impl Protections {
         targets: &Targets,
     ) -> Result<Self, Failure> {
         let before = read(disk, config)?;
-        Protections {
-            now: before.clone(),
-            before,
-        }
-        .with_targets(config, targets)
+        let now = before.clone();
+        Protections { before, now }.with_targets(config, targets)
     }
 
     /// A target that is absent writes nothing in the clear. Its key stays remembered, in case it
@@ -231,20 +225,13 @@ impl Protections {
             }
         }
         self.now.retain(|name| !name.starts_with(SCHEDULE));
-        self.now.extend(
-            targets
-                .scheduled()
-                .map(|(target, _)| format!("{SCHEDULE}{target}")),
-        );
+        for (target, _) in targets.scheduled() {
+            self.now.insert(format!("{SCHEDULE}{target}"));
+        }
 
         let mut unasked = self.dropped();
-        unasked.retain(|name| {
-            !config
-                .security
-                .drop_protection
-                .iter()
-                .any(|asked| asked == name)
-        });
+        let asked = &config.security.drop_protection;
+        unasked.retain(|name| !asked.iter().any(|asked| asked == name));
         if unasked.is_empty() {
             return Ok(self);
         }
@@ -284,21 +271,14 @@ impl Protections {
         for name in &dropped {
             warn!("this node no longer has {}", describe(name));
         }
-        for target in self
-            .before
-            .difference(&self.now)
-            .filter_map(|name| name.strip_prefix(SCHEDULE))
-        {
+        let lost = self.before.difference(&self.now);
+        for target in lost.filter_map(|name| name.strip_prefix(SCHEDULE)) {
             warn!(
                 "this node no longer takes scheduled backups to the target {target}; check --config"
             );
         }
-        for name in config
-            .security
-            .drop_protection
-            .iter()
-            .filter(|name| !dropped.contains(&name.as_str()))
-        {
+        let asked = config.security.drop_protection.iter();
+        for name in asked.filter(|name| !dropped.contains(&name.as_str())) {
             warn!(
                 "--drop-protection {name} has no effect now; remove it, or it will hide a later \
                  mistake"
@@ -337,9 +317,10 @@ fn read(disk: &dyn Disk, config: &ServeConfig) -> Result<BTreeSet<String>, Failu
         return Ok(BTreeSet::new());
     }
     let found = small_file::read_json(disk, &config.dir, FILE).map_err(|error| {
-        let next = "make sure that the flags give the node all its protections, remove that file, and \
-             start again";
-        Failure::new(format!("cannot read {}", config.dir.join(FILE).display()), error, next)
+        let what = format!("cannot read {}", config.dir.join(FILE).display());
+        let next = "make sure that the flags give the node all its protections, remove that file, \
+                    and start again";
+        Failure::new(what, error, next)
     })?;
     Ok(found.unwrap_or_default())
 }

@@ -37,8 +37,9 @@ impl Area {
 
     /// Whether both name the same trees and keys.
     pub fn is_same(&self, other: &Area) -> bool {
-        (&self.grant.tree, self.grant.tree_is_prefix, &self.keys)
-            == (&other.grant.tree, other.grant.tree_is_prefix, &other.keys)
+        self.grant.tree == other.grant.tree
+            && self.grant.tree_is_prefix == other.grant.tree_is_prefix
+            && self.keys == other.keys
     }
 
     fn has_tree(&self, tree: &str) -> bool {
@@ -110,18 +111,17 @@ impl Rights {
 
     fn areas(&self, action: Action) -> impl Iterator<Item = &Area> {
         let all = self.areas.iter().flat_map(|areas| areas.iter());
-        all.filter(move |area| {
-            if action == Action::Read {
-                area.grant.read
-            } else {
-                area.grant.write
-            }
+        all.filter(move |area| match action {
+            Action::Read => area.grant.read,
+            Action::Write => area.grant.write,
         })
     }
 
     pub fn has(&self, privilege: Privilege) -> Verdict {
+        if self.privileges.contains(&privilege) {
+            return Ok(());
+        }
         let what = match privilege {
-            _ if self.privileges.contains(&privilege) => return Ok(()),
             Privilege::Status => "see the status",
             Privilege::Backup => "run backups",
             Privilege::Membership => "change the membership",
@@ -140,24 +140,22 @@ impl Rights {
 
     /// No tree has the empty name, so only a grant for all trees matches it.
     pub fn has_all_trees(&self) -> bool {
-        self.range(Action::Read, "", None)
-            .and(self.range(Action::Write, "", None))
-            .is_ok()
+        self.range(Action::Read, "", None).is_ok() && self.range(Action::Write, "", None).is_ok()
     }
 
     /// Sessions are limited in number, so only a user who writes may open one.
     pub fn writes_anywhere(&self) -> Verdict {
-        self.areas(Action::Write)
-            .next()
-            .map(drop)
-            .ok_or_else(|| "write to any tree, and so needs no session or lease".to_owned())
+        if self.areas(Action::Write).next().is_none() {
+            return Err("write to any tree, and so needs no session or lease".to_owned());
+        }
+        Ok(())
     }
 
     pub fn key(&self, action: Action, tree: &str, key: &[u8]) -> Verdict {
-        if self
+        let is_granted = self
             .areas_of(action, tree)
-            .any(|area| area.keys.contains(key))
-        {
+            .any(|area| area.keys.contains(key));
+        if is_granted {
             return Ok(());
         }
         Err(format!(
@@ -196,13 +194,13 @@ impl Rights {
     /// Both branches count, so that the outcome of the guards does not decide whether the
     /// transaction is allowed.
     pub fn txn(&self, txn: &TxnRequest) -> Verdict {
-        txn.guards
-            .iter()
-            .try_for_each(|guard| self.key(Action::Read, &guard.tree, &guard.key))?;
-        txn.operations
-            .iter()
-            .chain(&txn.otherwise)
-            .try_for_each(|operation| self.operation(operation))
+        for guard in &txn.guards {
+            self.key(Action::Read, &guard.tree, &guard.key)?;
+        }
+        for operation in txn.operations.iter().chain(&txn.otherwise) {
+            self.operation(operation)?;
+        }
+        Ok(())
     }
 
     fn operation(&self, operation: &Operation) -> Verdict {
@@ -215,17 +213,17 @@ impl Rights {
             }
             Some(Kind::Get(get)) => self.key(Read, &get.tree, &get.key),
             Some(Kind::Scan(scan)) => self.range(Read, &scan.tree, scan.range.as_ref()),
-            Some(Kind::Add(add)) => self
-                .key(Write, &add.tree, &add.key)
-                .and(self.key(Read, &add.tree, &add.key)),
-            Some(Kind::PutNext(put)) => self.range(
-                Write,
-                &put.tree,
-                Some(&Range {
+            Some(Kind::Add(add)) => {
+                self.key(Write, &add.tree, &add.key)?;
+                self.key(Read, &add.tree, &add.key)
+            }
+            Some(Kind::PutNext(put)) => {
+                let numbered = Range {
                     prefix: put.prefix.clone(),
                     ..Range::default()
-                }),
-            ),
+                };
+                self.range(Write, &put.tree, Some(&numbered))
+            }
             Some(Kind::AddValue(add)) => self.key(Write, &add.tree, &add.key),
             Some(Kind::RemoveValue(remove)) => self.key(Write, &remove.tree, &remove.key),
             Some(Kind::RemoveValues(remove)) => self.key(Write, &remove.tree, &remove.key),
@@ -238,10 +236,10 @@ impl Rights {
                 self.range(Write, &rename.tree, None)?;
                 self.range(Write, &rename.new_name, None)
             }
-            Some(Kind::PutLeased(leased)) => leased
-                .put
-                .as_ref()
-                .map_or(Ok(()), |put| self.key(Write, &put.tree, &put.key)),
+            Some(Kind::PutLeased(leased)) => match &leased.put {
+                Some(put) => self.key(Write, &put.tree, &put.key),
+                None => Ok(()),
+            },
             // Validation rejects these.
             Some(Kind::Session(_) | Kind::Layer(_)) | None => Ok(()),
         }
@@ -288,7 +286,8 @@ impl Rights {
     /// a backup needs. The tree of etcd's keys holds only those.
     pub fn watch(&self, watch: &WatchRequest) -> Verdict {
         let is_system_tree = watch.tree.starts_with('$') && watch.tree != calamus_etcd::KEYS;
-        if is_system_tree || watch.tree.is_empty() && watch.include_system {
+        let includes_system_trees = watch.tree.is_empty() && watch.include_system;
+        if is_system_tree || includes_system_trees {
             self.has(Privilege::Backup)
                 .map_err(|_| "watch system trees, which takes the right to run backups")?;
         }
@@ -306,11 +305,9 @@ impl Rights {
 /// Quotes the start of a key or name, as printable ASCII.
 pub fn quote(bytes: &[u8]) -> String {
     const SHOWN: usize = 64;
-    format!(
-        "\"{}\"{}",
-        bytes[..bytes.len().min(SHOWN)].escape_ascii(),
-        if bytes.len() > SHOWN { "..." } else { "" }
-    )
+    let start = bytes[..bytes.len().min(SHOWN)].escape_ascii();
+    let ellipsis = if bytes.len() > SHOWN { "..." } else { "" };
+    format!("\"{start}\"{ellipsis}")
 }
 
 #[cfg(test)]

@@ -41,13 +41,12 @@ pub struct SignIns {
 
 impl SignIns {
     pub fn new(cluster: ClusterId, lifetime: Duration) -> SignIns {
-        let (hashers, throttle, known) = Default::default();
         SignIns {
             cluster,
             lifetime,
-            hashers,
-            throttle,
-            known,
+            hashers: Hashers::default(),
+            throttle: Mutex::default(),
+            known: Mutex::default(),
             stand_in: Verifier::matching_nothing(),
         }
     }
@@ -74,15 +73,11 @@ impl SignIns {
         let lifetime_ms = self.lifetime.as_millis() as u64;
         // With the key in it, a token is not shared across a change of the password.
         let secret = [&verifier.public_key, password.as_bytes()].concat();
-        if let Some(Issued {
-            token,
-            expires_micros,
-        }) = turn.shared(user, &secret)
-        {
-            let left_ms = expires_micros.saturating_sub(clock::now_micros()) / 1000;
+        if let Some(shared) = turn.shared(user, &secret) {
+            let left_ms = shared.expires_micros.saturating_sub(clock::now_micros()) / 1000;
             if left_ms > lifetime_ms / 2 {
                 return Some(SignInResponse {
-                    token,
+                    token: shared.token,
                     lifetime_ms: left_ms,
                 });
             }
@@ -92,14 +87,11 @@ impl SignIns {
             expires_micros: clock::now_micros() + lifetime_ms * 1000,
         };
         let token = verifier.sign_in(password, &claims, self.cluster)?;
-        turn.share(
-            user,
-            &secret,
-            Issued {
-                token: token.clone(),
-                expires_micros: claims.expires_micros,
-            },
-        );
+        let issued = Issued {
+            token: token.clone(),
+            expires_micros: claims.expires_micros,
+        };
+        turn.share(user, &secret, issued);
         Some(SignInResponse { token, lifetime_ms })
     }
 }
@@ -142,16 +134,17 @@ impl Access {
             let sign_ins = &access.sign_ins;
             let policy = access.policy()?;
             sign_ins.check_throttle(&user, from)?;
-            let response =
-                sign_ins.issue(turn, sign_ins.verifier(&policy, &user), &user, &password);
+            let verifier = sign_ins.verifier(&policy, &user);
+            let response = sign_ins.issue(turn, verifier, &user, &password);
             let mut throttle = sign_ins.throttle.lock();
             let waived = throttle.wait_of_stranger(&user, from, Instant::now());
             throttle.record(&user, from, response.is_some(), Instant::now());
-            match response {
-                Some(response) => Ok(response),
-                // The answer must not show that the name is familiar here.
-                None => slow_down(waived).and(Err(wrong())),
+            if let Some(response) = response {
+                return Ok(response);
             }
+            // The answer must not show that the name is familiar here.
+            slow_down(waived)?;
+            Err(wrong())
         };
         self.sign_ins.hashers.run(from, check).await?
     }
@@ -214,17 +207,16 @@ impl Access {
                  `Auth.SignIn`";
             TxnError::invalid(reason::BAD_TOKEN, text)
         };
-        let split = header
-            .split_at_checked(7)
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
-        let text = split
-            .map(|(_, text)| text.trim_ascii())
-            .filter(|text| text.len() <= MAX_TOKEN_BYTES);
-        let text = text.ok_or_else(malformed)?;
+        let (scheme, text) = header.split_at_checked(7).ok_or_else(malformed)?;
+        let text = text.trim_ascii();
+        if !scheme.eq_ignore_ascii_case(b"bearer ") || text.len() > MAX_TOKEN_BYTES {
+            return Err(malformed());
+        }
         let sign_ins = &self.sign_ins;
         if let Some(known) = sign_ins.known.lock().get(text) {
             return Ok(known.clone());
         }
+
         let (claims, signature) = Claims::parse(text).ok_or_else(malformed)?;
         self.check_caught_up()?;
         let policy = self.policy()?;
@@ -232,6 +224,7 @@ impl Access {
         if !verifier.has_signed(&claims, sign_ins.cluster, &signature) {
             return Err(bad_token());
         }
+
         let token = Arc::new(Token {
             claims,
             public_key: verifier.public_key.clone(),

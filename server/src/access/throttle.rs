@@ -36,22 +36,25 @@ impl<K: Hash + Eq> Counts<K> {
             self.0.retain(|_, (_, at)| *at > median);
         }
         let (count, at) = self.0.entry(key).or_insert((0, now));
-        (*count, *at) = (
-            if now - *at > MEMORY {
-                1
-            } else {
-                count.saturating_add(1)
-            },
-            now,
-        );
+        let is_forgotten = now - *at > MEMORY;
+        *count = if is_forgotten {
+            1
+        } else {
+            count.saturating_add(1)
+        };
+        *at = now;
     }
 
     fn wait(&self, key: &K, free: u32, now: Instant) -> Duration {
-        let Some((count, at)) = self.0.get(key).filter(|(count, _)| *count >= free) else {
+        let Some(&(count, at)) = self.0.get(key) else {
             return Duration::ZERO;
         };
-        (*at + MAX_DELAY.min(FIRST_DELAY * (1 << (count - free).min(16))))
-            .saturating_duration_since(now)
+        if count < free {
+            return Duration::ZERO;
+        }
+        let doublings = (count - free).min(16);
+        let delay = MAX_DELAY.min(FIRST_DELAY * (1 << doublings));
+        (at + delay).saturating_duration_since(now)
     }
 }
 
@@ -76,9 +79,9 @@ impl Throttle {
 
     /// How long it would have to wait if the name had never signed in from there.
     pub fn wait_of_stranger(&self, name: &str, from: IpAddr, now: Instant) -> Duration {
-        self.names
-            .wait(&name.to_owned(), FREE_BY_NAME, now)
-            .max(self.addresses.wait(&from, FREE_BY_ADDRESS, now))
+        let by_name = self.names.wait(&name.to_owned(), FREE_BY_NAME, now);
+        let by_address = self.addresses.wait(&from, FREE_BY_ADDRESS, now);
+        by_name.max(by_address)
     }
 
     pub fn record(&mut self, name: &str, from: IpAddr, succeeded: bool, now: Instant) {
