@@ -91,12 +91,11 @@ impl Filter {
             let size = change.encoded_len() + 8 + name.len();
             if bytes + size > max_bytes && !message.changes.is_empty() {
                 message.more = true;
-                messages.push(std::mem::replace(&mut message, template.clone()));
-                bytes = 0;
+                let full = std::mem::replace(&mut message, template.clone());
                 // Repeat the tree names, so that each message is self-contained.
-                message
-                    .trees
-                    .clone_from(&messages.last().expect("pushed just now").trees);
+                message.trees.clone_from(&full.trees);
+                messages.push(full);
+                bytes = 0;
             }
             bytes += size;
             if tree == message.trees.len() {
@@ -113,23 +112,26 @@ impl Filter {
             wall_time_micros: frame.wall_time_micros(),
             ..WatchBatch::default()
         };
-        let mut tree_indexes = vec![None; frame.trees().len()];
+        let mut tree_indexes: Vec<Option<u32>> = vec![None; frame.trees().len()];
         let mut keys_and_values = Vec::new();
         for (change, kind) in self.select(frame, new) {
             if batch.txn_ids.last() != Some(&change.txn.0) {
                 batch.txn_ids.push(change.txn.0);
                 batch.change_counts.push(0);
             }
-            *batch
-                .change_counts
-                .last_mut()
-                .expect("each transaction has a count") += 1;
-            let tree = *tree_indexes[usize::from(change.tree)].get_or_insert_with(|| {
-                batch
-                    .trees
-                    .push(frame.trees()[usize::from(change.tree)].clone());
-                batch.trees.len() as u32 - 1
-            });
+            let count = batch.change_counts.last_mut();
+            *count.expect("each transaction has a count") += 1;
+
+            let in_frame = usize::from(change.tree);
+            let tree = match tree_indexes[in_frame] {
+                Some(tree) => tree,
+                None => {
+                    let tree = batch.trees.len() as u32;
+                    batch.trees.push(frame.trees()[in_frame].clone());
+                    tree_indexes[in_frame] = Some(tree);
+                    tree
+                }
+            };
             match kind {
                 Kind::Put(PutChange { key, value }) => {
                     batch.put_trees.push(tree + 1);
@@ -164,20 +166,19 @@ impl Filter {
             .enumerate()
             .filter(|(_, change)| self.wants(frame, change));
         wanted.flat_map(move |(at, change)| {
-            let before = self
-                .previous
-                .then(|| previous::before(frame, new, at))
-                .flatten();
+            let before = if self.previous {
+                previous::before(frame, new, at)
+            } else {
+                None
+            };
             let before = before.map(|(version, value)| PreviousValue {
                 version,
                 value: self.value(value),
             });
             let mut kind = self.kind(&change.kind);
             if let Kind::Put(PutChange { value, .. }) = &mut kind {
-                *value = calamus_etcd::value_of(
-                    &frame.trees()[usize::from(change.tree)],
-                    std::mem::take(value),
-                );
+                let tree = &frame.trees()[usize::from(change.tree)];
+                *value = calamus_etcd::value_of(tree, std::mem::take(value));
             }
             before
                 .map(Kind::Previous)

@@ -34,17 +34,15 @@ impl Pace {
     /// `sent` is whether any matched.
     pub fn after_turn(&self, txns: u64, sent: bool) -> Duration {
         let workers = tokio::runtime::Handle::current().metrics().num_workers() as u32;
-        self.reserve(
-            if sent { MESSAGE } else { NO_MATCH } / workers,
-            txns,
-            Instant::now(),
-        )
+        let length = if sent { MESSAGE } else { NO_MATCH };
+        self.reserve(length / workers, txns, Instant::now())
     }
 
     fn reserve(&self, length: Duration, txns: u64, now: Instant) -> Duration {
         let longest = PAUSE_PER_TXN * u32::try_from(txns.saturating_sub(1)).unwrap_or(u32::MAX);
         let mut reserved = self.reserved.lock();
-        let end = (reserved.unwrap_or(now).max(now) + length).min(now + CREDIT + MAX_PAUSE);
+        let start = reserved.unwrap_or(now).max(now);
+        let end = (start + length).min(now + CREDIT + MAX_PAUSE);
         *reserved = Some(end);
         end.saturating_duration_since(now + CREDIT).min(longest)
     }

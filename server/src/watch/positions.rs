@@ -14,8 +14,9 @@ impl Positions {
     /// Adds a watcher, which has no lag until it has a position.
     pub fn register(self: &Arc<Self>) -> Passed {
         let txn_id = Arc::new(AtomicU64::new(u64::MAX));
+        let key = self.0.lock().insert(txn_id.clone());
         Passed {
-            key: self.0.lock().insert(txn_id.clone()),
+            key,
             txn_id,
             all: self.clone(),
         }

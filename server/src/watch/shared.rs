@@ -53,18 +53,17 @@ impl SharedFrame {
     pub fn batch(&self, filter: &Arc<Filter>, new: usize) -> Option<EncodedBatch> {
         let changes = self.changes.last(new);
         // Narrow filters seldom match, and then need no lock.
-        let last_txn = changes
+        let last = changes
             .iter()
-            .rfind(|change| filter.wants(&self.changes, change))?
-            .txn
-            .0;
+            .rfind(|change| filter.wants(&self.changes, change))?;
+        let last_txn = last.txn.0;
         let mut kept = self.kept.lock();
-        if let Some(same) = kept
-            .iter()
-            .find(|kept| kept.new == new && kept.filter.upgrade().as_ref() == Some(filter))
-        {
+        let is_same =
+            |kept: &&KeptBatch| kept.new == new && kept.filter.upgrade().as_ref() == Some(filter);
+        if let Some(same) = kept.iter().find(is_same) {
             return Some(same.batch.clone());
         }
+
         let batch = EncodedBatch {
             bytes: filter.batch(&self.changes, changes).encode_to_vec().into(),
             last_txn,

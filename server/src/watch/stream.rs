@@ -144,9 +144,10 @@ impl Watches {
 
     /// The number of applied transactions that the slowest watcher has not passed.
     pub(crate) fn largest_lag(&self) -> u64 {
-        self.positions.oldest().map_or(0, |oldest| {
-            self.node.engine().applied().txn_id.0.saturating_sub(oldest)
-        })
+        let Some(oldest) = self.positions.oldest() else {
+            return 0;
+        };
+        self.node.engine().applied().txn_id.0.saturating_sub(oldest)
     }
 
     /// Starts a watch. An unusable start position is reported within the stream.
@@ -176,13 +177,9 @@ impl Watches {
         request: WatchBatchesRequest,
     ) -> Result<ReceiverStream<Result<WatchBatchesResponse, Status>>, TxnError> {
         let (sender, receiver) = mpsc::channel(1);
-        self.spawn(
-            account,
-            request.watch.unwrap_or_default(),
-            request.previous,
-            Outlet::Batched(sender),
-        )
-        .await?;
+        let watch = request.watch.unwrap_or_default();
+        self.spawn(account, watch, request.previous, Outlet::Batched(sender))
+            .await?;
         Ok(ReceiverStream::new(receiver))
     }
 
@@ -213,6 +210,7 @@ impl Watches {
                 ));
             }
         };
+
         // Hold the tip before resolving the position, so that the tip sees every later commit.
         let engine = self.node.engine();
         let tip = self.tip.hold(engine).map_err(|error| {
@@ -225,38 +223,32 @@ impl Watches {
             0 => HEARTBEAT,
             millis => Duration::from_millis(millis.into()).max(MIN_HEARTBEAT),
         };
-        let node = self.node.clone();
-        let pace = self.pace.clone();
-        let passed = self.positions.register();
-        let account = account.clone();
-        tokio::spawn(
-            Watcher {
-                node,
-                account,
-                filter: Arc::new(filter),
-                tip,
-                pace,
-                passed,
-                heartbeat,
-                outlet,
-            }
-            .run(start),
-        );
+        let watcher = Watcher {
+            node: self.node.clone(),
+            account: account.clone(),
+            filter: Arc::new(filter),
+            tip,
+            pace: self.pace.clone(),
+            passed: self.positions.register(),
+            heartbeat,
+            outlet,
+        };
+        tokio::spawn(watcher.run(start));
         Ok(())
     }
 }
 
 fn filter_of(request: &WatchRequest, previous: bool) -> Result<Filter, TxnError> {
-    let tree = Some(request.tree.clone()).filter(|tree| !tree.is_empty());
-    if let Some(name) = tree.as_deref().filter(|name| {
-        !(request.include_system && name.starts_with('$') || *name == calamus_etcd::KEYS)
-    }) {
+    let name = request.tree.as_str();
+    let is_all_trees = name.is_empty();
+    let is_system_tree = request.include_system && name.starts_with('$');
+    if !is_all_trees && !is_system_tree && name != calamus_etcd::KEYS {
         validate::check_tree(name).map_err(|(word, text)| TxnError::invalid(word, text))?;
     }
     let range = KeyRange::from_message(request.range.as_ref())
         .map_err(|(word, text)| TxnError::invalid(word, format!("the range to watch: {text}")))?;
     Ok(Filter {
-        tree,
+        tree: (!is_all_trees).then(|| name.to_owned()),
         range,
         keys_only: request.keys_only,
         include_system: request.include_system,
@@ -285,12 +277,8 @@ impl Watcher {
                 if let watch_end::Why::NotHeld(not_held) = &mut why {
                     // Other members may still hold the position.
                     let this = self.node.engine().identity().raft_id.0;
-                    not_held.members = self
-                        .node
-                        .members()
-                        .into_iter()
-                        .filter(|member| member.raft_id != this)
-                        .collect();
+                    let others = self.node.members().into_iter();
+                    not_held.members = others.filter(|member| member.raft_id != this).collect();
                 }
                 Ok(Event::End(WatchEnd { why: Some(why) }))
             }
@@ -313,6 +301,7 @@ impl Watcher {
         let mut last_sent = place.through().0;
         let mut turn_start = last_sent;
         self.send(Event::Begin(begin)).await?;
+
         let mut beat = Instant::now() + self.heartbeat;
         loop {
             self.passed.set(place.through().0);
@@ -330,20 +319,20 @@ impl Watcher {
                 Outlet::Batched(sender) => {
                     // A full read means that the turn is not over: more frames are probably
                     // waiting.
-                    let full =
-                        frames.iter().map(|frame| frame.bytes()).sum::<usize>() >= READ_BYTES;
+                    let read_bytes: usize = frames.iter().map(|frame| frame.bytes()).sum();
+                    let full = read_bytes >= READ_BYTES;
                     self.send_batches(sender, &mut place, frames, &mut last_sent)
                         .await?;
                     self.end_turn(memory).await?;
                     if !full {
-                        let txns = place.through().0
-                            - std::mem::replace(&mut turn_start, place.through().0);
-                        self.tip
-                            .pause(self.pace.after_turn(txns, last_sent != before))
-                            .await;
+                        let txns = place.through().0 - turn_start;
+                        turn_start = place.through().0;
+                        let pause = self.pace.after_turn(txns, last_sent != before);
+                        self.tip.pause(pause).await;
                     }
                 }
             }
+
             if last_sent != before {
                 beat = Instant::now() + self.heartbeat;
             }
@@ -378,7 +367,8 @@ impl Watcher {
             }
             // The size of frames is known only once they are read. They are read again, so that a
             // waiter holds nothing.
-            drop((frames, memory));
+            drop(frames);
+            drop(memory);
             memory = tokio::select! {
                 memory = self.account.wait_for(bytes) => memory,
                 () = self.outlet.closed() => return Err(StreamEnd::Disconnected),
@@ -457,10 +447,10 @@ impl Watcher {
                 && let Some(frame) = frames.next()
             {
                 let new = place.take(&frame.changes).map_err(ended)?.len();
-                let Some(batch) = self
+                let batch = self
                     .convert(&frame, move |frame, filter| frame.batch(filter, new))
-                    .await?
-                else {
+                    .await?;
+                let Some(batch) = batch else {
                     continue;
                 };
                 if batch.bytes.len() > MAX_BATCH_BYTES {
@@ -563,11 +553,13 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd>
     let timeline = engine.timeline();
     let same_database =
         after.database_id.is_empty() || after.database_id == engine.database_id().to_string();
-    if same_database && (after.timeline == 0 || after.timeline == timeline.0) {
+    let same_timeline = after.timeline == 0 || after.timeline == timeline.0;
+    if same_database && same_timeline {
         return engine
             .feed_after(TxnId(after.txn_id))
             .map_err(|error| of_feed(engine, error));
     }
+
     let forked = if same_database {
         engine.forked_from(Timeline(after.timeline))
     } else {
@@ -579,14 +571,13 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd>
             format!("the timelines cannot be read: {error}"),
         ))
     })?;
-    Err(StreamEnd::Rejected(watch_end::Why::OtherTimeline(
-        WatchOtherTimeline {
-            database_id: engine.database_id().to_string(),
-            timeline: timeline.0,
-            forked_at_txn: forked.map(|txn_id| txn_id.0),
-            applied_txn: engine.applied().txn_id.0,
-        },
-    )))
+    let other = WatchOtherTimeline {
+        database_id: engine.database_id().to_string(),
+        timeline: timeline.0,
+        forked_at_txn: forked.map(|txn_id| txn_id.0),
+        applied_txn: engine.applied().txn_id.0,
+    };
+    Err(StreamEnd::Rejected(watch_end::Why::OtherTimeline(other)))
 }
 
 /// Reads and decodes frames from the journal.

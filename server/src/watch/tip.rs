@@ -116,7 +116,9 @@ impl SharedTip {
 /// journal immediately.
 fn first_unstable_index(engine: &Engine) -> LogIndex {
     let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
-    let stable = index(engine.applied().log_id).min(index(engine.log_state().durable));
+    let applied = index(engine.applied().log_id);
+    let durable = index(engine.log_state().durable);
+    let stable = applied.min(durable);
     stable.map_or(LogIndex(0), LogIndex::next)
 }
 
@@ -167,17 +169,14 @@ impl Tip {
                     .unwrap_or(usize::MAX)
                     .min(ring.frames.len());
                 let mut bytes = 0;
-                let fits = |frame: &&Arc<SharedFrame>| {
-                    let below_limit = bytes < max_bytes;
+                let mut found = Vec::new();
+                for frame in ring.frames.range(from..) {
+                    if bytes >= max_bytes {
+                        break;
+                    }
                     bytes += frame.bytes();
-                    below_limit
-                };
-                let found: Vec<_> = ring
-                    .frames
-                    .range(from..)
-                    .take_while(fits)
-                    .cloned()
-                    .collect();
+                    found.push(frame.clone());
+                }
                 if found.is_empty() {
                     RingLookup::Pending
                 } else {
