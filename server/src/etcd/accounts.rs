@@ -50,11 +50,12 @@ pub fn add_user(stored: &mut Stored, new: StoredUser) -> Result<(), Status> {
         return Err(Refusal::USER_EMPTY.into());
     }
     check_name(&new.name).map_err(|error| of_node_error(&error))?;
-    let at = stored
+    let place = stored
         .users
-        .binary_search_by(|user| user.name.cmp(&new.name))
-        .err()
-        .ok_or(Refusal::USER_EXISTS)?;
+        .binary_search_by(|user| user.name.cmp(&new.name));
+    let Err(at) = place else {
+        return Err(Refusal::USER_EXISTS.into());
+    };
     stored.users.insert(at, new);
     Ok(())
 }
@@ -78,21 +79,18 @@ pub fn add_role(stored: &mut Stored, name: &str) -> Result<(), Status> {
             tree: KEYS.to_owned(),
             ..Grant::default()
         }];
-        new.privileges = [
+        let privileges = [
             Privilege::Status,
             Privilege::Backup,
             Privilege::Membership,
             Privilege::Users,
-        ]
-        .map(i32::from)
-        .into();
+        ];
+        new.privileges = privileges.map(i32::from).into();
     }
-    stored.roles.insert(
-        stored
-            .roles
-            .partition_point(|role| role.name.as_str() < name),
-        new,
-    );
+    let at = stored
+        .roles
+        .partition_point(|role| role.name.as_str() < name);
+    stored.roles.insert(at, new);
     Ok(())
 }
 
@@ -117,23 +115,27 @@ fn span_of(grant: &Grant) -> Option<Span> {
     } else {
         grant.tree == KEYS
     };
-    let keys = KeyRange::from_message(grant.range.as_ref())
-        .ok()
-        .filter(|_| has_tree)?;
+    if !has_tree {
+        return None;
+    }
+    let keys = KeyRange::from_message(grant.range.as_ref()).ok()?;
     // In etcd's permissions, an empty key sorts last. No key is empty, so the first is a zero byte.
     let start = keys.start().max(&[0]).to_vec().into();
-    Some(Span {
+    let span = Span {
         start,
         end: keys.end().map(|end| end.to_vec().into()),
-    })
-    .filter(|span| !span.is_empty())
+    };
+    (!span.is_empty()).then_some(span)
 }
 
 /// The keys that a permission covers in etcd. Older versions have stored permissions that cover
 /// none.
 fn covered_by(permission: &Permission) -> Option<Span> {
-    Some(Span::new(&permission.key, &permission.range_end))
-        .filter(|span| !span.start.is_empty() && !span.is_empty())
+    let span = Span::new(&permission.key, &permission.range_end);
+    if span.start.is_empty() || span.is_empty() {
+        return None;
+    }
+    Some(span)
 }
 
 /// Replaces the permission for the same keys, if there is one.
@@ -163,9 +165,9 @@ pub fn revoke(role: &mut AccessRole, span: &Span) -> Result<(), Refusal> {
     let at = role
         .grants
         .iter()
-        .position(|grant| !grant.tree_is_prefix && span_of(grant).as_ref() == Some(span));
-    role.grants
-        .remove(at.ok_or(Refusal::PERMISSION_NOT_GRANTED)?);
+        .position(|grant| !grant.tree_is_prefix && span_of(grant).as_ref() == Some(span))
+        .ok_or(Refusal::PERMISSION_NOT_GRANTED)?;
+    role.grants.remove(at);
     Ok(())
 }
 
@@ -230,9 +232,8 @@ fn has_same_rights(a: &AccessRole, b: &AccessRole) -> bool {
 /// An imported user gets a verifier at its first sign-in. Without a bcrypt hash, a verifier is
 /// another password.
 fn is_same_user(old: &StoredUser, imported: &StoredUser) -> bool {
-    old.roles == imported.roles
-        && old.bcrypt == imported.bcrypt
-        && (old.verifier.is_none() || !old.bcrypt.is_empty())
+    let has_other_password = old.verifier.is_some() && old.bcrypt.is_empty();
+    old.roles == imported.roles && old.bcrypt == imported.bcrypt && !has_other_password
 }
 
 /// The users and roles of etcd alone.
@@ -255,13 +256,14 @@ fn translate(imported: &Accounts) -> Result<Stored, Status> {
         let name = role_name(text(&one.name));
         add_role(&mut stored, &name).map_err(|status| refused("role", &name, status.message()))?;
         let role = role(&mut stored, &name)?;
-        for permission in joined(&one.key_permission).filter(|_| name != ROOT) {
+        if name == ROOT {
+            continue;
+        }
+        for permission in joined(&one.key_permission) {
             grant(role, &permission).map_err(|_| {
-                refused(
-                    "role",
-                    &name,
-                    &format!("it has over {MAX_GRANTS} permissions, or a key that is too long"),
-                )
+                let why =
+                    format!("it has over {MAX_GRANTS} permissions, or a key that is too long");
+                refused("role", &name, &why)
             })?;
         }
     }
@@ -273,20 +275,16 @@ fn translate(imported: &Accounts) -> Result<Stored, Status> {
         } else {
             Vec::new()
         };
-        add_user(
-            &mut stored,
-            StoredUser {
-                name: name.clone(),
-                bcrypt,
-                ..StoredUser::default()
-            },
-        )
-        .and_then(|()| {
-            one.roles
-                .iter()
-                .try_for_each(|role| give_role(&mut stored, &name, &role_name(role.clone())))
-        })
-        .map_err(|status| refused("user", &name, status.message()))?;
+        let new = StoredUser {
+            name: name.clone(),
+            bcrypt,
+            ..StoredUser::default()
+        };
+        let failed = |status: Status| refused("user", &name, status.message());
+        add_user(&mut stored, new).map_err(failed)?;
+        for role in &one.roles {
+            give_role(&mut stored, &name, &role_name(role.clone())).map_err(failed)?;
+        }
     }
     Ok(stored)
 }
@@ -294,10 +292,10 @@ fn translate(imported: &Accounts) -> Result<Stored, Status> {
 /// One permission for each range. etcd may hold several, and applies them all.
 fn joined(permissions: &[Permission]) -> impl Iterator<Item = Permission> {
     let mut by_range = BTreeMap::new();
-    for (Span { start, end }, new) in permissions
-        .iter()
-        .filter_map(|one| Some((covered_by(one)?, one)))
-    {
+    for new in permissions {
+        let Some(Span { start, end }) = covered_by(new) else {
+            continue;
+        };
         let first = by_range.entry((start, end)).or_insert_with(|| new.clone());
         if first.perm_type != new.perm_type {
             first.set_perm_type(Type::Readwrite);
@@ -308,37 +306,7 @@ fn joined(permissions: &[Permission]) -> impl Iterator<Item = Permission> {
 
 /// Auth is on in the result only if `root` could sign in there.
 pub fn export(policy: &Policy) -> Accounts {
-    let user = |user: &StoredUser| {
-        let mut roles: Vec<_> = user
-            .roles
-            .iter()
-            .map(|role| {
-                if role == ADMIN {
-                    ROOT.to_owned()
-                } else {
-                    role.clone()
-                }
-            })
-            .collect();
-        // In etcd the name alone gives every right.
-        roles.retain(|role| {
-            role != ROOT
-                || policy
-                    .user(&user.name)
-                    .is_some_and(|(_, rights)| rights.has(Privilege::Users).is_ok())
-        });
-        roles.sort();
-        roles.dedup();
-        let options = Some(UserAddOptions {
-            no_password: user.bcrypt.is_empty(),
-        });
-        User {
-            name: user.name.clone().into(),
-            password: user.bcrypt.clone().into(),
-            roles,
-            options,
-        }
-    };
+    let user = |user: &StoredUser| export_user(policy, user);
     let role = |role: &AccessRole| Role {
         name: role.name.clone().into(),
         key_permission: if role.name == ROOT {
@@ -355,6 +323,37 @@ pub fn export(policy: &Policy) -> Accounts {
         enabled: policy.guards_etcd() && users.iter().any(is_root),
         users,
         roles: policy.stored().roles.iter().map(role).collect(),
+    }
+}
+
+fn export_user(policy: &Policy, user: &StoredUser) -> User {
+    let etcd_name = |role: &String| {
+        if role == ADMIN {
+            ROOT.to_owned()
+        } else {
+            role.clone()
+        }
+    };
+    let mut roles: Vec<String> = user.roles.iter().map(etcd_name).collect();
+
+    // In etcd the name alone gives every right.
+    let is_manager = policy
+        .user(&user.name)
+        .is_some_and(|(_, rights)| rights.has(Privilege::Users).is_ok());
+    if !is_manager {
+        roles.retain(|role| role != ROOT);
+    }
+    roles.sort();
+    roles.dedup();
+
+    let options = Some(UserAddOptions {
+        no_password: user.bcrypt.is_empty(),
+    });
+    User {
+        name: user.name.clone().into(),
+        password: user.bcrypt.clone().into(),
+        roles,
+        options,
     }
 }
 

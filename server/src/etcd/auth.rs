@@ -99,7 +99,8 @@ impl EtcdAuth {
     ) -> Result<Option<ResponseHeader>, Status> {
         visit.caller.about(|| what);
         change(&self.users, |policy, stored| {
-            check(visit, policy, |_| false).and_then(|()| edit(stored))
+            check(visit, policy, |_| false)?;
+            edit(stored)
         })
         .await?;
         self.etcd.local_header()
@@ -111,7 +112,8 @@ impl EtcdAuth {
         is_own: impl FnOnce(&StoredUser) -> bool,
     ) -> Result<Stored, Status> {
         let policy = newest_policy(&self.users).await?;
-        check(visit, &policy, is_own).map(|()| policy.stored().clone())
+        check(visit, &policy, is_own)?;
+        Ok(policy.stored().clone())
     }
 
     /// A user with this password. Only a manager may make the node hash one.
@@ -127,17 +129,47 @@ impl EtcdAuth {
                 "hashedPassword is not supported; send the password itself",
             ));
         }
-        let (verifier, bcrypt) = self
-            .users
-            .access
-            .hashes_of(password, visit.from)
-            .await
-            .map_err(status_of)?;
+        let hashes = self.users.access.hashes_of(password, visit.from).await;
+        let (verifier, bcrypt) = hashes.map_err(status_of)?;
         Ok(StoredUser {
             verifier: Some(verifier),
             bcrypt,
             ..StoredUser::default()
         })
+    }
+
+    /// An imported user has only etcd's hash. The first sign-in derives the key that signs tokens.
+    async fn adopt_password(
+        &self,
+        visit: &Visit,
+        policy: &Policy,
+        request: &SignInRequest,
+    ) -> Result<(), Status> {
+        let Some((user, _)) = policy.user(&request.user) else {
+            return Ok(());
+        };
+        if user.verifier.is_some() || user.bcrypt.is_empty() {
+            return Ok(());
+        }
+
+        let access = &self.users.access;
+        let adopted = access.adopt(request, user.bcrypt.clone(), visit.from).await;
+        let adopted = adopted.map_err(|error| status_of(visit.caller.refuse(error)))?;
+        let Some(verifier) = adopted else {
+            return Ok(());
+        };
+
+        let store = |_: &Policy, stored: &mut Stored| -> Result<(), Status> {
+            let now = accounts::user(stored, &user.name).map_err(|_| Refusal::AUTH_FAILED)?;
+            if now.bcrypt != user.bcrypt {
+                return Err(Refusal::AUTH_FAILED.into());
+            }
+            now.verifier.get_or_insert_with(|| verifier.clone());
+            Ok(())
+        };
+        change(&self.users, store).await?;
+        newest_policy(&self.users).await?;
+        Ok(())
     }
 }
 
@@ -146,16 +178,14 @@ impl Auth for EtcdAuth {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Answer<AuthEnableResponse> {
         let enable = |stored: &mut Stored| {
             let root = accounts::user(stored, ROOT).map_err(|_| Refusal::NO_ROOT_USER)?;
-            root.roles
-                .iter()
-                .find(|role| *role == ROOT)
-                .ok_or(Refusal::NO_ROOT_ROLE)?;
+            if !root.roles.iter().any(|role| role == ROOT) {
+                return Err(Status::from(Refusal::NO_ROOT_ROLE));
+            }
             stored.etcd_enabled = true;
             Ok(())
         };
-        let header = self
-            .manage(&split(request).0, String::new(), enable)
-            .await?;
+        let (visit, _) = split(request);
+        let header = self.manage(&visit, String::new(), enable).await?;
         if self.users.access.allows_plain() {
             tracing::warn!(
                 "etcd's auth is on, but without TLS it does not guard this node's own API; see \
@@ -171,22 +201,15 @@ impl Auth for EtcdAuth {
     ) -> Answer<AuthDisableResponse> {
         let disable = |stored: &mut Stored| {
             stored.etcd_enabled = false;
-            let still_on = || {
-                Status::failed_precondition(
-                    "Calamus' access control is on; use `calamus auth disable` first",
-                )
-            };
             if stored.enabled {
-                Err(still_on())
-            } else {
-                Ok(())
+                let text = "Calamus' access control is on; use `calamus auth disable` first";
+                return Err(Status::failed_precondition(text));
             }
+            Ok(())
         };
-        Ok(Response::new(AuthDisableResponse {
-            header: self
-                .manage(&split(request).0, String::new(), disable)
-                .await?,
-        }))
+        let (visit, _) = split(request);
+        let header = self.manage(&visit, String::new(), disable).await?;
+        Ok(Response::new(AuthDisableResponse { header }))
     }
 
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Answer<AuthStatusResponse> {
@@ -207,44 +230,21 @@ impl Auth for EtcdAuth {
         let (visit, AuthenticateRequest { name, password }) = split(request);
         let access = &self.users.access;
         let policy = newest_policy(&self.users).await?;
-        if !policy.guards_etcd()
-            && (visit.caller.is_trusted_by_port()
-                || matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_)))
-        {
+        let has_certificate = matches!(visit.caller.who(), Who::Certificate(_) | Who::Node(_));
+        let is_trusted = visit.caller.is_trusted_by_port() || has_certificate;
+        if is_trusted && !policy.guards_etcd() {
             return Err(Refusal::AUTH_NOT_ENABLED.into());
         }
+
         visit.caller.claims_to_be(&name);
-        let failed = |error| status_of(visit.caller.refuse(error));
         let request = SignInRequest {
             user: name,
             password,
         };
-        // An imported user has only etcd's hash. The first sign-in derives the key that signs
-        // tokens.
-        if let Some((user, _)) = policy
-            .user(&request.user)
-            .filter(|(user, _)| user.verifier.is_none() && !user.bcrypt.is_empty())
-            && let Some(verifier) = access
-                .adopt(&request, user.bcrypt.clone(), visit.from)
-                .await
-                .map_err(failed)?
-        {
-            let store = |_: &Policy, stored: &mut Stored| {
-                let same = accounts::user(stored, &user.name)
-                    .ok()
-                    .filter(|now| now.bcrypt == user.bcrypt);
-                same.ok_or(Refusal::AUTH_FAILED)?
-                    .verifier
-                    .get_or_insert_with(|| verifier.clone());
-                Ok(())
-            };
-            change(&self.users, store).await?;
-            newest_policy(&self.users).await?;
-        }
-        let token = access
-            .sign_in(request, visit.from)
-            .await
-            .map_err(failed)?
+        self.adopt_password(&visit, &policy, &request).await?;
+        let signed_in = access.sign_in(request, visit.from).await;
+        let token = signed_in
+            .map_err(|error| status_of(visit.caller.refuse(error)))?
             .token;
         Ok(Response::new(AuthenticateResponse {
             header: self.etcd.local_header()?,
@@ -253,34 +253,20 @@ impl Auth for EtcdAuth {
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Answer<AuthUserAddResponse> {
-        let (
-            visit,
-            AuthUserAddRequest {
-                name,
-                password,
-                options,
-                hashed_password,
-            },
-        ) = split(request);
-        let user = match options.is_some_and(|options| options.no_password) {
-            true => StoredUser::default(),
-            false => {
-                self.with_password(&visit, password, &hashed_password)
-                    .await?
-            }
+        let (visit, request) = split(request);
+        let name = request.name;
+        let has_no_password = request.options.is_some_and(|options| options.no_password);
+        let mut user = if has_no_password {
+            StoredUser::default()
+        } else {
+            self.with_password(&visit, request.password, &request.hashed_password)
+                .await?
         };
-        let add = |stored: &mut Stored| {
-            accounts::add_user(
-                stored,
-                StoredUser {
-                    name: name.clone(),
-                    ..user.clone()
-                },
-            )
-        };
-        Ok(Response::new(AuthUserAddResponse {
-            header: self.manage(&visit, format!("{name:?}"), add).await?,
-        }))
+        user.name.clone_from(&name);
+
+        let add = |stored: &mut Stored| accounts::add_user(stored, user.clone());
+        let header = self.manage(&visit, format!("{name:?}"), add).await?;
+        Ok(Response::new(AuthUserAddResponse { header }))
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Answer<AuthUserGetResponse> {
@@ -297,13 +283,9 @@ impl Auth for EtcdAuth {
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Answer<AuthUserListResponse> {
-        let users = self
-            .read(&split(request).0, |_| false)
-            .await?
-            .users
-            .into_iter()
-            .map(|user| user.name)
-            .collect();
+        let (visit, _) = split(request);
+        let stored = self.read(&visit, |_| false).await?;
+        let users = stored.users.into_iter().map(|user| user.name).collect();
         Ok(Response::new(AuthUserListResponse {
             header: self.etcd.local_header()?,
             users,
@@ -321,34 +303,27 @@ impl Auth for EtcdAuth {
             stored.users.retain(|user| user.name != name);
             Ok(())
         };
-        Ok(Response::new(AuthUserDeleteResponse {
-            header: self.manage(&visit, format!("{name:?}"), delete).await?,
-        }))
+        let header = self.manage(&visit, format!("{name:?}"), delete).await?;
+        Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
     async fn user_change_password(
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Answer<AuthUserChangePasswordResponse> {
-        let (
-            visit,
-            AuthUserChangePasswordRequest {
-                name,
-                password,
-                hashed_password,
-            },
-        ) = split(request);
+        let (visit, request) = split(request);
+        let name = request.name;
         let new = self
-            .with_password(&visit, password, &hashed_password)
+            .with_password(&visit, request.password, &request.hashed_password)
             .await?;
         let set = |stored: &mut Stored| {
             let user = accounts::user(stored, &name)?;
-            (user.verifier, user.bcrypt) = (new.verifier.clone(), new.bcrypt.clone());
+            user.verifier.clone_from(&new.verifier);
+            user.bcrypt.clone_from(&new.bcrypt);
             Ok(())
         };
-        Ok(Response::new(AuthUserChangePasswordResponse {
-            header: self.manage(&visit, format!("{name:?}"), set).await?,
-        }))
+        let header = self.manage(&visit, format!("{name:?}"), set).await?;
+        Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
     async fn user_grant_role(
@@ -356,12 +331,10 @@ impl Auth for EtcdAuth {
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Answer<AuthUserGrantRoleResponse> {
         let (visit, AuthUserGrantRoleRequest { user, role }) = split(request);
-        let header = self.manage(&visit, format!("{user:?} {role:?}"), |stored| {
-            accounts::give_role(stored, &user, &role)
-        });
-        Ok(Response::new(AuthUserGrantRoleResponse {
-            header: header.await?,
-        }))
+        let give = |stored: &mut Stored| accounts::give_role(stored, &user, &role);
+        let what = format!("{user:?} {role:?}");
+        let header = self.manage(&visit, what, give).await?;
+        Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
     async fn user_revoke_role(
@@ -372,43 +345,34 @@ impl Auth for EtcdAuth {
         let revoke = |stored: &mut Stored| {
             spare_root(stored, name == ROOT && role == ROOT)?;
             let roles = &mut accounts::user(stored, &name)?.roles;
-            roles.remove(
-                roles
-                    .iter()
-                    .position(|given| *given == role)
-                    .ok_or(Refusal::ROLE_NOT_GRANTED)?,
-            );
+            let at = roles
+                .iter()
+                .position(|given| *given == role)
+                .ok_or(Refusal::ROLE_NOT_GRANTED)?;
+            roles.remove(at);
             Ok(())
         };
-        Ok(Response::new(AuthUserRevokeRoleResponse {
-            header: self
-                .manage(&visit, format!("{name:?} {role:?}"), revoke)
-                .await?,
-        }))
+        let what = format!("{name:?} {role:?}");
+        let header = self.manage(&visit, what, revoke).await?;
+        Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
     async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Answer<AuthRoleAddResponse> {
         let (visit, AuthRoleAddRequest { name }) = split(request);
-        let header = self.manage(&visit, format!("{name:?}"), |stored| {
-            accounts::add_role(stored, &name)
-        });
-        Ok(Response::new(AuthRoleAddResponse {
-            header: header.await?,
-        }))
+        let add = |stored: &mut Stored| accounts::add_role(stored, &name);
+        let header = self.manage(&visit, format!("{name:?}"), add).await?;
+        Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Answer<AuthRoleGetResponse> {
         let (visit, AuthRoleGetRequest { role: name }) = split(request);
-        let roles = self
-            .read(&visit, |user| user.roles.contains(&name))
-            .await?
-            .all_roles();
-        let perm = accounts::permissions(
-            roles
-                .iter()
-                .find(|role| role.name == name)
-                .ok_or(Refusal::ROLE_NOT_FOUND)?,
-        );
+        let stored = self.read(&visit, |user| user.roles.contains(&name)).await?;
+        let roles = stored.all_roles();
+        let role = roles
+            .iter()
+            .find(|role| role.name == name)
+            .ok_or(Refusal::ROLE_NOT_FOUND)?;
+        let perm = accounts::permissions(role);
         Ok(Response::new(AuthRoleGetResponse {
             header: self.etcd.local_header()?,
             perm,
@@ -419,13 +383,9 @@ impl Auth for EtcdAuth {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Answer<AuthRoleListResponse> {
-        let roles = self
-            .read(&split(request).0, |_| false)
-            .await?
-            .roles
-            .into_iter()
-            .map(|role| role.name)
-            .collect();
+        let (visit, _) = split(request);
+        let stored = self.read(&visit, |_| false).await?;
+        let roles = stored.roles.into_iter().map(|role| role.name).collect();
         Ok(Response::new(AuthRoleListResponse {
             header: self.etcd.local_header()?,
             roles,
@@ -441,15 +401,13 @@ impl Auth for EtcdAuth {
             spare_root(stored, name == ROOT)?;
             accounts::role(stored, &name)?;
             stored.roles.retain(|role| role.name != name);
-            stored
-                .users
-                .iter_mut()
-                .for_each(|user| user.roles.retain(|role| *role != name));
+            for user in &mut stored.users {
+                user.roles.retain(|role| *role != name);
+            }
             Ok(())
         };
-        Ok(Response::new(AuthRoleDeleteResponse {
-            header: self.manage(&visit, format!("{name:?}"), delete).await?,
-        }))
+        let header = self.manage(&visit, format!("{name:?}"), delete).await?;
+        Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
     async fn role_grant_permission(
@@ -459,10 +417,9 @@ impl Auth for EtcdAuth {
         let (visit, AuthRoleGrantPermissionRequest { name, perm }) = split(request);
         let permission = perm.ok_or(Refusal::PERMISSION_NOT_GIVEN)?;
         let grant = |stored: &mut Stored| {
-            Ok(accounts::grant(
-                accounts::role(stored, &name)?,
-                &permission,
-            )?)
+            let role = accounts::role(stored, &name)?;
+            accounts::grant(role, &permission)?;
+            Ok(())
         };
         let what = format!(
             "{name:?} {:?} {:?} {:?}",
@@ -470,32 +427,27 @@ impl Auth for EtcdAuth {
             permission.key,
             permission.range_end
         );
-        Ok(Response::new(AuthRoleGrantPermissionResponse {
-            header: self.manage(&visit, what, grant).await?,
-        }))
+        let header = self.manage(&visit, what, grant).await?;
+        Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Answer<AuthRoleRevokePermissionResponse> {
-        let (
-            visit,
-            AuthRoleRevokePermissionRequest {
-                role,
-                key,
-                range_end,
-            },
-        ) = split(request);
+        let (visit, request) = split(request);
+        let AuthRoleRevokePermissionRequest {
+            role: name,
+            key,
+            range_end,
+        } = request;
         let revoke = |stored: &mut Stored| {
-            Ok(accounts::revoke(
-                accounts::role(stored, &role)?,
-                &Span::new(&key, &range_end),
-            )?)
+            let role = accounts::role(stored, &name)?;
+            accounts::revoke(role, &Span::new(&key, &range_end))?;
+            Ok(())
         };
-        let header = self
-            .manage(&visit, format!("{role:?} {key:?} {range_end:?}"), revoke)
-            .await?;
+        let what = format!("{name:?} {key:?} {range_end:?}");
+        let header = self.manage(&visit, what, revoke).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -58,21 +58,18 @@ pub fn advertised(
         let implied = same_port
             .or(listeners.first())
             .map_or(own_scheme, |listener| listener.port.scheme);
-        urls.push(format!(
-            "{}://{}",
-            url.scheme.unwrap_or(implied).as_str(),
-            url.address
-        ));
+        let scheme = url.scheme.unwrap_or(implied);
+        urls.push(format!("{}://{}", scheme.as_str(), url.address));
     }
     if !urls.is_empty() {
         return urls;
     }
     // A client on another machine would take a loopback address for its own.
     let all_are_loopback = listeners.iter().all(Listener::is_loopback);
-    for Listener { bound, port, .. } in listeners
+    let reachable = listeners
         .iter()
-        .filter(|one| all_are_loopback || !one.is_loopback())
-    {
+        .filter(|one| all_are_loopback || !one.is_loopback());
+    for Listener { bound, port, .. } in reachable {
         let address = match own.rsplit_once(':') {
             Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
             _ => bound.to_string(),

@@ -60,25 +60,22 @@ pub async fn promote(cluster: &ClusterService, name: String) -> Result<(), Statu
         .map_err(|_| Refusal::LEARNER_BEHIND)?;
     let request = PromoteRequest { name };
     let deadline = Instant::now() + PATIENCE;
-    while !patiently(|| cluster.promote(Request::new(request.clone())))
-        .await?
-        .done
-    {
+    loop {
+        let promotion = patiently(|| cluster.promote(Request::new(request.clone()))).await?;
+        if promotion.done {
+            return Ok(());
+        }
         if Instant::now() >= deadline {
             return Err(Refusal::TIMEOUT.into());
         }
         tokio::time::sleep(PAUSE).await;
     }
-    Ok(())
 }
 
 async fn has_caught_up(cluster: &ClusterService, name: &str) -> bool {
     let node = &cluster.node;
-    let Some(learner) = node
-        .members()
-        .into_iter()
-        .find(|member| member.name == name && !member.voter)
-    else {
+    let is_learner = |member: &Member| member.name == name && !member.voter;
+    let Some(learner) = node.members().into_iter().find(is_learner) else {
         // The leader knows what has become of it.
         return true;
     };
@@ -97,20 +94,12 @@ async fn has_caught_up(cluster: &ClusterService, name: &str) -> bool {
     status.raft_id == learner.raft_id && status.working != Some(false) && is_close
 }
 
-fn entry_of(
-    Member {
-        name,
-        raft_id,
-        address,
-        aim,
-        ..
-    }: Member,
-) -> AddRequest {
+fn entry_of(member: Member) -> AddRequest {
     AddRequest {
-        name,
-        raft_id,
-        address,
-        aim,
+        name: member.name,
+        raft_id: member.raft_id,
+        address: member.address,
+        aim: member.aim,
         ..AddRequest::default()
     }
 }

@@ -75,34 +75,8 @@ pub fn add_services(
     if !flags.is_on() {
         return routes;
     }
-    let mut options = Options::default();
-    options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
-    options.max_txn_ops = flags.etcd_txn_ops as usize;
-    options.max_learners = flags.etcd_max_learners as usize;
-    options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
-    options.election_timeout = config.election_timeout().start;
-    options.scheme = access.ports().own_scheme().as_str();
-    options.scratch.clone_from(&config.dir);
-    let own_address = node.engine().identity().advertise;
-    let urls = listeners::advertised(config, sockets, &own_address, access.ports().own_scheme());
-    options.url = (!urls.is_empty()).then(|| urls.join(","));
-    let bound: Vec<String> = sockets
-        .iter()
-        .map(|socket| socket.bound.to_string())
-        .collect();
-    tracing::info!(
-        also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
-        "serving etcd's API"
-    );
-    if sockets
-        .iter()
-        .any(|socket| socket.port.allows_plain && !socket.is_loopback())
-    {
-        tracing::warn!(
-            "etcd's port is beyond loopback and takes connections without TLS; see \
-             docs/operations/etcd.md"
-        );
-    }
+    let options = options_of(monitor, config, sockets);
+    log_sockets(sockets);
 
     let users = || AuthService {
         node: node.clone(),
@@ -115,24 +89,62 @@ pub fn add_services(
         targets: targets.clone(),
     };
     let etcd = monitor.etcd.get_or_init(|| {
-        Etcd::new(
-            node,
-            Arc::new(NodeHost {
-                users: users(),
-                cluster,
-            }),
-            options,
-        )
+        let host = NodeHost {
+            users: users(),
+            cluster,
+        };
+        Etcd::new(node, Arc::new(host), options)
     });
     monitor.calls.has_etcd.store(true, Ordering::Relaxed);
     monitor
         .has_etcd_probes
         .store(flags.etcd_probes, Ordering::Relaxed);
-    etcd.add_to(routes)
-        .add_service(AuthServer::new(auth::EtcdAuth {
-            etcd: etcd.clone(),
-            users: users(),
-        }))
+
+    let auth = auth::EtcdAuth {
+        etcd: etcd.clone(),
+        users: users(),
+    };
+    etcd.add_to(routes).add_service(AuthServer::new(auth))
+}
+
+fn options_of(monitor: &Monitor, config: &ServeConfig, sockets: &[listeners::Listener]) -> Options {
+    let flags = &config.etcd;
+    let own_scheme = monitor.access.ports().own_scheme();
+    let mut options = Options::default();
+    options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
+    options.max_txn_ops = flags.etcd_txn_ops as usize;
+    options.max_learners = flags.etcd_max_learners as usize;
+    options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
+    options.election_timeout = config.election_timeout().start;
+    options.scheme = own_scheme.as_str();
+    options.scratch.clone_from(&config.dir);
+
+    let own_address = monitor.node.engine().identity().advertise;
+    let urls = listeners::advertised(config, sockets, &own_address, own_scheme);
+    options.url = (!urls.is_empty()).then(|| urls.join(","));
+    options
+}
+
+/// Logs where etcd's API is served, and warns if that is unprotected.
+fn log_sockets(sockets: &[listeners::Listener]) {
+    let bound: Vec<String> = sockets
+        .iter()
+        .map(|socket| socket.bound.to_string())
+        .collect();
+    tracing::info!(
+        also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
+        "serving etcd's API"
+    );
+
+    let is_exposed = sockets
+        .iter()
+        .any(|socket| socket.port.allows_plain && !socket.is_loopback());
+    if is_exposed {
+        tracing::warn!(
+            "etcd's port is beyond loopback and takes connections without TLS; see \
+             docs/operations/etcd.md"
+        );
+    }
 }
 
 /// The background task of etcd's API, if the node serves it.
@@ -179,7 +191,7 @@ impl Pages {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> + use<> {
-        let origin = origin_of(&request).1;
+        let (connection, origin) = origin_of(&request);
         let caller = Caller::default();
         let http = self.http.clone();
         let is_probe = matches!(request.uri().path(), "/health" | "/version");
@@ -189,10 +201,8 @@ impl Pages {
             )),
             _ => self.limits.admit(origin, &caller, false).map_err(status_of),
         };
-        let account = Account::translated(
-            self.limits.memory_client(origin, None),
-            origin_of(&request).0.clone(),
-        );
+        let client = self.limits.memory_client(origin, None);
+        let account = Account::translated(client, connection.clone());
         request.extensions_mut().insert(account.clone());
         async move {
             match ticket {
@@ -217,19 +227,13 @@ struct NodeHost {
 #[tonic::async_trait]
 impl Host for NodeHost {
     fn accounts(&self) -> Result<Accounts, Status> {
-        Ok(accounts::export(
-            &*self.users.access.policy().map_err(status_of)?,
-        ))
+        let policy = self.users.access.policy().map_err(status_of)?;
+        Ok(accounts::export(&policy))
     }
 
     fn check_accounts(&self, imported: &Accounts) -> Result<(), Status> {
-        let mut stored = self
-            .users
-            .access
-            .policy()
-            .map_err(status_of)?
-            .stored()
-            .clone();
+        let policy = self.users.access.policy().map_err(status_of)?;
+        let mut stored = policy.stored().clone();
         accounts::import(&mut stored, imported)?;
         change::checked(stored)
             .map(drop)
