@@ -46,7 +46,10 @@ pub async fn start(
         let listener = TcpListener::bind(address.as_str())
             .await
             .map_err(unusable)?;
-        tracing::info!(address = %listener.local_addr().map_err(unusable)?, "serving metrics and probes");
+        tracing::info!(
+            address = %listener.local_addr().map_err(unusable)?,
+            "serving metrics and probes"
+        );
         tokio::spawn(accept(listener, tls.clone(), monitor.clone()));
     }
     Ok(monitor)
@@ -59,10 +62,10 @@ async fn accept(listener: TcpListener, tls: Option<Tls>, monitor: Arc<OnceLock<A
             connections.join_next().await;
         }
         match listener.accept().await {
-            Ok((socket, _)) => drop(connections.spawn(tokio::time::timeout(
-                LIFETIME,
-                serve(socket, tls.clone(), monitor.clone()),
-            ))),
+            Ok((socket, _)) => {
+                let served = serve(socket, tls.clone(), monitor.clone());
+                connections.spawn(tokio::time::timeout(LIFETIME, served));
+            }
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
@@ -74,9 +77,8 @@ async fn secure(socket: TcpStream, tls: Option<Tls>) -> std::io::Result<Box<dyn 
     };
     let ends = (socket.peer_addr()?, socket.local_addr()?);
     let deadline = tokio::time::Instant::now() + LIFETIME / 2;
-    Ok(Box::new(
-        accept_tls(&tls, socket, Http::One, ends, deadline).await?,
-    ))
+    let stream = accept_tls(&tls, socket, Http::One, ends, deadline).await?;
+    Ok(Box::new(stream))
 }
 
 async fn serve(socket: TcpStream, tls: Option<Tls>, monitor: Arc<OnceLock<Arc<Monitor>>>) {
@@ -85,11 +87,9 @@ async fn serve(socket: TcpStream, tls: Option<Tls>, monitor: Arc<OnceLock<Arc<Mo
     };
     let monitor = &monitor;
     let answer = |request: Request<body::Incoming>| async move {
-        Ok::<_, Infallible>(
-            pages::for_machines(monitor.get(), &request.map(drop))
-                .await
-                .map(Full::new),
-        )
+        let request = request.map(drop);
+        let page = pages::for_machines(monitor.get(), &request).await;
+        Ok::<_, Infallible>(page.map(Full::new))
     };
     // An error concerns only this client.
     let _ = http1::Builder::new()

@@ -79,21 +79,15 @@ where
             .get(CONTENT_TYPE)
             .map_or(&[][..], |value| value.as_bytes());
         let is_web = content_type.starts_with(b"application/grpc-web");
-        if !is_web
-            && content_type.starts_with(b"application/grpc")
-            && request.version() == Version::HTTP_2
-        {
+        let is_grpc = !is_web && content_type.starts_with(b"application/grpc");
+        if is_grpc && request.version() == Version::HTTP_2 {
             return Either::Left(self.grpc.call(request));
         }
+
         let answer = if let Proof::Barred(refusal) = &origin_of(&request).1.proof {
-            std::future::ready(Ok(
-                pages::text(StatusCode::FORBIDDEN, &refusal.message).map(full)
-            ))
-            .boxed()
-        } else if let Some(etcd) = self
-            .etcd
-            .as_ref()
-            .filter(|_| calamus_etcd::http::Http::serves(request.uri().path()))
+            forbidden(&refusal.message)
+        } else if let Some(etcd) = &self.etcd
+            && calamus_etcd::http::Http::serves(request.uri().path())
         {
             etcd.answer(request).map(Ok).boxed()
         } else if !is_web {
@@ -106,16 +100,18 @@ where
                 .call(request)
                 .boxed()
         } else {
-            let why = "without TLS, a browser must name this node by its IP address, its advertised \
-                 host or localhost";
-            std::future::ready(Ok(pages::text(StatusCode::FORBIDDEN, why).map(full))).boxed()
+            let why = "without TLS, a browser must name this node by its IP address, its \
+                       advertised host or localhost";
+            forbidden(why)
         };
-        Either::Right(
-            answer
-                .map_ok(|response| response.map(ResponseBody::from))
-                .boxed(),
-        )
+        let answer = answer.map_ok(|response| response.map(ResponseBody::from));
+        Either::Right(answer.boxed())
     }
+}
+
+fn forbidden(why: &str) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    let page = pages::text(StatusCode::FORBIDDEN, why);
+    std::future::ready(Ok(page.map(full))).boxed()
 }
 
 fn full(content: Bytes) -> Body {
@@ -127,26 +123,28 @@ impl<S> Front<S> {
         if origin_of(request).1.proof.has_tls() {
             return true;
         }
-        let host_of = |address: &[u8]| {
-            Some(
-                Authority::try_from(address)
-                    .ok()?
-                    .host()
-                    .to_ascii_lowercase(),
-            )
-        };
-        let named = request.headers().get(HOST).map(|host| host.as_bytes());
-        let named = named
-            .or(request
+
+        let address = match request.headers().get(HOST) {
+            Some(host) => Some(host.as_bytes()),
+            None => request
                 .uri()
                 .authority()
-                .map(|authority| authority.as_str().as_bytes()))
-            .and_then(host_of);
+                .map(|authority| authority.as_str().as_bytes()),
+        };
+        let Some(host) = address.and_then(host_of) else {
+            return false;
+        };
+        let is_ip_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+
         let identity = self.monitor.node.engine().identity();
         let own = [identity.advertise.as_str(), &identity.listen, "localhost"]
             .map(|address| host_of(address.as_bytes()));
-        named.is_some_and(|host| {
-            host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || own.contains(&Some(host))
-        })
+        is_ip_address || own.contains(&Some(host))
     }
+}
+
+/// The host of an address, in lower case.
+fn host_of(address: &[u8]) -> Option<String> {
+    let authority = Authority::try_from(address).ok()?;
+    Some(authority.host().to_ascii_lowercase())
 }

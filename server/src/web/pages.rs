@@ -34,8 +34,8 @@ macro_rules! console_files {
 
 /// The console: path, content type and content. A new module needs its name here.
 const FILES: &[(&str, &str, &[u8])] = console_files! {
-    "bytes" "charts" "cluster" "data" "dom" "entry" "format" "frames" "health" "json" "main" "paging" "protobuf"
-    "rights" "rpc" "sign-in" "spans" "value" "values"
+    "bytes" "charts" "cluster" "data" "dom" "entry" "format" "frames" "health" "json" "main"
+    "paging" "protobuf" "rights" "rpc" "sign-in" "spans" "value" "values"
 };
 
 /// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
@@ -76,18 +76,17 @@ async fn permitted(monitor: &Arc<Monitor>, request: &Request<()>) -> Page {
             &format!("{why}\nscrape with a user's certificate, or use --metrics-listen"),
         );
     }
-    match FILES
-        .iter()
-        .find(|(file, ..)| *file == path)
-        .filter(|_| only_reads(request))
-    {
-        Some(_) if matches!(origin.proof, Proof::Plain) && !monitor.access.allows_plain() => text(
-            StatusCode::FORBIDDEN,
-            "this node requires TLS: open the same address with https://",
-        ),
-        Some((_, content_type, content)) => page(StatusCode::OK, content_type, *content),
-        None => for_machines(Some(monitor), request).await,
+
+    let file = FILES.iter().find(|(file, ..)| *file == path);
+    let (content_type, content) = match file {
+        Some(&(_, content_type, content)) if only_reads(request) => (content_type, content),
+        _ => return for_machines(Some(monitor), request).await,
+    };
+    if matches!(origin.proof, Proof::Plain) && !monitor.access.allows_plain() {
+        let why = "this node requires TLS: open the same address with https://";
+        return text(StatusCode::FORBIDDEN, why);
     }
+    page(StatusCode::OK, content_type, content)
 }
 
 /// Answers probes and scrapes. There is no monitor until the node has opened its directory.

@@ -22,18 +22,18 @@ pub async fn as_etcd(monitor: Option<&Arc<Monitor>>, request: &Request<()>) -> O
     let Some(monitor) = monitor else {
         // A supervisor must not end a long recovery, so `/livez` passes whatever its parameters
         // are.
-        return (request.uri().path() != "/livez").then(opening);
+        if request.uri().path() == "/livez" {
+            return None;
+        }
+        return Some(opening());
     };
     let etcd = monitor.etcd.get()?;
     if probe.is_plain() && !monitor.has_etcd_probes.load(Ordering::Relaxed) {
         return None;
     }
     let not_ready = monitor.not_ready.lock().clone();
-    Some(
-        probe
-            .answer(etcd, request.method(), not_ready.as_deref())
-            .await,
-    )
+    let answer = probe.answer(etcd, request.method(), not_ready.as_deref());
+    Some(answer.await)
 }
 
 /// Calamus' own `/readyz`.
