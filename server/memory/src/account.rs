@@ -220,7 +220,10 @@ impl Account {
 
     /// The call, if `bytes` need a reservation.
     fn paying(&self, bytes: usize) -> Option<&Arc<Call>> {
-        self.0.as_ref().filter(|_| bytes > FREE_BYTES)
+        if bytes <= FREE_BYTES {
+            return None;
+        }
+        self.0.as_ref()
     }
 
     /// Waits for the memory of an answer. The caller must hold no other reservation for an answer.
@@ -266,7 +269,10 @@ impl Account {
         let Some(call) = self.paying(bytes) else {
             return true;
         };
-        bytes <= self.largest_answer() && reservation.try_grow(call, call.claim_for_answer(bytes))
+        if bytes > self.largest_answer() {
+            return false;
+        }
+        reservation.try_grow(call, call.claim_for_answer(bytes))
     }
 
     /// Makes a reservation cover a request of `bytes`. It never waits, because the unread bytes of
@@ -299,16 +305,11 @@ impl Account {
         let Some(call) = self.paying(bytes) else {
             return Reservation::default();
         };
-        let bytes = bytes.min(call.budget().sizes.capacity(Lane::Requests));
-        call.budget()
-            .wait(
-                call,
-                Claim {
-                    lane: Lane::Requests,
-                    bytes,
-                },
-            )
-            .await
+        let claim = Claim {
+            lane: Lane::Requests,
+            bytes: bytes.min(call.budget().sizes.capacity(Lane::Requests)),
+        };
+        call.budget().wait(call, claim).await
     }
 
     /// Notes whether the node waits for the rest of a request. `false` counts as progress.
@@ -334,13 +335,12 @@ impl Account {
     /// Takes over the reservations of the requests that a stream has received so far.
     #[must_use]
     pub fn take_requests(&self) -> Vec<Reservation> {
-        let Some(call) = self
-            .0
-            .as_ref()
-            .filter(|call| call.backlog.load(Relaxed) > 0)
-        else {
+        let Some(call) = &self.0 else {
             return Vec::new();
         };
+        if call.backlog.load(Relaxed) == 0 {
+            return Vec::new();
+        }
         let claims = std::mem::take(&mut call.kept.lock().requests);
         call.backlog.fetch_sub(claims.len(), SeqCst);
         claims
@@ -431,7 +431,9 @@ impl Reservation {
 
     /// Sets the size, whether or not that fits.
     pub(crate) fn resize(&mut self, bytes: usize) {
-        if let Some(call) = self.call.as_ref().filter(|_| bytes != self.claim.bytes) {
+        if let Some(call) = &self.call
+            && bytes != self.claim.bytes
+        {
             call.budget().resize(call, self.claim, bytes);
             self.claim.bytes = bytes;
         }

@@ -209,9 +209,8 @@ impl Budget {
             return false;
         }
         let lane = &mut state.lanes[new.lane as usize];
-        if lane.is_blocked
-            || lane.used_bytes - kept_bytes + new.bytes > self.sizes.capacity(new.lane)
-        {
+        let wanted_bytes = lane.used_bytes - kept_bytes + new.bytes;
+        if lane.is_blocked || wanted_bytes > self.sizes.capacity(new.lane) {
             lane.short_until = short_until;
             return false;
         }
@@ -226,14 +225,11 @@ impl Budget {
     /// Changes the size of a claim whether or not that fits.
     pub(crate) fn resize(&self, call: &Arc<Call>, old: Claim, bytes: usize) {
         let mut state = self.state.lock();
-        self.add(
-            &mut state,
-            call,
-            Claim {
-                lane: old.lane,
-                bytes,
-            },
-        );
+        let new = Claim {
+            lane: old.lane,
+            bytes,
+        };
+        self.add(&mut state, call, new);
         self.remove(&mut state, call, old);
         self.serve(state, old.lane);
     }
@@ -257,14 +253,12 @@ impl Budget {
             lane: claim.lane,
         };
         let (turn, granted) = oneshot::channel();
-        self.enqueue(
-            claim.lane,
-            Waiter {
-                call: call.clone(),
-                bytes: claim.bytes,
-                turn,
-            },
-        );
+        let waiter = Waiter {
+            call: call.clone(),
+            bytes: claim.bytes,
+            turn,
+        };
+        self.enqueue(claim.lane, waiter);
         granted
             .await
             .expect("a waiter leaves the queue only with its reservation")
@@ -298,11 +292,10 @@ impl Budget {
                 continue;
             }
             if !is_blocked && !passed.contains(&Arc::as_ptr(client)) {
+                let wanted_bytes = state.lanes[lane as usize].used_bytes + claim.bytes;
                 if !self.fits_share(client, 0, claim) {
                     passed.push(Arc::as_ptr(client));
-                } else if state.lanes[lane as usize].used_bytes + claim.bytes
-                    > self.sizes.capacity(lane)
-                {
+                } else if wanted_bytes > self.sizes.capacity(lane) {
                     is_blocked = true;
                 } else {
                     client.lane(lane).waiters.fetch_sub(1, Relaxed);
@@ -420,7 +413,11 @@ impl Budget {
 
         let mut cuts = 0;
         for (call, must_end) in calls {
-            if must_end && call.link.cut() {
+            if !must_end {
+                continue;
+            }
+            let is_cut = call.link.cut();
+            if is_cut {
                 cuts += 1;
             }
         }

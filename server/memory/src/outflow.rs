@@ -76,9 +76,11 @@ impl Outflow {
         if frame.len() < COUNTED_BYTES {
             return Ok(frame);
         }
+
+        let is_overdrawn = || call.client.is_overdrawn() || call.budget().is_overdrawn();
         let mut reservation = match reserved {
             Some(reservation) => reservation,
-            None if may_refuse && (call.client.is_overdrawn() || call.budget().is_overdrawn()) => {
+            None if may_refuse && is_overdrawn() => {
                 call.backlog.fetch_sub(usize::from(is_sliced), SeqCst);
                 call.budget().note_overdraft(&call.client);
                 return Err(call.refuse(Shortage::Busy));
