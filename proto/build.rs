@@ -74,11 +74,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .compile_fds(descriptors)?;
 
     for (file, call, request) in ADDED_CALLS {
-        let code = with_default_body(fs::read_to_string(out.join(file))?, call, request);
-        fs::write(
-            out.join(file),
-            code.ok_or(format!("the call {call} was not generated as expected"))?,
-        )?;
+        let path = out.join(file);
+        let generated = fs::read_to_string(&path)?;
+        let code = with_default_body(generated, call, request)
+            .ok_or(format!("the call {call} was not generated as expected"))?;
+        fs::write(path, code)?;
     }
 
     if env::var_os("CARGO_FEATURE_ETCD").is_some() {
@@ -121,21 +121,16 @@ fn generator(descriptors: &FileDescriptorSet) -> Builder {
 fn with_default_body(mut code: String, call: &str, request: &str) -> Option<String> {
     let method = code.find(&format!("tonic::Request<{request}>"))?;
     let end = method + code[method..].find(';')?;
-    code.replace_range(
-        end..=end,
-        &format!(" {{ drop(request); Err(tonic::Status::unimplemented({call:?})) }}"),
-    );
+    let body = format!(" {{ drop(request); Err(tonic::Status::unimplemented({call:?})) }}");
+    code.replace_range(end..=end, &body);
 
-    let Some(start) = code.find(&format!(
-        "/// Server streaming response type for the {call} method."
-    )) else {
+    let comment = format!("/// Server streaming response type for the {call} method.");
+    let Some(start) = code.find(&comment) else {
         return Some(code);
     };
     let end = start + code[start..].find(';')?;
     code.replace_range(start..=end, "");
     let boxed = format!("BoxStream<super::{call}Response>");
-    Some(
-        code.replace(&format!("Self::{call}Stream"), &boxed)
-            .replace(&format!("T::{call}Stream"), &boxed),
-    )
+    let code = code.replace(&format!("Self::{call}Stream"), &boxed);
+    Some(code.replace(&format!("T::{call}Stream"), &boxed))
 }

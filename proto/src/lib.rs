@@ -7,7 +7,11 @@
 //! that is added to a service trait has a default body that returns `UNIMPLEMENTED`.
 //!
 //! ```
-//! let request = calamus_proto::v1::GetRequest { tree: "birds".into(), key: "wren".into(), ..Default::default() };
+//! let request = calamus_proto::v1::GetRequest {
+//!     tree: "birds".into(),
+//!     key: "wren".into(),
+//!     ..Default::default()
+//! };
 //! ```
 
 mod codec;
@@ -48,17 +52,19 @@ impl v1::stream_call::Request {
     #[must_use]
     pub fn slots(&self) -> usize {
         use v1::operation::Kind;
-        let reads = |operation: &v1::Operation| {
+        let is_read = |operation: &v1::Operation| {
             matches!(
                 operation.kind,
                 Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
             )
         };
+        let reads = match self {
+            Self::Txn(txn) => txn.operations.iter().chain(&txn.otherwise).any(is_read),
+            _ => false,
+        };
         // The answer to a transaction that reads can be far larger than its request.
-        let reads = matches!(self, Self::Txn(txn) if txn.operations.iter().chain(&txn.otherwise).any(reads));
-        self.encoded_len()
-            .div_ceil(16 << 10)
-            .max(if reads { 16 } else { 1 })
+        let least = if reads { 16 } else { 1 };
+        self.encoded_len().div_ceil(16 << 10).max(least)
     }
 }
 
