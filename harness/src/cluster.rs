@@ -109,7 +109,10 @@ impl Cluster {
     /// If a control file cannot be written.
     pub fn control_disks(&mut self) -> Result<()> {
         self.controlled_disks = true;
-        self.nodes.iter_mut().try_for_each(Node::control_disk)
+        for node in &mut self.nodes {
+            node.control_disk()?;
+        }
+        Ok(())
     }
 
     /// Bootstraps the first node, joins the others to it, and waits until all vote and serve.
@@ -129,7 +132,9 @@ impl Cluster {
         }
         self.first_start(0, None, &[])?;
         self.ready(0).await?;
-        (1..self.nodes.len()).try_for_each(|node| self.rejoin(node, 0))?;
+        for node in 1..self.nodes.len() {
+            self.rejoin(node, 0)?;
+        }
         self.redundant().await?;
         if self.dialer.is_secure() {
             self.enable_access_control().await
@@ -238,10 +243,8 @@ impl Cluster {
         command.args(flags).envs(environment.clone());
         if let Some(links) = &self.links {
             for other in self.others(node).into_iter().map(|other| self.name(other)) {
-                command.args([
-                    "--reach",
-                    &format!("{other}={}", links.address(self.name(node), other)),
-                ]);
+                let proxy = links.address(self.name(node), other);
+                command.args(["--reach", &format!("{other}={proxy}")]);
             }
         }
         command
@@ -249,10 +252,9 @@ impl Cluster {
 
     /// Adds a stopped node and returns its number.
     pub fn add_node(&mut self) -> Result<usize> {
-        self.adopt(Node::new(
-            self.home(),
-            &format!("n{}", self.nodes.len() + 1),
-        )?)
+        let name = format!("n{}", self.nodes.len() + 1);
+        let node = Node::new(self.home(), &name)?;
+        self.adopt(node)
     }
 
     /// Adds a stopped node that the caller has created, and returns its number.
@@ -273,27 +275,23 @@ impl Cluster {
     pub fn first_start(&mut self, node: usize, host: Option<usize>, flags: &[&str]) -> Result<()> {
         let address = |node: usize| self.nodes[node].address();
         let mut command = self.command(node);
-        command
-            .args(serve::first_start(
-                self.name(node),
-                address(node),
-                host.map(address),
-            ))
-            .args(flags);
+        let identity = serve::first_start(self.name(node), address(node), host.map(address));
+        command.args(identity).args(flags);
         self.nodes[node].start(command)
     }
 
     /// Starts a new node that joins through `host`, and returns its number.
     pub fn grow(&mut self, host: usize) -> Result<usize> {
         let node = self.add_node()?;
-        self.first_start(node, Some(host), &[]).map(|()| node)
+        self.first_start(node, Some(host), &[])?;
+        Ok(node)
     }
 
     /// Like [`Cluster::grow`], but the node remains a learner until it is promoted.
     pub fn grow_learner(&mut self, host: usize) -> Result<usize> {
         let node = self.add_node()?;
-        self.first_start(node, Some(host), &["--as", "learner"])
-            .map(|()| node)
+        self.first_start(node, Some(host), &["--as", "learner"])?;
+        Ok(node)
     }
 
     /// Starts a stopped node on its existing directory.
@@ -315,13 +313,15 @@ impl Cluster {
     /// Kills all nodes at once, by first freezing them within microseconds of each other. Killing
     /// them in turn would give the last ones time to sync the writes that they have acknowledged.
     pub async fn kill_all(&mut self) -> Result<()> {
-        self.nodes
-            .iter()
-            .try_for_each(|node| node.signal(Signal::STOP))?;
+        for node in &self.nodes {
+            node.signal(Signal::STOP)?;
+        }
         for process in self.nodes.iter().filter_map(Node::process) {
             process.is_frozen().await?;
         }
-        self.nodes.iter_mut().for_each(Node::kill);
+        for node in &mut self.nodes {
+            node.kill();
+        }
         Ok(())
     }
 
@@ -366,7 +366,10 @@ impl Cluster {
 
     /// Checks that no node has exited by itself.
     pub fn check_running(&mut self) -> Result<()> {
-        self.nodes.iter_mut().try_for_each(Node::check_running)
+        for node in &mut self.nodes {
+            node.check_running()?;
+        }
+        Ok(())
     }
 
     /// Each node's own status, or `None` if it does not respond.
@@ -377,14 +380,16 @@ impl Cluster {
     /// The leader with the highest term. A partitioned node may still consider itself the leader of
     /// an older term.
     pub async fn leader_now(&self) -> Option<usize> {
-        let term = |status: Option<NodeStatus>| {
-            Some(status.filter(|status| status.role() == Role::Leader)?.term)
-        };
-        let statuses = self.statuses().await.into_iter().enumerate();
-        statuses
-            .filter_map(|(node, status)| Some((term(status)?, node)))
-            .max()
-            .map(|(_, node)| node)
+        let statuses = self.statuses().await;
+        let mut leaders = Vec::new();
+        for (node, status) in statuses.into_iter().enumerate() {
+            if let Some(status) = status
+                && status.role() == Role::Leader
+            {
+                leaders.push((status.term, node));
+            }
+        }
+        leaders.into_iter().max().map(|(_, node)| node)
     }
 
     /// Waits for a leader and returns it.
@@ -431,18 +436,14 @@ impl Cluster {
             "every node votes, serves and has caught up",
             async move |cluster| {
                 let statuses = cluster.member_statuses().await?;
-                let healthy = statuses
-                    .iter()
-                    .all(|node| node.voter && !node.leader.is_empty() && node.damaged == 0)
-                    && caught_up(
-                        statuses
-                            .iter()
-                            .map(|node| node.applied.map_or(0, |applied| applied.index)),
-                    )
-                    && !join_all(cluster.members().into_iter().map(Node::is_serving))
-                        .await
-                        .contains(&false);
-                healthy.then(|| began.elapsed())
+                if !are_healthy(&statuses) {
+                    return None;
+                }
+                let serving = join_all(cluster.members().into_iter().map(Node::is_serving)).await;
+                if serving.contains(&false) {
+                    return None;
+                }
+                Some(began.elapsed())
             },
         )
         .await
@@ -470,9 +471,11 @@ impl Cluster {
             let mut positions = statuses
                 .iter()
                 .flat_map(|node| [node.applied, node.last_log]);
-            positions
-                .all(|position| position.is_some_and(|at| at.index == index))
-                .then_some((index, statuses))
+            let is_equal = positions.all(|position| position.is_some_and(|at| at.index == index));
+            if !is_equal {
+                return None;
+            }
+            Some((index, statuses))
         });
         let (index, statuses) = converged.await?;
         let digests: Vec<_> = statuses
@@ -493,9 +496,8 @@ impl Cluster {
     /// If a member does not respond, or the members do not reach the same state.
     pub async fn settle(&mut self) -> Result<(u64, String)> {
         for node in self.members() {
-            let frozen =
-                in_time(ClusterClient::new(node.channel()).freeze(FreezeRequest { frozen: true }))
-                    .await;
+            let mut client = ClusterClient::new(node.channel());
+            let frozen = in_time(client.freeze(FreezeRequest { frozen: true })).await;
             frozen.context(format!("cannot stop writes on {}", node.name()))?;
         }
         self.equal_states().await
@@ -567,6 +569,15 @@ impl Cluster {
 pub fn caught_up(mut applied: impl Iterator<Item = u64> + Clone) -> bool {
     let newest = applied.clone().max().unwrap_or(0);
     applied.all(|index| index + CAUGHT_UP_ENTRIES >= newest)
+}
+
+/// Whether all these nodes vote, know a leader, have no damage and have caught up.
+fn are_healthy(statuses: &[NodeStatus]) -> bool {
+    let is_sound = |node: &NodeStatus| node.voter && !node.leader.is_empty() && node.damaged == 0;
+    let applied = statuses
+        .iter()
+        .map(|node| node.applied.map_or(0, |applied| applied.index));
+    statuses.iter().all(is_sound) && caught_up(applied)
 }
 
 pub(crate) fn temporary_home(within: Option<&Path>) -> Result<TempDir> {

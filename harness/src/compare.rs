@@ -30,7 +30,9 @@ pub fn clean_and_equal(program: &Path, directories: &[PathBuf]) -> Result<()> {
         }
     }
     for pair in directories.windows(2) {
-        if let Some(difference) = difference(&data_file(&pair[0])?, &data_file(&pair[1])?)? {
+        let one = data_file(&pair[0])?;
+        let other = data_file(&pair[1])?;
+        if let Some(difference) = difference(&one, &other)? {
             return Err(Error::new(difference));
         }
     }
@@ -64,8 +66,12 @@ pub fn difference(one: &Path, other: &Path) -> std::io::Result<Option<String>> {
             )));
         }
     }
-    Ok((length != other_length)
-        .then(|| format!("{one} has {length} bytes, {other} has {other_length}")))
+    if length == other_length {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "{one} has {length} bytes, {other} has {other_length}"
+    )))
 }
 
 /// Returns the data file of the newest generation in a node's directory.

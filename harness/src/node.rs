@@ -145,14 +145,15 @@ impl Node {
     /// If the control file cannot be written.
     pub fn set_disk(&self, fault: DiskFault) -> Result<()> {
         let mut text = format!("sync_delay_ms {}\n", fault.sync_delay_ms);
-        text.extend(
-            fault
-                .space_limit
-                .map(|bytes| format!("space_limit {bytes}\n")),
-        );
-        text.extend(fault.hang_syncs.then_some("hang_syncs\n"));
+        if let Some(bytes) = fault.space_limit {
+            text.push_str(&format!("space_limit {bytes}\n"));
+        }
+        if fault.hang_syncs {
+            text.push_str("hang_syncs\n");
+        }
         // Rename into place, so that the node never reads a partial file.
-        let [new, control] = ["new", "disk"].map(|extension| self.log.with_extension(extension));
+        let new = self.log.with_extension("new");
+        let control = self.log.with_extension("disk");
         let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &control));
         written.context(format!("cannot write {}", control.display()))
     }
@@ -201,8 +202,11 @@ impl Node {
     /// # Errors
     /// If its process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        self.process()
-            .map_or(Ok(()), |process| process.signal(signal))
+        let Some(process) = self.process() else {
+            return Ok(());
+        };
+        process
+            .signal(signal)
             .context(format!("cannot signal {}", self.name))
     }
 
@@ -231,7 +235,8 @@ impl Node {
     /// If the node is not running, or does not exit with code 0 within `limit`.
     pub async fn terminate(&mut self, signal: Signal, limit: Duration) -> Result<()> {
         self.running()?.signal(signal)?;
-        match self.process.take().expect("checked above").end(limit).await {
+        let mut process = self.process.take().expect("checked above");
+        match process.end(limit).await {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(self.error(format!("exited with {status}"))),
             Err(error) => Err(self.error(error)),
@@ -244,9 +249,10 @@ impl Node {
     /// If it has.
     pub fn check_running(&mut self) -> Result<()> {
         let exited = self.process.as_mut().and_then(Process::try_wait);
-        exited.map_or(Ok(()), |status| {
-            Err(self.error(format!("exited unexpectedly with {status}")))
-        })
+        match exited {
+            Some(status) => Err(self.error(format!("exited unexpectedly with {status}"))),
+            None => Ok(()),
+        }
     }
 
     /// Creates an error that names the node and quotes the end of its log.
@@ -326,12 +332,10 @@ pub async fn node_status(channel: Channel, timeout: Duration) -> Option<NodeStat
 /// # Errors
 /// The call's error, or `DEADLINE_EXCEEDED` after 30 s.
 pub async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| {
-        Err(Status::deadline_exceeded(format!(
+    match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
+        Ok(result) => result,
+        Err(_) => Err(Status::deadline_exceeded(format!(
             "no response within {RESPONSE_TIMEOUT:?}"
-        )))
-    };
-    tokio::time::timeout(RESPONSE_TIMEOUT, call)
-        .await
-        .unwrap_or_else(late)
+        ))),
+    }
 }

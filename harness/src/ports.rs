@@ -60,7 +60,8 @@ pub fn free_address() -> io::Result<String> {
         let Ok(reservation) = reserve(port) else {
             continue;
         };
-        if taken.insert(port) {
+        let is_new = taken.insert(port);
+        if is_new {
             reservations.push_front(reservation);
             reservations.truncate(MAX_RESERVATIONS);
             return Ok(format!("127.0.0.1:{port}"));

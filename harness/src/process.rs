@@ -44,10 +44,10 @@ static FORKER: LazyLock<mpsc::Sender<ForkRequest>> = LazyLock::new(|| {
 /// Creates a command that inherits no `CALAMUS_*` variable from this process.
 pub fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CALAMUS_"))
-    {
-        command.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("CALAMUS_") {
+            command.env_remove(name);
+        }
     }
     command
 }
@@ -95,10 +95,10 @@ impl Process {
     /// # Errors
     /// If the program cannot be started.
     pub fn spawn_redirected(mut command: Command, log: &Path) -> io::Result<Self> {
-        if command
+        let names_a_parent = command
             .get_envs()
-            .all(|(name, value)| name != PARENT_VARIABLE || value.is_none())
-        {
+            .any(|(name, value)| name == PARENT_VARIABLE && value.is_some());
+        if !names_a_parent {
             command.env(PARENT_VARIABLE, std::process::id().to_string());
         }
         command.stdin(Stdio::null());
@@ -211,9 +211,8 @@ pub fn anonymous_bytes(process: u32) -> u64 {
 pub fn tail(log: &Path) -> String {
     let mut bytes = Vec::new();
     let _ = File::open(log).and_then(|mut file| {
-        file.seek(SeekFrom::Start(
-            file.metadata()?.len().saturating_sub(TAIL_BYTES),
-        ))?;
+        let start = file.metadata()?.len().saturating_sub(TAIL_BYTES);
+        file.seek(SeekFrom::Start(start))?;
         file.take(TAIL_BYTES).read_to_end(&mut bytes)
     });
     String::from_utf8_lossy(&bytes).into_owned()

@@ -58,13 +58,19 @@ impl Cluster {
     /// Makes all current and future nodes require TLS, and [`Cluster::form`] turn access control
     /// on.
     pub fn secure(&mut self) -> Result<()> {
-        self.call_with(self.certify_user(ADMIN)?.dialer().clone())?;
-        (0..self.nodes().len()).try_for_each(|node| self.certify_node(node))
+        let admin = self.certify_user(ADMIN)?;
+        self.call_with(admin.dialer().clone())?;
+        for node in 0..self.nodes().len() {
+            self.certify_node(node)?;
+        }
+        Ok(())
     }
 
     /// Makes the harness and its clients connect with this dialer.
     pub fn call_with(&mut self, dialer: Dialer) -> Result<()> {
-        (0..self.nodes().len()).try_for_each(|node| self.node_mut(node).call_with(&dialer))?;
+        for node in 0..self.nodes().len() {
+            self.node_mut(node).call_with(&dialer)?;
+        }
         self.dialer = dialer;
         Ok(())
     }

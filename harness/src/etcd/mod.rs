@@ -47,7 +47,9 @@ impl Etcd {
             etcd.members.push(etcd.next_member()?);
             etcd.peers.push(format!("http://{}", free_address()?));
         }
-        (0..count).try_for_each(|member| etcd.restart(member))?;
+        for member in 0..count {
+            etcd.restart(member)?;
+        }
         etcd.redundant().await?;
         Ok(etcd)
     }
@@ -121,12 +123,10 @@ impl Etcd {
     /// Starts one extra member, after the caller has added its peer URL to the cluster.
     pub fn start_extra(&self, peer: &str) -> Result<Node> {
         let mut member = self.next_member()?;
-        member.start(self.command(
-            &member,
-            peer,
-            &[&self.peers[..], &[peer.to_owned()]].concat(),
-            "existing",
-        ))?;
+        let mut peers = self.peers.clone();
+        peers.push(peer.to_owned());
+        let command = self.command(&member, peer, &peers, "existing");
+        member.start(command)?;
         Ok(member)
     }
 
@@ -146,9 +146,8 @@ impl Etcd {
         let wait = Wait::until("every etcd member has caught up");
         loop {
             let all = self.statuses().await?;
-            if all.iter().all(|one| one.leader != 0)
-                && caught_up(all.iter().map(|one| one.raft_applied_index))
-            {
+            let all_know_a_leader = all.iter().all(|one| one.leader != 0);
+            if all_know_a_leader && caught_up(all.iter().map(|one| one.raft_applied_index)) {
                 return Ok(());
             }
             wait.pause()
@@ -159,7 +158,9 @@ impl Etcd {
 
     /// A member that does not respond gets the default status, which names no leader.
     async fn statuses(&mut self) -> Result<Vec<StatusResponse>> {
-        self.members.iter_mut().try_for_each(Node::check_running)?;
+        for member in &mut self.members {
+            member.check_running()?;
+        }
         let status =
             |member: &Node| tokio::time::timeout(STATUS_TIMEOUT, wire::status(member.channel()));
         let responses = futures::future::join_all(self.members.iter().map(status)).await;

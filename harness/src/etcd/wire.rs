@@ -12,14 +12,13 @@ use tonic::transport::Channel;
 /// # Errors
 /// If the member rejects the write or cannot be reached.
 pub async fn put(channel: Channel, key: Bytes, value: Bytes) -> Result<(), Status> {
-    KvClient::new(channel)
-        .put(PutRequest {
-            key,
-            value,
-            ..PutRequest::default()
-        })
-        .await
-        .map(drop)
+    let request = PutRequest {
+        key,
+        value,
+        ..PutRequest::default()
+    };
+    KvClient::new(channel).put(request).await?;
+    Ok(())
 }
 
 pub(super) async fn status(channel: Channel) -> Result<StatusResponse, Status> {

@@ -48,7 +48,8 @@ pub(super) struct Wire {
 pub(super) async fn relay(mut client: Socket, wire: Wire, number: u64) {
     // An error needs no report, because both peers see the reset.
     if let Ok(mut target) = relay_to_target(&mut client, wire, number).await {
-        (target.finished, client.finished) = (true, true);
+        target.finished = true;
+        client.finished = true;
     }
 }
 

@@ -131,19 +131,18 @@ pub(super) async fn read_all(mut from: ReadHalf<'_>, queue: mpsc::Sender<Piece>,
     let mut random = StdRng::seed_from_u64(number);
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
-        let (piece, last) = match from.read(&mut buffer).await {
-            Ok(0) => (Piece::End, true),
+        let piece = match from.read(&mut buffer).await {
+            Ok(0) => Piece::End,
             Ok(read) => {
                 let part = random.random_range(-1.0..=1.0);
-                (
-                    Piece::Bytes(buffer[..read].to_vec(), Instant::now(), part),
-                    false,
-                )
+                Piece::Bytes(buffer[..read].to_vec(), Instant::now(), part)
             }
-            Err(_) => (Piece::Broken, true),
+            Err(_) => Piece::Broken,
         };
+        let is_last = matches!(piece, Piece::End | Piece::Broken);
         // The queue closes when the connection is being reset.
-        if queue.send(piece).await.is_err() || last {
+        let is_closed = queue.send(piece).await.is_err();
+        if is_closed || is_last {
             return;
         }
     }
@@ -203,7 +202,8 @@ async fn write(
                 written = to.write(now) => written?,
             };
             count.fetch_add(written as u64, Ordering::Relaxed);
-            (now, bytes) = (&now[written..], &bytes[written..]);
+            now = &now[written..];
+            bytes = &bytes[written..];
         }
     }
     Ok(())

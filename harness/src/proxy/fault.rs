@@ -132,8 +132,8 @@ impl Fault {
     /// Whether switching to `next` ends a hold whose connections must be reset.
     pub(super) fn resets_before(&self, next: &Fault) -> bool {
         let released = |now: Flow, then: Flow| now == Flow::Hold && then != Flow::Hold;
-        self.at_heal == AtHeal::Reset
-            && (released(self.to_target, next.to_target)
-                || released(self.to_client, next.to_client))
+        let ends_a_hold =
+            released(self.to_target, next.to_target) || released(self.to_client, next.to_client);
+        self.at_heal == AtHeal::Reset && ends_a_hold
     }
 }

@@ -106,8 +106,8 @@ impl Server {
         let number = self.wire.counts.connections.fetch_add(1, Ordering::Relaxed);
         let socket = Socket::new(stream);
         if self.fault.borrow().connections == Connections::Accept {
-            self.alive
-                .push_back(self.tasks.spawn(relay(socket, self.wire.clone(), number)));
+            let task = self.tasks.spawn(relay(socket, self.wire.clone(), number));
+            self.alive.push_back(task);
         } else {
             self.wire.counts.resets.fetch_add(1, Ordering::Relaxed);
         }
