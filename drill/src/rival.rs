@@ -96,12 +96,8 @@ impl Writer {
         let mut pause = FIRST_BACKOFF;
         loop {
             let channel = self.channels[self.at % self.channels.len()].clone();
-            if let Ok(Ok(())) = tokio::time::timeout(
-                ATTEMPT_TIMEOUT,
-                wire::put(channel, key.clone(), key.clone()),
-            )
-            .await
-            {
+            let put = wire::put(channel, key.clone(), key.clone());
+            if let Ok(Ok(())) = tokio::time::timeout(ATTEMPT_TIMEOUT, put).await {
                 self.timeline
                     .answered(CallKind::Write, Ending::Done, began_us);
                 return;

@@ -43,7 +43,10 @@ pub enum Undecided {
     )]
     Time { key: Key, allowed: Duration },
     /// The search of a key ran out of memory.
-    #[error("the search of {key} needs more than {} MiB; allow more, or check a shorter history", .allowed_bytes >> 20)]
+    #[error(
+        "the search of {key} needs more than {} MiB; allow more, or check a shorter history",
+        .allowed_bytes >> 20
+    )]
     Memory { key: Key, allowed_bytes: usize },
     /// Two transactions appended the same element to a key, so a list does not identify its
     /// writers.

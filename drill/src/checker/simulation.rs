@@ -50,9 +50,8 @@ pub(super) fn simulate<D: Database>(
     let mut done = Vec::new();
     let mut begun = 0;
     for moment in 1.. {
-        if let Some(place) = (0..delayed.len())
-            .choose(&mut random)
-            .filter(|_| random.random_bool(shape.late))
+        if let Some(place) = (0..delayed.len()).choose(&mut random)
+            && random.random_bool(shape.late)
         {
             let call = delayed.swap_remove(place);
             database.take_effect(&call);
@@ -88,7 +87,8 @@ pub(super) fn simulate<D: Database>(
                     delayed.push(operation.call.clone());
                     done.push(operation);
                 } else if random.random_bool(shape.failed) {
-                    (operation.ended, operation.outcome) = (Some(Moment(moment)), Outcome::Failed);
+                    operation.ended = Some(Moment(moment));
+                    operation.outcome = Outcome::Failed;
                     done.push(operation);
                 } else {
                     let returned = Some(database.take_effect(&operation.call));
@@ -102,8 +102,8 @@ pub(super) fn simulate<D: Database>(
                 mut operation,
                 returned: Some(returned),
             }) => {
-                (operation.ended, operation.outcome) =
-                    (Some(Moment(moment)), Outcome::Ok(returned));
+                operation.ended = Some(Moment(moment));
+                operation.outcome = Outcome::Ok(returned);
                 done.push(operation);
             }
         }

@@ -118,11 +118,9 @@ fn operations<C: Call>(from: impl BufRead) -> Result<History<C>, ReadHistoryErro
         operation
             .validate()
             .map_err(|source| ReadHistoryError::Malformed { line, source })?;
-        for moment in [Some(operation.invoked), operation.ended]
-            .into_iter()
-            .flatten()
-        {
-            if !moments.insert(moment) {
+        for moment in std::iter::once(operation.invoked).chain(operation.ended) {
+            let is_new = moments.insert(moment);
+            if !is_new {
                 return Err(ReadHistoryError::SameMoment {
                     line,
                     nanoseconds: moment.0,

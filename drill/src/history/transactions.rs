@@ -99,11 +99,8 @@ impl fmt::Display for TransactionCall {
             Step::Append(key, element) => format!("append {} to {key}", element.0),
             Step::Read(key) => format!("read {key}"),
         };
-        write!(
-            f,
-            "{}",
-            self.steps.iter().map(step).collect::<Vec<_>>().join(", ")
-        )
+        let steps: Vec<String> = self.steps.iter().map(step).collect();
+        f.write_str(&steps.join(", "))
     }
 }
 

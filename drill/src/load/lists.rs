@@ -46,16 +46,17 @@ pub(super) async fn run(
 fn draw(shared: &LoadState, rng: &mut SmallRng) -> Vec<Step> {
     let generation = shared.next.load(Ordering::Relaxed) / (LISTS * ELEMENTS);
     let count = rng.random_range(1..=MAX_STEPS);
-    (0..count)
-        .map(|_| {
-            let key = Key(generation * LISTS + rng.random_range(0..LISTS));
-            if rng.random_bool(0.5) {
-                Step::Append(key, Element(shared.fresh()))
-            } else {
-                Step::Read(key)
-            }
-        })
-        .collect()
+    let mut steps = Vec::with_capacity(count);
+    for _ in 0..count {
+        let key = Key(generation * LISTS + rng.random_range(0..LISTS));
+        let step = if rng.random_bool(0.5) {
+            Step::Append(key, Element(shared.fresh()))
+        } else {
+            Step::Read(key)
+        };
+        steps.push(step);
+    }
+    steps
 }
 
 async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<Step>) -> Result<()> {
@@ -76,12 +77,10 @@ async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<St
         CallKind::Read
     };
     let began_us = shared.timeline.now_us();
-    let invoked = shared.transactions.invoke(
-        id,
-        TransactionCall {
-            steps: steps.clone(),
-        },
-    );
+    let call = TransactionCall {
+        steps: steps.clone(),
+    };
+    let invoked = shared.transactions.invoke(id, call);
     let result = send(session, txn).await;
     let outcome = shared.record(kind, &result, began_us);
     let mut appends = shared.appends.lock();
@@ -107,12 +106,8 @@ fn found(steps: &[Step], committed: &Committed) -> Result<TransactionResult> {
             let entries = committed
                 .entries(place)
                 .ok_or_else(|| Error::new("a scan has no scan result"))?;
-            lists.push(
-                entries
-                    .iter()
-                    .map(|entry| element(entry).map(Element))
-                    .collect::<Result<Vec<_>, _>>()?,
-            );
+            let elements = entries.iter().map(|entry| element(entry).map(Element));
+            lists.push(elements.collect::<Result<Vec<_>, _>>()?);
         }
     }
     Ok(TransactionResult {
@@ -135,9 +130,8 @@ fn element(entry: &Entry) -> Result<u64> {
             entry.value.len()
         ))
     };
-    Ok(u64::from_be_bytes(
-        entry.value.as_ref().try_into().map_err(malformed)?,
-    ))
+    let bytes = entry.value.as_ref().try_into().map_err(malformed)?;
+    Ok(u64::from_be_bytes(bytes))
 }
 
 /// The elements of each list, by list number.

@@ -80,7 +80,10 @@ impl LoadState {
         result: &Result<T, CallOutcome>,
         began_us: u64,
     ) -> CallOutcome {
-        let outcome = result.as_ref().err().copied().unwrap_or(CallOutcome::Done);
+        let outcome = match result {
+            Ok(_) => CallOutcome::Done,
+            Err(outcome) => *outcome,
+        };
         let ending = match outcome {
             CallOutcome::Done => Ending::Done,
             CallOutcome::NotDone => Ending::Refused,
@@ -213,13 +216,8 @@ impl Load {
     /// If a client panicked, which is a bug in the load.
     pub async fn stop(self) -> (Histories, Vec<Error>) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let errors = self
-            .clients
-            .join_all()
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-            .collect();
+        let results = self.clients.join_all().await;
+        let errors = results.into_iter().filter_map(Result::err).collect();
         let shared = Arc::into_inner(self.shared).expect("all clients have ended");
         let LoadState {
             registers,
@@ -227,13 +225,11 @@ impl Load {
             appends,
             ..
         } = shared;
-        (
-            Histories {
-                registers,
-                transactions,
-                appends: appends.into_inner(),
-            },
-            errors,
-        )
+        let histories = Histories {
+            registers,
+            transactions,
+            appends: appends.into_inner(),
+        };
+        (histories, errors)
     }
 }

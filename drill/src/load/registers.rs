@@ -41,7 +41,7 @@ pub(super) async fn run(
             },
             _ => KeyAction::Read,
         };
-        if let Some(value) = call((&client, &session), &shared, id, key, action).await? {
+        if let Some(value) = call(&client, &session, &shared, id, key, action).await? {
             seen = (key, value);
         }
         shared.pace(began).await;
@@ -51,7 +51,8 @@ pub(super) async fn run(
 
 /// Performs one call. Returns the key's value if the response reveals it.
 async fn call(
-    (client, session): (&Client, &Session),
+    client: &Client,
+    session: &Session,
     shared: &LoadState,
     id: ClientId,
     key: Key,
@@ -63,9 +64,8 @@ async fn call(
     let value = |value: Value| Bytes::copy_from_slice(&value.0.to_be_bytes());
     let result = match action {
         KeyAction::Read => match client.get(TREE, name).await {
-            Ok(entry) => Ok(KeyResult::Value(
-                entry.map(|entry| number(&entry.value)).transpose()?,
-            )),
+            Ok(Some(entry)) => Ok(KeyResult::Value(Some(number(&entry.value)?))),
+            Ok(None) => Ok(KeyResult::Value(None)),
             // A failed read has no effect, whatever the error.
             Err(_) => Err(CallOutcome::NotDone),
         },
@@ -85,15 +85,13 @@ async fn call(
             .await
             .map(|_| KeyResult::Done),
     };
-    shared.record(
-        if action == KeyAction::Read {
-            CallKind::Read
-        } else {
-            CallKind::Write
-        },
-        &result,
-        began_us,
-    );
+
+    let kind = if action == KeyAction::Read {
+        CallKind::Read
+    } else {
+        CallKind::Write
+    };
+    shared.record(kind, &result, began_us);
     let known = match (action, &result) {
         (_, Ok(KeyResult::Value(value))) => Some(*value),
         (

@@ -71,7 +71,9 @@ const LEGEND: &str = "<p class=\"legend\"><span style=\"--c:var(--write)\">write
 fn table(out: &mut String, runs: &[Run]) {
     out.push_str(
         "<div class=\"scroll\"><table \
-         id=\"verdicts\"><thead><tr><th>scenario</th><th>verdict</th><th>faults</th><th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th><th>linearizable</th><th>write \
+         id=\"verdicts\"><thead><tr><th>scenario</th><th>verdict</th><th>faults</th>\
+         <th>acknowledged</th><th>unknown</th><th>lost</th><th>doubled</th>\
+         <th>linearizable</th><th>write \
          gap p50</th><th>max</th><th>read gap p50</th><th>max</th><th>full redundancy \
          p50</th><th>max</th><th>replicas equal</th></tr></thead><tbody>",
     );
@@ -85,7 +87,8 @@ fn table(out: &mut String, runs: &[Run]) {
         let _ = write!(
             out,
             "<tr><td><a href=\"#{name}\">{name}</a></td><td class=\"verdict \
-             {class}\">{word}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td>",
+             {class}\">{word}</td><td>{}</td><td>{}</td><td>{}</td>\
+             <td>{}</td><td>{}</td><td>{}</td>",
             verdict.faults,
             verdict.acknowledged,
             verdict.unknown,
@@ -153,12 +156,8 @@ fn marks(out: &mut String, timeline: &Recorded) {
         );
     }
     out.push_str("</ol>");
-    if let Some(more) = timeline
-        .marks
-        .len()
-        .checked_sub(MAX_MARKS)
-        .filter(|more| *more > 0)
-    {
+    let more = timeline.marks.len().saturating_sub(MAX_MARKS);
+    if more > 0 {
         let _ = write!(
             out,
             "<p class=\"soft\">and {more} more; the plot shows each.</p>"

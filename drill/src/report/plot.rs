@@ -49,7 +49,8 @@ pub(super) fn svg(recorded: &Recorded, title: &str) -> String {
     let height = plot.bottom() + BOTTOM;
     let title = escape(title);
     plot.out = format!(
-        r#"<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{title}"><title>{title}</title>"#
+        "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">\
+         <title>{title}</title>"
     );
     plot.rates();
     plot.latencies();
@@ -108,14 +109,9 @@ impl Plot<'_> {
     }
 
     fn rates(&mut self) {
-        let most = self
-            .series
-            .slices
-            .iter()
-            .map(|s| s.writes.max(s.reads))
-            .max()
-            .unwrap_or(0)
-            .max(1);
+        let slices = self.series.slices.iter();
+        let counts = slices.map(|slice| slice.writes.max(slice.reads));
+        let most = counts.max().unwrap_or(0).max(1);
         let bottom = TOP + RATES;
         let scale = RATES / f64::from(most);
         self.line((LEFT, bottom), (WIDTH - RIGHT, bottom), "axis");
@@ -138,7 +134,8 @@ impl Plot<'_> {
                 let y = bottom - height;
                 let _ = write!(
                     self.out,
-                    r#"<rect class="failed" x="{:.1}" y="{y:.1}" width="2" height="{height:.1}"><title>{failed} refused or unknown</title></rect>"#,
+                    "<rect class=\"failed\" x=\"{:.1}\" y=\"{y:.1}\" width=\"2\" \
+                     height=\"{height:.1}\"><title>{failed} refused or unknown</title></rect>",
                     x - 1.0
                 );
             }
@@ -148,14 +145,8 @@ impl Plot<'_> {
     fn latencies(&mut self) {
         let top = TOP + RATES + BETWEEN;
         let bottom = top + LATENCIES;
-        let most = self
-            .series
-            .slices
-            .iter()
-            .map(|slice| slice.max_us)
-            .max()
-            .unwrap_or(0)
-            .max(10_000) as f64;
+        let slowest_us = self.series.slices.iter().map(|slice| slice.max_us).max();
+        let most = slowest_us.unwrap_or(0).max(10_000) as f64;
         let decades = (most / LEAST_US).log10().ceil();
         let y = move |us: u64| {
             bottom - ((us as f64).max(LEAST_US) / LEAST_US).log10() / decades * LATENCIES
@@ -195,7 +186,8 @@ impl Plot<'_> {
                 };
                 let _ = write!(
                     self.out,
-                    r#"<rect class="{class}" x="{from:.1}" y="{y:.1}" width="{:.1}" height="{ROLE}"><title>{}: {} from {} to {}</title></rect>"#,
+                    "<rect class=\"{class}\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" \
+                     height=\"{ROLE}\"><title>{}: {} from {} to {}</title></rect>",
                     (to - from).max(0.5),
                     escape(node),
                     change.seen.word(),
@@ -214,20 +206,16 @@ impl Plot<'_> {
             let class = kind(mark.kind);
             let _ = write!(
                 self.out,
-                r#"<g><title>{}: {}</title><line class="mark {class}" x1="{x:.1}" y1="{TOP}" x2="{x:.1}" y2="{bottom:.1}"/></g>"#,
+                "<g><title>{}: {}</title><line class=\"mark {class}\" x1=\"{x:.1}\" y1=\"{TOP}\" \
+                 x2=\"{x:.1}\" y2=\"{bottom:.1}\"/></g>",
                 time(mark.at_us),
                 escape(&mark.what)
             );
             if numbered {
                 // Alternate between two rows, so that adjacent numbers do not overlap.
                 let y = if number % 2 == 0 { 9.0 } else { 19.0 };
-                self.text(
-                    x,
-                    y,
-                    "middle",
-                    &format!("tag {class}"),
-                    &(number + 1).to_string(),
-                );
+                let label = (number + 1).to_string();
+                self.text(x, y, "middle", &format!("tag {class}"), &label);
             }
         }
     }
@@ -241,13 +229,8 @@ impl Plot<'_> {
             .find(|step| seconds / step <= 12)
             .unwrap_or(1200);
         for second in (0..=seconds).step_by(usize::try_from(step).unwrap_or(1)) {
-            self.text(
-                self.x(second * 1_000_000),
-                y + 16.0,
-                "middle",
-                "",
-                &format!("{second} s"),
-            );
+            let x = self.x(second * 1_000_000);
+            self.text(x, y + 16.0, "middle", "", &format!("{second} s"));
         }
     }
 }

@@ -56,9 +56,12 @@ const SHORT_JOURNAL: Topology = Topology {
     ..DIRECT
 };
 
-/// Keeps the table at one line per scenario.
+/// Keeps the table at two lines per scenario.
 macro_rules! scenarios {
-    ($($name:literal, $standard:literal, $rounds:literal, $topology:ident, $script:path, $about:literal;)*) => {
+    ($(
+        $name:literal, $standard:literal, $rounds:literal, $topology:ident, $script:path,
+        $about:literal;
+    )*) => {
         &[$(Scenario {
             name: $name,
             about: $about,
@@ -73,28 +76,48 @@ macro_rules! scenarios {
 /// All scenarios, in the order in which they run.
 pub fn all() -> &'static [Scenario] {
     scenarios! {
-        "kill-leader", true, 3, DIRECT, kills::leader, "the leader is killed and restarted";
-        "kill-follower", true, 2, DIRECT, kills::follower, "a follower is killed and restarted";
-        "kill-all", true, 1, DIRECT, kills::all, "all nodes lose power at once";
-        "freeze-leader", true, 1, DIRECT, kills::freeze_leader, "the leader is frozen for longer than an election takes";
-        "cut-leader", true, 1, PROXIED, cuts::leader, "the leader is cut off from the other nodes; clients still reach it";
-        "cut-follower", true, 1, PROXIED, cuts::follower, "a follower is cut off for longer than an election takes, and comes back";
-        "cut-one-way", true, 1, PROXIED, cuts::one_way, "the leader can receive but not send";
-        "deaf-leader", true, 1, PROXIED, cuts::deaf, "the leader can send but not receive";
-        "flap", true, 1, PROXIED, cuts::flap, "the connection between the leader and one follower breaks repeatedly";
-        "cuts", false, 10, PROXIED, cuts::random, "random partitions: one-way, two-way, a minority, the leader, or all nodes";
-        "slow-disk", true, 1, DIRECT, disks::slow, "every sync of the leader takes 80 ms longer";
-        "hung-disk", true, 1, DIRECT, disks::hung, "a sync of the leader does not return, for longer than an election takes";
-        "full-disk", true, 1, DIRECT, disks::full, "the leader's disk is full for a while";
-        "lost-directory", true, 1, DIRECT, changes::lost_directory, "a follower's directory is lost; it rejoins under its old name";
-        "rolling-restart", true, 1, DIRECT, changes::rolling_restart, "each node in turn shuts down and restarts";
-        "transfer", true, 5, DIRECT, changes::transfer, "leadership is handed to another node";
-        "replace", true, 1, DIRECT, changes::replace, "a node is killed permanently and replaced";
-        "seed", true, 1, SHORT_JOURNAL, changes::seed, "a wiped node is seeded while writes continue";
-        "go-secure", false, 1, MOVING, secure::script, "rolling restarts turn TLS on; the authority and all certificates are replaced; a \
-             watcher loses its right";
-        "grow-and-shrink", false, 1, ALONE, sizes::script, "one node becomes three and five, two are replaced, three are left; with kills in \
-             between";
+        "kill-leader", true, 3, DIRECT, kills::leader,
+            "the leader is killed and restarted";
+        "kill-follower", true, 2, DIRECT, kills::follower,
+            "a follower is killed and restarted";
+        "kill-all", true, 1, DIRECT, kills::all,
+            "all nodes lose power at once";
+        "freeze-leader", true, 1, DIRECT, kills::freeze_leader,
+            "the leader is frozen for longer than an election takes";
+        "cut-leader", true, 1, PROXIED, cuts::leader,
+            "the leader is cut off from the other nodes; clients still reach it";
+        "cut-follower", true, 1, PROXIED, cuts::follower,
+            "a follower is cut off for longer than an election takes, and comes back";
+        "cut-one-way", true, 1, PROXIED, cuts::one_way,
+            "the leader can receive but not send";
+        "deaf-leader", true, 1, PROXIED, cuts::deaf,
+            "the leader can send but not receive";
+        "flap", true, 1, PROXIED, cuts::flap,
+            "the connection between the leader and one follower breaks repeatedly";
+        "cuts", false, 10, PROXIED, cuts::random,
+            "random partitions: one-way, two-way, a minority, the leader, or all nodes";
+        "slow-disk", true, 1, DIRECT, disks::slow,
+            "every sync of the leader takes 80 ms longer";
+        "hung-disk", true, 1, DIRECT, disks::hung,
+            "a sync of the leader does not return, for longer than an election takes";
+        "full-disk", true, 1, DIRECT, disks::full,
+            "the leader's disk is full for a while";
+        "lost-directory", true, 1, DIRECT, changes::lost_directory,
+            "a follower's directory is lost; it rejoins under its old name";
+        "rolling-restart", true, 1, DIRECT, changes::rolling_restart,
+            "each node in turn shuts down and restarts";
+        "transfer", true, 5, DIRECT, changes::transfer,
+            "leadership is handed to another node";
+        "replace", true, 1, DIRECT, changes::replace,
+            "a node is killed permanently and replaced";
+        "seed", true, 1, SHORT_JOURNAL, changes::seed,
+            "a wiped node is seeded while writes continue";
+        "go-secure", false, 1, MOVING, secure::script,
+            "rolling restarts turn TLS on; the authority and all certificates are replaced; \
+             a watcher loses its right";
+        "grow-and-shrink", false, 1, ALONE, sizes::script,
+            "one node becomes three and five, two are replaced, three are left; with kills \
+             in between";
     }
 }
 

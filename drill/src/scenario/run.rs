@@ -92,7 +92,8 @@ pub async fn run_monitored(
     cluster.control_disks()?;
     prepare(&mut cluster)?;
     if topology.moves_to_tls && !cluster.credentials().dialer().is_secure() {
-        cluster.call_with(cluster.certify_user(ADMIN)?.dialer().clone().or_plain())?;
+        let admin = cluster.certify_user(ADMIN)?;
+        cluster.call_with(admin.dialer().clone().or_plain())?;
     }
     cluster.form().await?;
     let credentials = cluster.credentials();
@@ -165,10 +166,10 @@ async fn verdict(
     let recorded = stage.timeline.recorded();
     let lists = read_all(&mut stage).await;
     let identical = match &lists {
-        Ok(_) => stage.cluster.end().await.map_or_else(
-            |error| Judgement::Bad(error.to_string()),
-            |_| Judgement::Good,
-        ),
+        Ok(_) => match stage.cluster.end().await {
+            Ok(_) => Judgement::Good,
+            Err(error) => Judgement::Bad(error.to_string()),
+        },
         Err(error) => Judgement::Bad(format!("the nodes do not reach the same state: {error}")),
     };
     let checked = check::all(histories, lists.ok()).await;
@@ -208,14 +209,11 @@ async fn read_all(stage: &mut Stage) -> Result<Lists> {
     stage.cluster.redundant().await?;
     stage.cluster.settle().await?;
     let mut first: Option<(String, Lists)> = None;
-    for (node, _) in stage
-        .cluster
-        .nodes()
-        .iter()
-        .enumerate()
-        .filter(|(_, node)| node.belongs())
-    {
-        let name = stage.cluster.name(node).to_owned();
+    for (node, member) in stage.cluster.nodes().iter().enumerate() {
+        if !member.belongs() {
+            continue;
+        }
+        let name = member.name().to_owned();
         let lists = decode_lists(&stage.cluster.scan(node, LISTS).await?)?;
         match &first {
             None => first = Some((name, lists)),

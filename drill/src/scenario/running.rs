@@ -70,10 +70,9 @@ pub async fn run_running_as(
 ) -> Result<Run> {
     let started = Instant::now();
     // Validate the pid files before changing anything.
-    cluster
-        .pid_files
-        .iter()
-        .try_for_each(|file| pid_of(file).map(drop))?;
+    for file in &cluster.pid_files {
+        pid_of(file)?;
+    }
     let client = Client::connect_as(
         cluster.endpoints.clone(),
         load::client_options(),
@@ -114,25 +113,22 @@ pub async fn run_running_as(
     let ended = drill.rounds().await;
     let (histories, errors) = load.stop().await;
     watching.abort();
-    drill.findings.extend(
-        ended
-            .err()
-            .into_iter()
-            .chain(errors)
-            .map(|error| error.to_string()),
-    );
+    for error in ended.err().into_iter().chain(errors) {
+        drill.findings.push(error.to_string());
+    }
+
     let recorded = drill.timeline.recorded();
-    let lists = drill
-        .lists()
-        .await
-        .map_err(|error| drill.findings.push(error.to_string()))
-        .ok();
-    drill.findings.extend(
-        drop_trees(&drill.client)
-            .await
-            .err()
-            .map(|error| error.to_string()),
-    );
+    let lists = match drill.lists().await {
+        Ok(lists) => Some(lists),
+        Err(error) => {
+            drill.findings.push(error.to_string());
+            None
+        }
+    };
+    if let Err(error) = drop_trees(&drill.client).await {
+        drill.findings.push(error.to_string());
+    }
+
     let checked = check::all(histories, lists).await;
     let verdict = Verdict {
         redundancy: Gap::of(std::mem::take(&mut drill.redundancy_us)),
@@ -152,26 +148,21 @@ async fn refuse_leftovers(client: &Client) -> Result<()> {
         .await
         .context("cannot list the trees")?
         .trees;
-    match trees
-        .into_iter()
-        .find(|tree| tree.name == LISTS || tree.name == REGISTERS)
-    {
-        None => Ok(()),
-        Some(tree) => Err(Error::new(format!(
-            "the tree {} exists: another drill is running or was interrupted; if none runs, drop \
-             {LISTS} and {REGISTERS}",
-            tree.name
-        ))),
+    for tree in trees {
+        if tree.name == LISTS || tree.name == REGISTERS {
+            return Err(Error::new(format!(
+                "the tree {} exists: another drill is running or was interrupted; if none runs, \
+                 drop {LISTS} and {REGISTERS}",
+                tree.name
+            )));
+        }
     }
+    Ok(())
 }
 
 async fn members(client: &Client) -> Result<Vec<NodeStatus>> {
-    Ok(client
-        .cluster()
-        .status(true)
-        .await
-        .context("cannot list the members")?
-        .members)
+    let status = client.cluster().status(true).await;
+    Ok(status.context("cannot list the members")?.members)
 }
 
 fn pid_of(file: &Path) -> Result<Pid> {
@@ -265,11 +256,10 @@ impl Drill {
         self.timeline
             .wait_for_write(polled_us, LIMIT.saturating_sub(began.elapsed()))
             .await?;
-        self.redundancy_us.push(
-            self.timeline
-                .mark(MarkKind::Whole, "all nodes have caught up")
-                - since_us,
-        );
+        let at_us = self
+            .timeline
+            .mark(MarkKind::Whole, "all nodes have caught up");
+        self.redundancy_us.push(at_us - since_us);
         Ok(())
     }
 
@@ -277,15 +267,14 @@ impl Drill {
         let Ok(members) = members(&self.client).await else {
             return false;
         };
-        members
+        let all_know_a_leader = members
             .iter()
-            .all(|member| !member.unreachable && !member.leader.is_empty())
-            && caught_up(
-                members
-                    .iter()
-                    .map(|member| member.applied.map_or(0, |position| position.index)),
-            )
-            && members.iter().filter(|member| member.voter).count() == self.voters
+            .all(|member| !member.unreachable && !member.leader.is_empty());
+        let applied = members
+            .iter()
+            .map(|member| member.applied.map_or(0, |position| position.index));
+        let voters = members.iter().filter(|member| member.voter).count();
+        all_know_a_leader && caught_up(applied) && voters == self.voters
     }
 
     async fn lists(&self) -> Result<Lists> {

@@ -38,13 +38,10 @@ async fn move_to_tls(stage: &mut Stage) -> Result<()> {
     }
     stage.note("the nodes restart, and take connections with and without TLS");
     rolling_restart(stage).await?;
-    nodes.for_each(|node| {
-        stage
-            .cluster
-            .node_mut(node)
-            .flags
-            .retain(|flag| flag != ALLOW_PLAIN)
-    });
+    for node in nodes {
+        let flags = &mut stage.cluster.node_mut(node).flags;
+        flags.retain(|flag| flag != ALLOW_PLAIN);
+    }
     stage.note("the nodes restart, and require TLS");
     rolling_restart(stage).await?;
     let since = stage.fault("access control is turned on");
@@ -62,11 +59,8 @@ async fn replace_authority(stage: &mut Stage) -> Result<()> {
     for file in std::fs::read_dir(&admin)?.flatten() {
         std::fs::copy(file.path(), leaked.join(file.file_name()))?;
     }
-    let thief = connect(
-        stage,
-        Credentials::from_dir(&leaked).context("cannot read the copy")?,
-    )
-    .await?;
+    let stolen = Credentials::from_dir(&leaked).context("cannot read the copy")?;
+    let thief = connect(stage, stolen).await?;
 
     let rotate = || {
         authority
@@ -100,26 +94,19 @@ async fn replace_authority(stage: &mut Stage) -> Result<()> {
         let path: PathBuf = stage.cluster.certs().join(&name).join(AUTHORITIES);
         let write =
             || pki::write(&path, only_new.as_bytes(), 0o644).context("cannot write the authority");
-        change_files(
-            stage,
-            &format!("{name} stops trusting the old authority"),
-            &[node],
-            write,
-        )
-        .await?;
+        let what = format!("{name} stops trusting the old authority");
+        change_files(stage, &what, &[node], write).await?;
     }
     authority
         .retire_others()
         .context("cannot retire the old authority")?;
     let wait = Wait::until("the old certificate is refused");
-    while !thief
-        .list_trees()
-        .await
-        .is_err_and(|error| error.0.reason == "bad_certificate")
-    {
-        wait.pause().await?;
+    loop {
+        match thief.list_trees().await {
+            Err(error) if error.0.reason == "bad_certificate" => return Ok(()),
+            _ => wait.pause().await?,
+        }
     }
-    Ok(())
 }
 
 /// Changes files as a fault, and waits until `nodes` have taken them up.
@@ -148,7 +135,8 @@ async fn change_files<T>(
     }
     // Connections that were cut take a moment to return.
     stage.steady().await;
-    stage.wait_for_recovery(since).await.map(|()| changed)
+    stage.wait_for_recovery(since).await?;
+    Ok(changed)
 }
 
 async fn connect(stage: &Stage, credentials: Credentials) -> Result<Client> {

@@ -47,12 +47,8 @@ impl RolePoller {
                 .request(&channel, StatusRequest { all_nodes: false })
                 .await
                 .ok()?;
-            ClusterClient::new(channel)
-                .status(request)
-                .await
-                .ok()?
-                .into_inner()
-                .node
+            let response = ClusterClient::new(channel).status(request).await.ok()?;
+            response.into_inner().node
         };
         let status = tokio::time::timeout(TIMEOUT, status).await.ok().flatten();
         ReportedRole::of(status.and_then(|status| status.role.try_into().ok()))

@@ -55,11 +55,8 @@ pub fn gaps(recorded: &Recorded, call: CallKind) -> Gap {
     let gaps = faults.map(|(place, fault)| {
         let mut later = recorded.marks[place + 1..].iter();
         let ends = later.find(|mark| matches!(mark.kind, MarkKind::Fault | MarkKind::Whole));
-        longest(
-            &done,
-            fault.at_us,
-            ends.map_or(recorded.length_us, |mark| mark.at_us),
-        )
+        let end_us = ends.map_or(recorded.length_us, |mark| mark.at_us);
+        longest(&done, fault.at_us, end_us)
     });
     Gap::of(gaps.collect())
 }

@@ -196,8 +196,9 @@ impl Timeline {
             .iter()
             .rev()
             .take_while(|answer| answer.at_us >= since_us);
-        recent.any(|a| {
-            a.call == CallKind::Write && a.ending == Ending::Done && a.at_us - a.took_us >= since_us
+        recent.any(|answer| {
+            let is_acknowledged = answer.call == CallKind::Write && answer.ending == Ending::Done;
+            is_acknowledged && answer.at_us - answer.took_us >= since_us
         })
     }
 

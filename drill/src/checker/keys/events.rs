@@ -31,7 +31,9 @@ impl EventList {
         let mut moments: Vec<(Moment, Event)> = Vec::with_capacity(2 * entries.len());
         for (number, entry) in (0u32..).zip(entries) {
             moments.push((entry.invoked, Event::Begin(number)));
-            moments.extend(entry.ended.map(|ended| (ended, Event::End(number))));
+            if let Some(ended) = entry.ended {
+                moments.push((ended, Event::End(number)));
+            }
         }
         moments.sort_by_key(|(moment, _)| *moment);
         let count = u32::try_from(moments.len() + 2)

@@ -117,11 +117,8 @@ impl fmt::Display for KeyViolation {
         if self.writers.is_empty() {
             return writeln!(f, "No operation wrote the value that it saw.");
         }
-        if self
-            .writers
-            .iter()
-            .all(|writer| writer.outcome == Outcome::Failed)
-        {
+        let has_failed = |writer: &Operation<KeyCall>| writer.outcome == Outcome::Failed;
+        if self.writers.iter().all(has_failed) {
             writeln!(
                 f,
                 "The value that it saw was written only by failed operations:"

@@ -76,12 +76,8 @@ pub fn linearizable(history: &KeyHistory, bounds: &Bounds) -> Conclusion<KeyViol
         match Search::new(&entries, bounds.memory_bytes, deadline).run() {
             SearchResult::Order => {}
             SearchResult::None(stuck) => {
-                return Conclusion::Violation(Box::new(KeyViolation::new(
-                    key,
-                    &operations,
-                    &entries,
-                    &stuck,
-                )));
+                let violation = KeyViolation::new(key, &operations, &entries, &stuck);
+                return Conclusion::Violation(Box::new(violation));
             }
             SearchResult::TimeIsUp => {
                 undecided.get_or_insert(Undecided::Time {

@@ -34,21 +34,20 @@ impl Placed {
     pub(super) fn none(entries: &[Entry]) -> Placed {
         let mut definite = 0usize;
         let mut unknown = 0usize;
-        let bit = |entry: &Entry| {
+        let mut bits = Vec::with_capacity(entries.len());
+        for entry in entries {
             let count = if entry.ended.is_some() {
                 &mut definite
             } else {
                 &mut unknown
             };
-            let bit = Bit {
+            bits.push(Bit {
                 definite: entry.ended.is_some(),
                 word: (*count / 64) as u32,
                 mask: 1 << (*count % 64),
-            };
+            });
             *count += 1;
-            bit
-        };
-        let bits = entries.iter().map(bit).collect();
+        }
         Placed {
             bits,
             definite: vec![0; definite.div_ceil(64)],

@@ -99,9 +99,8 @@ impl<'a> Search<'a> {
             }
             self.states += 1;
             if self.states.is_multiple_of(STATES_PER_CLOCK_CHECK)
-                && self
-                    .deadline
-                    .is_some_and(|deadline| Instant::now() > deadline)
+                && let Some(deadline) = self.deadline
+                && Instant::now() > deadline
             {
                 return SearchResult::TimeIsUp;
             }
@@ -137,7 +136,8 @@ impl<'a> Search<'a> {
         if let Some((node, entry)) = blocked {
             self.note_blocked(node, entry, state, &open);
         }
-        let untried = if self.remember(state) {
+        let is_new = self.remember(state);
+        let untried = if is_new {
             self.candidates(&open, state)
         } else {
             Vec::new()
@@ -208,10 +208,8 @@ impl<'a> Search<'a> {
     }
 
     fn note_blocked(&mut self, node: u32, entry: u32, state: KeyState, open: &[u32]) {
-        if self
-            .furthest
-            .as_ref()
-            .is_some_and(|furthest| furthest.node >= node)
+        if let Some(furthest) = &self.furthest
+            && furthest.node >= node
         {
             return;
         }

@@ -31,7 +31,10 @@ pub(super) fn find(facts: &Facts<'_>, graph: &Graph) -> Option<Anomaly> {
     }
     for real_time in [false, true] {
         for (level, kind) in LEVELS {
-            let allowed = level | kinds::UNSEEN | if real_time { kinds::REAL_TIME } else { 0 };
+            let mut allowed = level | kinds::UNSEEN;
+            if real_time {
+                allowed |= kinds::REAL_TIME;
+            }
             let components = components(graph, allowed);
             let Some(smallest) = components.into_iter().min_by_key(Vec::len) else {
                 continue;

@@ -64,7 +64,8 @@ impl<'a> Facts<'a> {
         for (number, operation) in (0u32..).zip(operations) {
             for (key, element) in operation.call.appends() {
                 let facts = keys.entry(key).or_default();
-                if facts.appender.insert(element, number).is_some() {
+                let earlier = facts.appender.insert(element, number);
+                if earlier.is_some() {
                     return Err(EarlyResult::Undecided(Undecided::SameElementTwice {
                         key,
                         element: element.0,
@@ -115,11 +116,8 @@ fn found<'a>(
                 let list = list.strip_suffix(own).ok_or_else(|| not_one_state(key))?;
                 // The transaction's own appends, earlier or later, must not appear in the rest of
                 // the list.
-                if operation
-                    .call
-                    .appends()
-                    .any(|(other, element)| other == key && list.contains(&element))
-                {
+                let mut appends = operation.call.appends();
+                if appends.any(|(other, element)| other == key && list.contains(&element)) {
                     return Err(not_one_state(key));
                 }
                 match found.iter().find(|(other, _)| *other == key) {

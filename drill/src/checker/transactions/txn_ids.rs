@@ -44,11 +44,14 @@ impl Ids<'_> {
 
     fn check_unique(&self) -> Result<(), Anomaly> {
         let mut owners: HashMap<TxnId, TransactionNumber> = HashMap::new();
-        for number in (0u32..)
-            .take(self.facts.operations.len())
-            .filter(|number| self.appends(*number))
-        {
-            if let Some(other) = self.of(number).and_then(|id| owners.insert(id, number)) {
+        for number in (0u32..).take(self.facts.operations.len()) {
+            if !self.appends(number) {
+                continue;
+            }
+            let Some(id) = self.of(number) else {
+                continue;
+            };
+            if let Some(other) = owners.insert(id, number) {
                 let one = self.facts.transaction(other);
                 let other = self.facts.transaction(number);
                 return Err(Anomaly::SameTxnId { one, other });
@@ -60,11 +63,10 @@ impl Ids<'_> {
     fn check_dependencies(&self, graph: &Graph) -> Result<(), Anomaly> {
         // Among a key's unseen writers, it is enough to check the one with the lowest id.
         let mut least: HashMap<Node, TransactionNumber> = HashMap::new();
-        for edge in graph
-            .edges()
-            .iter()
-            .filter(|edge| edge.kind == kinds::UNSEEN && self.of(edge.to).is_some())
-        {
+        for edge in graph.edges() {
+            if edge.kind != kinds::UNSEEN || self.of(edge.to).is_none() {
+                continue;
+            }
             let least = least.entry(edge.from).or_insert(edge.to);
             if self.of(edge.to) < self.of(*least) {
                 *least = edge.to;
@@ -111,7 +113,8 @@ impl Ids<'_> {
         let (Some(first), Some(second)) = (self.of(before), self.of(after)) else {
             return Ok(());
         };
-        if first < second || (first == second && !self.appends(after)) {
+        let reads_first = first == second && !self.appends(after);
+        if first < second || reads_first {
             return Ok(());
         }
         let before = self.facts.transaction(before);

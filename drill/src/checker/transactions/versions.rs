@@ -85,7 +85,8 @@ fn writers(
     for element in read.list {
         let element = *element;
         let reader = || facts.transaction(read.reader);
-        if !seen.insert(element) {
+        let is_new = seen.insert(element);
+        if !is_new {
             return Err(Anomaly::DoubledAppend {
                 key,
                 element,
