@@ -50,8 +50,11 @@ pub enum OpenError {
     #[error("{} is in use by another process; stop that one first", .0.display())]
     Locked(PathBuf),
     /// `node.meta` or `vote` cannot be read from either of its slots.
-    #[error("{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a \
-             cluster, remove its directory and let it join again, under a new raft id", file.display())]
+    #[error(
+        "{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a \
+         cluster, remove its directory and let it join again, under a new raft id",
+        file.display()
+    )]
     Meta {
         /// The file.
         file: PathBuf,
@@ -82,6 +85,24 @@ pub enum OpenError {
     /// An option is out of range.
     #[error("bad option: {0}")]
     Options(String),
+}
+
+impl OpenError {
+    /// Whether a file has a format version that this program does not know. That is not damage:
+    /// the program that wrote the file can open it.
+    #[must_use]
+    pub fn is_unknown_format(&self) -> bool {
+        // The variants hold a decoder's finding only as text. All decoders use these words.
+        let names_version = |what: &str| what.contains("format version");
+        match self {
+            Self::Storage(error) | Self::Replay(ApplyError::Storage(error)) => error
+                .damage()
+                .is_some_and(|(_, _, what)| names_version(what)),
+            Self::Replay(ApplyError::Record { source, .. }) => names_version(&source.to_string()),
+            Self::Meta { what, .. } | Self::JournalDamaged { what, .. } => names_version(what),
+            _ => false,
+        }
+    }
 }
 
 /// The result of recovery.
@@ -126,11 +147,8 @@ impl Paths {
         disk: &dyn Disk,
         directory: &Path,
     ) -> Result<Option<Generation>, StorageError> {
-        Ok(disk
-            .list_dir(directory)?
-            .iter()
-            .filter_map(|name| parse_generation(name))
-            .max())
+        let names = disk.list_dir(directory)?;
+        Ok(names.iter().filter_map(|name| parse_generation(name)).max())
     }
 
     pub(crate) fn data(generation: &Path) -> PathBuf {
@@ -186,14 +204,12 @@ fn first_pages(database_id: DatabaseId) -> (Vec<Box<Page>>, AppliedState) {
         checksum::seal(number, page);
         digest = digest.replace(number, 0, page.checksum());
     }
-    (
-        pages.0,
-        AppliedState {
-            digest,
-            chain: CHAIN_START,
-            ..AppliedState::default()
-        },
-    )
+    let state = AppliedState {
+        digest,
+        chain: CHAIN_START,
+        ..AppliedState::default()
+    };
+    (pages.0, state)
 }
 
 impl Engine {
@@ -221,6 +237,7 @@ impl Engine {
         if Self::exists(&*disk, directory)? {
             return Err(OpenError::Exists(directory.to_path_buf()));
         }
+
         let generation = Generation(1);
         let home = Paths::generation(directory, generation);
         let vote = Paths::vote(directory);
@@ -231,16 +248,13 @@ impl Engine {
             disk.remove_dir_all(&home)?;
         }
         disk.create_dir_all(&home)?;
+
         let (pages, state) = first_pages(database_id);
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
-        Journal::create(
-            disk.clone(),
-            &Paths::journal(&home),
-            LogEnd::EMPTY,
-            options.journal,
-        )?
-        .close();
+        let journal_path = Paths::journal(&home);
+        Journal::create(disk.clone(), &journal_path, LogEnd::EMPTY, options.journal)?.close();
         disk.sync_dir(&home)?;
+
         SlotFile::create(&*disk, &vote, VOTE_SLOT_BYTES, &[])?;
         let meta = NodeMeta {
             generation,
@@ -251,7 +265,9 @@ impl Engine {
             segment_bytes: options.journal.segment_bytes,
         };
         SlotFile::create(&*disk, &Paths::meta(directory), SLOT_BYTES, &meta.encode())?;
-        Ok(Self::open_locked(disk, directory, options, lock, started)?.0)
+
+        let (engine, _) = Self::open_locked(disk, directory, options, lock, started)?;
+        Ok(engine)
     }
 
     /// Opens a database, recovers from a crash if there was one, and reports what recovery did.
@@ -294,6 +310,7 @@ impl Engine {
             .into_iter()
             .filter_map(|file| file.mended().cloned())
             .collect();
+
         let counters = Arc::new(Counters::default());
         let opened = open_store(
             &disk,
@@ -304,20 +321,16 @@ impl Engine {
             lock.clone(),
         )?;
         if matches!(opened.decision, Decision::Clean { .. }) {
-            opened
-                .store
-                .data
-                .expect_pages(opened.store.readers.newest().superblock.page_count)?;
+            let page_count = opened.store.readers.newest().superblock.page_count;
+            opened.store.data.expect_pages(page_count)?;
         }
         // Not earlier: if this generation cannot be opened, another one may hold the only copy of
         // the data.
         remove_other_generations(&*disk, directory, value.generation)?;
-        let reserve = Arc::new(Reserve::open(
-            disk.clone(),
-            directory,
-            options.space.reserve_bytes,
-        )?);
+        let reserve = Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?;
+        let reserve = Arc::new(reserve);
         opened.store.journal.enable_retries(reserve.clone());
+
         let checkpointed = LogLength::after(value.checkpoint.log_id);
         let core = Arc::new(Core {
             disk,
@@ -351,6 +364,7 @@ impl Engine {
             scrub: Scrub::default(),
             lock,
         });
+
         core.trim_reserve(&core.store());
         core.fit_sizes(&core.store());
         for slot in &mended_slots {
@@ -359,6 +373,7 @@ impl Engine {
         if !options.fail_points.is_set("recovery.stops_before_target") {
             apply_committed(&core, opened.commit)?;
         }
+
         let report = RecoveryReport {
             decision: opened.decision,
             replayed_frames: opened.commit.0 - checkpointed.0,
@@ -366,25 +381,24 @@ impl Engine {
             mended_slots,
             took: started.elapsed(),
         };
-        let RecoveryReport {
-            replayed_frames,
-            cut_bytes,
-            took,
-            ..
-        } = report;
-        tracing::info!(directory = %core.directory.display(), replayed_frames, cut_bytes, ?took, "opened");
+        tracing::info!(
+            directory = %core.directory.display(),
+            replayed_frames = report.replayed_frames,
+            cut_bytes = report.cut_bytes,
+            took = ?report.took,
+            "opened"
+        );
         tracing::debug!(?report, "recovery");
+
         if !core.options.background {
             core.tend_space(&core.store())?;
         }
         let threads = Arc::new(BackgroundThreads::start(&core)?);
-        Ok((
-            Self {
-                core,
-                _threads: threads,
-            },
-            report,
-        ))
+        let engine = Self {
+            core,
+            _threads: threads,
+        };
+        Ok((engine, report))
     }
 }
 
@@ -434,10 +448,8 @@ fn open_slots<T>(
 ) -> Result<(SlotFile, T), OpenError> {
     let (slots, payload) =
         SlotFile::open(disk, file, slot_bytes).map_err(|error| unreadable(file, error))?;
-    Ok((
-        slots,
-        decode(&payload).map_err(|what| bad_payload(file, what))?,
-    ))
+    let value = decode(&payload).map_err(|what| bad_payload(file, what))?;
+    Ok((slots, value))
 }
 
 /// Reads `node.meta` of a closed directory without changing it. Also fails if `vote` is unreadable.
@@ -498,18 +510,20 @@ pub(crate) fn open_store(
             what: format!("{damage:?}"),
         });
     }
+
     let frame_at = |wanted: LogId| {
         journal
             .log_id(wanted.index)
             .zip(journal.chain(wanted.index))
     };
-    let decision = decide(&Observed::new(
+    let observed = Observed::new(
         meta,
         scan.first,
         journal.last(),
         scan.highest_commit,
         frame_at,
-    ));
+    );
+    let decision = decide(&observed);
     let commit = match decision {
         Decision::Clean { commit } | Decision::FinishCheckpoint { commit, .. } => commit,
         Decision::Damaged(damage) => {
@@ -519,6 +533,7 @@ pub(crate) fn open_store(
             });
         }
     };
+
     let data = DataFile::open(
         &**disk,
         &Paths::data(&home),
@@ -541,24 +556,12 @@ pub(crate) fn open_store(
             &options.fail_points,
         )?
     } else {
-        let page = data.read(PageNumber(0))?;
-        let superblock = Superblock::decode(&page)
-            .map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
-        if superblock.txn_id != meta.checkpoint.txn_id {
-            let what = format!(
-                "page 0 is of txn {}, and the checkpoint of {}",
-                superblock.txn_id, meta.checkpoint.txn_id
-            );
-            return Err(StorageError::corrupted(data.path(), 0, what).into());
-        }
         (
-            View {
-                applied: meta.checkpoint.clone(),
-                superblock,
-            },
+            view_of_checkpoint(&data, &meta.checkpoint)?,
             BTreeMap::new(),
         )
     };
+
     let database_id = view.superblock.database_id;
     let txn_id = view.applied.txn_id;
     let home = Home {
@@ -584,6 +587,24 @@ pub(crate) fn open_store(
         commit,
         decision,
         cut_bytes: scan.cut_bytes,
+    })
+}
+
+/// The view of a data file that holds the finished checkpoint.
+fn view_of_checkpoint(data: &DataFile, checkpoint: &AppliedState) -> Result<View, OpenError> {
+    let page = data.read(PageNumber(0))?;
+    let superblock =
+        Superblock::decode(&page).map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
+    if superblock.txn_id != checkpoint.txn_id {
+        let what = format!(
+            "page 0 is of txn {}, and the checkpoint of {}",
+            superblock.txn_id, checkpoint.txn_id
+        );
+        return Err(StorageError::corrupted(data.path(), 0, what).into());
+    }
+    Ok(View {
+        applied: checkpoint.clone(),
+        superblock,
     })
 }
 
