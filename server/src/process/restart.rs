@@ -94,26 +94,46 @@ pub(crate) fn is_called_etcd() -> bool {
         .is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
 }
 
+/// What has stopped the consensus, as far as it decides how the node starts again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StopCause {
+    /// Damage that was not repaired.
+    Damage,
+    /// The node's files are outdated, and a seed does not fit beside them.
+    Outdated,
+    /// A cause that a restart may cure.
+    Other,
+}
+
+impl StopCause {
+    /// Classifies the reason for a stop. Only its text is available: openraft turns every storage
+    /// error into text, and a restart passes the reason on in an environment variable.
+    pub(crate) fn of(why: &str) -> StopCause {
+        if why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
+            StopCause::Outdated
+        } else if why.contains(" is damaged") {
+            StopCause::Damage
+        } else {
+            StopCause::Other
+        }
+    }
+}
+
 /// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus
 /// stopped.
 #[must_use]
 pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
-    if names_damage(why) || why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
+    if StopCause::of(why) != StopCause::Other {
         return Some(why.to_owned());
     }
     // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that
     // would repair it.
-    let damage = engine
-        .damaged()
-        .into_iter()
-        .next()
-        .filter(|_| is_restart() && began.elapsed() <= STABLE_UPTIME)?;
+    let damage = engine.damaged().into_iter().next()?;
+    let is_consecutive = is_restart() && began.elapsed() <= STABLE_UPTIME;
+    if !is_consecutive {
+        return None;
+    }
     Some(format!("{} is damaged: {}", damage.part, damage.what))
-}
-
-/// Matches on text, because the consensus reports errors only as text.
-fn names_damage(why: &str) -> bool {
-    why.contains(" is damaged")
 }
 
 /// The result of [`lasting_damage`] before the restart.
@@ -360,10 +380,12 @@ mod tests {
                 found: 2,
             },
         ];
-        assert!(errors.iter().all(|error| names_damage(&error.to_string())));
-        assert!(!names_damage(
-            &StorageError::io("data", 0, "sync", &Errno::IO.into()).to_string()
-        ));
+        for error in errors {
+            assert_eq!(StopCause::of(&error.to_string()), StopCause::Damage);
+        }
+        let failed_sync = StorageError::io("data", 0, "sync", &Errno::IO.into());
+        assert_eq!(StopCause::of(&failed_sync.to_string()), StopCause::Other);
+        assert_eq!(StopCause::of(NO_SPACE_FOR_TWO_COPIES), StopCause::Outdated);
     }
 
     #[test]

@@ -18,7 +18,10 @@ const REFILL: &str = "if the node is part of a cluster: keep a copy of the direc
 /// Whether the error is permanent damage, so that only peers can restore the data. An unknown
 /// format version is not damage: the version that wrote the files can open them.
 pub fn is_damage(error: &OpenError) -> bool {
-    let is_bad = match error {
+    if error.is_unknown_format() {
+        return false;
+    }
+    match error {
         OpenError::Storage(error) | OpenError::Replay(ApplyError::Storage(error)) => {
             let is_gone = matches!(
                 error,
@@ -37,8 +40,7 @@ pub fn is_damage(error: &OpenError) -> bool {
             true
         }
         _ => false,
-    };
-    is_bad && !error.to_string().contains("format version")
+    }
 }
 
 /// Converts the error into a failure with advice.

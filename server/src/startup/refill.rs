@@ -51,7 +51,6 @@ use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_engine::OpenError;
 use calamus_proto::v1::{NodeStatus, Position};
-use calamus_replication::cluster::seeding::NO_SPACE_FOR_TWO_COPIES;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -64,6 +63,7 @@ use super::small_file;
 use super::{join_timeout, open_error};
 use crate::config::ServeConfig;
 use crate::failure::Failure;
+use crate::process::restart::StopCause;
 
 /// The marker file that exists while files are being set aside.
 const MARK: &str = "setting-aside";
@@ -109,7 +109,7 @@ pub async fn begin(
     why: &str,
 ) -> Result<FirstStartFile, Failure> {
     let dir = &config.dir;
-    let is_outdated = why.starts_with(NO_SPACE_FOR_TWO_COPIES);
+    let is_outdated = StopCause::of(why) == StopCause::Outdated;
     let state = if is_outdated {
         "outdated"
     } else {
