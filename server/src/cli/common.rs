@@ -2,7 +2,11 @@
 
 use std::future::Future;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 
+use atomic_write_file::AtomicWriteFile;
+use atomic_write_file::unix::OpenOptionsExt as _;
 use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReason};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
@@ -220,6 +224,23 @@ pub fn unless_gone(written: io::Result<()>) -> io::Result<()> {
             Err(error)
         }
     })
+}
+
+/// Replaces a file atomically and durably.
+///
+/// The new file is private, whatever the mode and the owner of the old one. A symbolic link is
+/// replaced, not followed.
+///
+/// # Errors
+/// If the file cannot be written, or its directory cannot be synced.
+pub fn replace_private_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = AtomicWriteFile::options()
+        .mode(calamus_disk::private::FILE_MODE)
+        .preserve_mode(false)
+        .preserve_owner(false)
+        .open(path)?;
+    file.write_all(content)?;
+    file.commit()
 }
 
 /// The failure for a write error on stdout.

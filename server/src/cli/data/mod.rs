@@ -33,8 +33,7 @@ mod fake_test;
 #[cfg(test)]
 mod session_test;
 
-use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::common::write;
+use super::common::{replace_private_file, write};
 use super::credentials::CredentialFlags;
 use super::{ClientArgs, Exit, Failure, block_on};
 
@@ -167,14 +166,10 @@ fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Valu
     json!({ "outcome": "committed", "txn_id": txn_id, "attempts": attempts, "unknown_attempts": unknown_attempts })
 }
 
-/// Replaces a JSON file atomically: writes `PATH.new`, syncs it, and renames it. Does not sync the
-/// directory.
+/// Replaces a JSON file atomically and durably.
 fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut file = calamus_disk::private::create_file(&temporary)?;
-    file.write_all(&serde_json::to_vec_pretty(content)?)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)
+    let bytes = serde_json::to_vec_pretty(content)?;
+    replace_private_file(path, &bytes)
 }
 
 /// Prints the result of a committed transaction. If stdout fails, the error still reports the

@@ -178,21 +178,14 @@ impl SessionFile<'_> {
             session: session.state(),
             answer,
         };
-        let directory = self
-            .path
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty())
-            .unwrap_or(Path::new("."));
-        replace_file(self.path, &content)
-            .and_then(|()| File::open(directory)?.sync_all())
-            .map_err(|error| {
-                let next = "free disk space or use another path; the output so far is valid";
-                Failure::new(
-                    format!("cannot write the session file {}", self.path.display()),
-                    error,
-                    next,
-                )
-            })
+        replace_file(self.path, &content).map_err(|error| {
+            let next = "free disk space or use another path; the output so far is valid";
+            Failure::new(
+                format!("cannot write the session file {}", self.path.display()),
+                error,
+                next,
+            )
+        })
     }
 
     /// Assigns a sequence to a new transaction and records it. Opens a new session unless `session`

@@ -1,12 +1,13 @@
 //! The `--position` file of a watch.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use calamus_client::Position;
 
 use crate::cli::Failure;
+use crate::cli::common::replace_private_file;
 
 /// Reads the saved position; `None` if the file does not exist.
 pub(super) fn load(path: &Path) -> Result<Option<Position>, Failure> {
@@ -28,17 +29,10 @@ pub(super) fn load(path: &Path) -> Result<Option<Position>, Failure> {
     })
 }
 
-/// Replaces the file atomically: writes a temporary file, syncs it and renames it.
+/// Replaces the file atomically and durably.
 pub(super) fn save(path: &Path, position: &Position) -> Result<(), Failure> {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let temporary = path.with_file_name(name);
-    let saved = calamus_disk::private::create_file(&temporary).and_then(|mut file| {
-        writeln!(file, "{position}")?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    });
-    saved.map_err(|error| {
+    let line = format!("{position}\n");
+    replace_private_file(path, line.as_bytes()).map_err(|error| {
         let what = format!(
             "{position} was printed, but cannot be saved in {}",
             path.display()
@@ -54,6 +48,27 @@ pub(super) fn save(path: &Path, position: &Position) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_saved_position_is_private_and_replaces_a_link() {
+        use std::os::unix::fs::{PermissionsExt, symlink};
+
+        let temp = tempfile::tempdir().unwrap();
+        let wide = temp.path().join("wide");
+        let link = temp.path().join("link");
+        fs::write(&wide, "old").unwrap();
+        fs::set_permissions(&wide, fs::Permissions::from_mode(0o644)).unwrap();
+        symlink(&wide, &link).unwrap();
+
+        save(&link, &Position::after_txn(1)).unwrap();
+        assert_eq!(fs::read_to_string(&wide).unwrap(), "old");
+        save(&wide, &Position::after_txn(1)).unwrap();
+        for path in [link, wide] {
+            let found = fs::symlink_metadata(path).unwrap();
+            assert!(found.is_file());
+            assert_eq!(found.permissions().mode() & 0o777, 0o600);
+        }
+    }
 
     #[test]
     fn a_position_is_replaced_atomically_and_a_malformed_file_is_rejected() {
