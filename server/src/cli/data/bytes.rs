@@ -23,69 +23,34 @@ pub(in crate::cli) fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>
     })
 }
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
-/// The two hex digits of each byte.
-static DIGIT_PAIRS: [[u8; 2]; 256] = {
-    let mut pairs = [[0; 2]; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        pairs[byte] = [DIGITS[byte >> 4], DIGITS[byte & 15]];
-        byte += 1;
-    }
-    pairs
-};
-/// The value of each hex digit, and 0xff for other bytes.
-static DIGIT_VALUES: [u8; 256] = {
-    let mut values = [0xff; 256];
-    let mut value = 0;
-    while value < 16 {
-        values[DIGITS[value] as usize] = value as u8;
-        values[DIGITS[value].to_ascii_uppercase() as usize] = value as u8;
-        value += 1;
-    }
-    values
-};
-
-/// Decodes hex digits. Spaces are not allowed.
+/// Decodes hex digits. Spaces and a prefix are not allowed.
 pub(super) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
-    let (pairs, odd) = text.as_bytes().as_chunks::<2>();
-    // The loop has no branch, because a dump has gigabytes of digits.
-    let mut bytes = vec![0; pairs.len()];
-    let mut all = 0;
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        let high = DIGIT_VALUES[*high as usize];
-        let low = DIGIT_VALUES[*low as usize];
-        all |= high | low;
-        *byte = high << 4 | low;
+    // The library would skip this prefix.
+    let has_prefix = text.starts_with("0x") || text.starts_with("0X");
+    if has_prefix {
+        return Err(why_not_hex(text));
     }
-    if all < 16 && odd.is_empty() {
-        return Ok(bytes);
+    const_hex::decode(text).map_err(|_| why_not_hex(text))
+}
+
+fn why_not_hex(text: &str) -> String {
+    let mut characters = text.chars().enumerate();
+    match characters.find(|(_, c)| !c.is_ascii_hexdigit()) {
+        Some((at, c)) => format!("`{c}` at position {at} is not a hex digit"),
+        None => format!("{} digits are not a whole number of bytes", text.len()),
     }
-    Err(
-        match text
-            .chars()
-            .enumerate()
-            .find(|(_, c)| !c.is_ascii_hexdigit())
-        {
-            Some((at, c)) => format!("`{c}` at position {at} is not a hex digit"),
-            None => format!("{} digits are not a whole number of bytes", text.len()),
-        },
-    )
 }
 
 pub(in crate::cli) fn to_hex(bytes: &[u8]) -> String {
-    let mut digits = Vec::new();
-    push_hex(&mut digits, bytes);
-    String::from_utf8(digits).expect("hex digits are ASCII")
+    const_hex::encode(bytes)
 }
 
 /// Appends the hex digits of `bytes`.
 pub(super) fn push_hex(out: &mut Vec<u8>, bytes: &[u8]) {
     let start = out.len();
     out.resize(start + 2 * bytes.len(), 0);
-    for (pair, byte) in out[start..].as_chunks_mut().0.iter_mut().zip(bytes) {
-        *pair = DIGIT_PAIRS[*byte as usize];
-    }
+    const_hex::encode_to_slice(bytes, &mut out[start..])
+        .expect("each byte has room for two digits");
 }
 
 /// Appends `text` as a JSON string.
@@ -98,9 +63,9 @@ pub(super) fn push_json_string(out: &mut Vec<u8>, text: &str) {
 pub(in crate::cli) fn escape(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
     let push_escaped = |line: &mut String, bytes: &[u8]| {
-        bytes.iter().for_each(|byte| {
-            write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail")
-        });
+        for byte in bytes {
+            write!(line, "\\x{byte:02x}").expect("writing to a string cannot fail");
+        }
     };
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -158,9 +123,10 @@ pub(super) fn from_json(
     text: Option<String>,
     hex: Option<String>,
 ) -> Result<Option<Vec<u8>>, String> {
-    let hex = hex
-        .map(|hex| from_hex(&hex).map_err(|why| format!("`{name}_hex`: {why}")))
-        .transpose()?;
+    let hex = match hex {
+        Some(digits) => Some(from_hex(&digits).map_err(|why| format!("`{name}_hex`: {why}"))?),
+        None => None,
+    };
     match (text.map(String::into_bytes), hex) {
         (Some(text), Some(hex)) if text != hex => Err(format!(
             "`{name}` and `{name}_hex` differ; remove one of them"
@@ -187,6 +153,8 @@ mod tests {
         assert_eq!(from_hex(&to_hex(&all)).unwrap(), all);
         assert_eq!(from_hex("00Ff").unwrap(), [0, 255]);
         assert!(from_hex("0").unwrap_err().contains("1 digits"));
+        assert!(from_hex("0x00").unwrap_err().contains("`x` at position 1"));
+        assert!(from_hex("0X").unwrap_err().contains("`X` at position 1"));
         assert!(from_hex("0g").unwrap_err().contains("`g` at position 1"));
         assert!(from_hex("é0").unwrap_err().contains("`é` at position 0"));
         assert_eq!(parse("zz", true, "key").unwrap_err().exit, Exit::Usage);
