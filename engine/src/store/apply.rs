@@ -118,6 +118,20 @@ pub enum ApplyError {
         /// The digest computed on this node.
         found: Digest,
     },
+    /// A newer version of Calamus wrote the frame. Nothing is damaged.
+    #[error(
+        "frame {log_id}: its {part} has format version {version}, which this program does not \
+         know: a newer version of Calamus wrote it. Upgrade this node, and keep its directory"
+    )]
+    #[non_exhaustive]
+    NewerFormat {
+        /// The frame.
+        log_id: LogId,
+        /// What has the newer format: `"record"` or `"superblock"`.
+        part: &'static str,
+        /// The format version of that part.
+        version: u32,
+    },
 }
 
 impl From<ReadError> for ApplyError {
@@ -260,7 +274,7 @@ impl Store {
         let log_id = frame.log_id();
         let bytes = frame.payload().bytes();
         let record = Record::decode_with(bytes, Listing::Pages)
-            .map_err(|source| ApplyError::Record { log_id, source })?;
+            .map_err(|source| explain_record(log_id, bytes, source))?;
         let superblock = before.superblock;
         if !applied.is_changed_by(&record.header, superblock.timeline) {
             Counters::add(&self.counters.void_records, 1);
@@ -336,7 +350,9 @@ impl Store {
                 });
             }
             if number == PageNumber(0) {
-                superblock = Superblock::decode(&page).ok();
+                let decoded = Superblock::decode(&page)
+                    .map_err(|what| explain_superblock(log_id, &page, what))?;
+                superblock = Some(decoded);
             }
             digest = digest.replace(number, old, expected);
             images.push((number, Image::Page(page)));
@@ -399,6 +415,35 @@ impl Store {
             digest,
             superblock,
         })
+    }
+}
+
+/// The error for a record that cannot be decoded.
+#[cold]
+fn explain_record(log_id: LogId, bytes: &[u8], source: RecordError) -> ApplyError {
+    match Record::newer_format_version(bytes) {
+        Some(version) => ApplyError::NewerFormat {
+            log_id,
+            part: "record",
+            version: u32::from(version),
+        },
+        None => ApplyError::Record { log_id, source },
+    }
+}
+
+/// The error for a record whose page 0 matches its checksum, but cannot be decoded.
+#[cold]
+fn explain_superblock(log_id: LogId, page: &Page, what: &'static str) -> ApplyError {
+    match Superblock::newer_format_version(page) {
+        Some(version) => ApplyError::NewerFormat {
+            log_id,
+            part: "superblock",
+            version,
+        },
+        None => {
+            let source = RecordError { offset: 0, what };
+            ApplyError::Record { log_id, source }
+        }
     }
 }
 

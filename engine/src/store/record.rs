@@ -328,6 +328,16 @@ impl Record {
         list.map(|(run, _)| count_at(run + 4)).sum::<u64>() + full + diffs
     }
 
+    /// The format version of a record, if it is newer than the one that this program knows.
+    pub(super) fn newer_format_version(bytes: &[u8]) -> Option<u16> {
+        let mut reader = FieldReader { bytes, at: 0 };
+        if reader.take(4).ok()? != MAGIC {
+            return None;
+        }
+        let version = reader.u16().ok()?;
+        (version > FORMAT_VERSION).then_some(version)
+    }
+
     /// Parses only the header.
     pub(crate) fn decode_header(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         Self::read_header(&mut FieldReader { bytes, at: 0 })

@@ -4,15 +4,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use calamus_disk::ids::TxnId;
+use calamus_disk::ids::{PageNumber, TxnId};
 use calamus_disk::{Disk, SimDisk};
 
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
 use crate::journal::format::{Frame, FrameKind, Payload};
 use crate::store::ApplyError;
-use crate::store::record::{RECORD_HEADER_BYTES, Record};
+use crate::store::record::{Counts, RECORD_HEADER_BYTES, Record, RecordWriter};
+use crate::tree::page::{Page, checksum};
 
+const RECORD_VERSION_OFFSET: usize = 4;
+const SUPERBLOCK_VERSION_OFFSET: usize = 24;
 const LAST_TXN_OFFSET: usize = 24;
 const FREED_COUNT_OFFSET: usize = 80;
 
@@ -101,6 +104,71 @@ fn the_superblock_must_match_the_header() {
     );
     assert_eq!(follower.applied(), before);
     assert_eq!(follower.read().txn_id(), TxnId(1));
+}
+
+/// Applies a record that must be rejected without a change, and returns the message.
+fn rejection(engine: &Engine, bytes: Vec<u8>) -> String {
+    let before = engine.applied();
+    let error = apply(engine, bytes).expect_err("refused");
+    assert_eq!(engine.applied(), before);
+    error.to_string()
+}
+
+/// The message for a record that gives the superblock this format version.
+fn rejection_of_superblock(version: u8) -> String {
+    let (follower, bytes) = next_record();
+    let header = Record::decode(&bytes).expect("sound").header;
+
+    let mut page = Page::zeroed();
+    follower.read().view().superblock.encode(&mut page);
+    page.bytes_mut()[SUPERBLOCK_VERSION_OFFSET] = version;
+    checksum::seal(PageNumber(0), &mut page);
+
+    let mut record = RecordWriter::new(0);
+    record.put_u32(0);
+    record.put(page.bytes());
+    let counts = Counts {
+        freed: 0,
+        full: 1,
+        diffs: 0,
+        names: 0,
+        operations: 0,
+    };
+    rejection(&follower, record.finish(&header, counts).to_vec())
+}
+
+/// The message for a record of this format version.
+fn rejection_of_record(version: u8) -> String {
+    let (follower, bytes) = next_record();
+    let mut changed = bytes.to_vec();
+    changed[RECORD_VERSION_OFFSET] = version;
+    rejection(&follower, changed)
+}
+
+#[test]
+fn a_newer_format_version_is_named() {
+    let cases = [
+        (rejection_of_record(200), "record has format version 200"),
+        (
+            rejection_of_superblock(201),
+            "superblock has format version 201",
+        ),
+    ];
+    for (message, expected) in cases {
+        assert!(message.contains(expected), "{message}");
+        assert!(
+            message.contains("a newer version of Calamus wrote it"),
+            "{message}"
+        );
+    }
+}
+
+#[test]
+fn an_older_format_version_is_not_called_newer() {
+    for message in [rejection_of_record(1), rejection_of_superblock(1)] {
+        assert!(message.contains("unknown format version"), "{message}");
+        assert!(!message.contains("newer"), "{message}");
+    }
 }
 
 /// An oversized freed run is rejected up front. Otherwise a node could visit four billion pages.

@@ -85,6 +85,16 @@ impl Superblock {
         })
     }
 
+    /// The format version of page 0, if it is newer than the one that this program knows.
+    pub(crate) fn newer_format_version(page: &Page) -> Option<u32> {
+        let bytes = page.bytes();
+        if bytes[16..24] != MAGIC {
+            return None;
+        }
+        let version = u32_at(bytes, 24);
+        (version > FORMAT_VERSION).then_some(version)
+    }
+
     /// Encodes page 0. Does not update the checksum.
     pub fn encode(&self, page: &mut Page) {
         assert!(
