@@ -32,7 +32,7 @@ use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
-use crate::store::record::{Listing, Record, RecordError};
+use crate::store::record::{Listing, PageDiff, Record, RecordError};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, Counters, Mark, Store, View};
 use crate::tree::alloc::Allocator;
@@ -152,6 +152,78 @@ struct Decoded {
     superblock: Superblock,
 }
 
+/// The pages of a record that are decoded so far.
+struct Decoding {
+    log_id: LogId,
+    images: Vec<(PageNumber, Image)>,
+    digest: Digest,
+    superblock: Option<Superblock>,
+}
+
+impl Decoding {
+    /// Adds a freed page, whose checksum was `old`.
+    #[inline]
+    fn add_free(&mut self, number: PageNumber, old: u64) {
+        self.digest = self.digest.replace(number, old, 0);
+        self.images.push((number, Image::Free));
+    }
+
+    /// Verifies and adds a changed page, whose checksum was `old`. Prefetches `next`.
+    #[inline]
+    fn add_page(
+        &mut self,
+        number: PageNumber,
+        page: Arc<Page>,
+        old: u64,
+        next: Option<&Page>,
+    ) -> Result<(), ApplyError> {
+        let log_id = self.log_id;
+        let expected = page.checksum();
+        let found = checksum::compute_before(number, &page, next);
+        if expected != found {
+            return Err(ApplyError::PageDiffers {
+                log_id,
+                page: number,
+                expected,
+                found,
+            });
+        }
+
+        if number == PageNumber(0) {
+            let superblock = Superblock::decode(&page)
+                .map_err(|what| explain_superblock(log_id, &page, what))?;
+            self.superblock = Some(superblock);
+        }
+        self.digest = self.digest.replace(number, old, expected);
+        self.images.push((number, Image::Page(page)));
+        Ok(())
+    }
+
+    /// Checks that the pages have the `expected` digest, and include the superblock.
+    fn finish(self, expected: Digest) -> Result<Decoded, ApplyError> {
+        let log_id = self.log_id;
+        if self.digest != expected {
+            return Err(ApplyError::DigestDiffers {
+                log_id,
+                expected,
+                found: self.digest,
+            });
+        }
+        let Some(superblock) = self.superblock else {
+            let source = RecordError {
+                offset: 0,
+                what: "it does not change the superblock",
+            };
+            return Err(ApplyError::Record { log_id, source });
+        };
+        Ok(Decoded {
+            images: self.images,
+            digest: self.digest,
+            superblock,
+        })
+    }
+}
+
 impl Store {
     /// Applies the next frame.
     ///
@@ -162,34 +234,17 @@ impl Store {
         let applied = self.apply_frame(frame)?;
         // Only one thread applies at a time, so `head` still has this frame's state.
         self.marks.note(frame.frame_bytes(), || {
-            (
-                Mark::of(&self.head.lock().view.applied),
-                self.journal.first_kept().next_index(),
-            )
+            let head = self.head.lock();
+            let mark = Mark::of(&head.view.applied);
+            let first_kept = self.journal.first_kept().next_index();
+            (mark, first_kept)
         });
         Ok(applied)
     }
 
     fn apply_frame(&self, frame: &Frame) -> Result<Applied, ApplyError> {
         if frame.kind() != FrameKind::Record {
-            let head = self.head.lock();
-            let mut applied = advanced(&head.view, frame);
-            let what = if frame.kind() == FrameKind::Membership {
-                applied.membership = Some((frame.log_id(), frame.payload().bytes().clone()));
-                Applied::Membership
-            } else {
-                Applied::Blank
-            };
-            let superblock = head.view.superblock;
-            self.publish(
-                head,
-                View {
-                    applied,
-                    superblock,
-                },
-                &[],
-            );
-            return Ok(what);
+            return Ok(self.apply_without_pages(frame));
         }
         if let Some(applied) = self.publish_staged(frame) {
             return Ok(applied);
@@ -203,12 +258,33 @@ impl Store {
         self.decode(&before, frame)
     }
 
+    /// Applies a blank frame or a membership.
+    fn apply_without_pages(&self, frame: &Frame) -> Applied {
+        let head = self.head.lock();
+        let mut applied = advanced(&head.view, frame);
+        let what = if frame.kind() == FrameKind::Membership {
+            applied.membership = Some((frame.log_id(), frame.payload().bytes().clone()));
+            Applied::Membership
+        } else {
+            Applied::Blank
+        };
+
+        let view = View {
+            applied,
+            superblock: head.view.superblock,
+        };
+        self.publish(head, view, &[]);
+        what
+    }
+
     /// Publishes the oldest staged batch if the frame contains it.
     fn publish_staged(&self, frame: &Frame) -> Option<Applied> {
         let mut head = self.head.lock();
-        if !same_payload(&head.staged.front()?.payload, frame.payload()) {
+        let oldest = head.staged.front()?;
+        if !same_payload(&oldest.payload, frame.payload()) {
             return None;
         }
+
         let batch = head.staged.pop_front()?;
         let mut applied = advanced(&head.view, frame);
         assert_eq!(
@@ -218,20 +294,16 @@ impl Store {
         applied.txn_id = batch.last_txn;
         applied.digest = batch.digest;
         applied.wall_time_micros = batch.superblock.wall_time_micros;
-        self.publish(
-            head,
-            View {
-                applied,
-                superblock: batch.superblock,
-            },
-            &batch.pages,
-        );
+
+        let view = View {
+            applied,
+            superblock: batch.superblock,
+        };
+        self.publish(head, view, &batch.pages);
         Counters::add(&self.counters.published_records, 1);
-        let first_txn = batch.first_txn;
-        let last_txn = batch.last_txn;
         Some(Applied::Record {
-            first_txn,
-            last_txn,
+            first_txn: batch.first_txn,
+            last_txn: batch.last_txn,
             how: Published::Staged(batch.id),
         })
     }
@@ -278,16 +350,15 @@ impl Store {
         let superblock = before.superblock;
         if !applied.is_changed_by(&record.header, superblock.timeline) {
             Counters::add(&self.counters.void_records, 1);
-            self.publish(
-                self.relock_head(before),
-                View {
-                    applied,
-                    superblock,
-                },
-                &[],
-            );
+            let head = self.relock_head(before);
+            let view = View {
+                applied,
+                superblock,
+            };
+            self.publish(head, view, &[]);
             return Ok(Applied::Void);
         }
+
         let decoded = self.decode_pages(log_id, &record, bytes, &applied, superblock.page_count)?;
         let last_txn = record.header.last_txn;
         let mut pages = Vec::with_capacity(decoded.images.len());
@@ -298,16 +369,14 @@ impl Store {
         applied.txn_id = last_txn;
         applied.digest = decoded.digest;
         applied.wall_time_micros = record.header.wall_time_micros;
+
         let mut head = self.relock_head(before);
         head.allocator = None;
-        self.publish(
-            head,
-            View {
-                applied,
-                superblock: decoded.superblock,
-            },
-            &pages,
-        );
+        let view = View {
+            applied,
+            superblock: decoded.superblock,
+        };
+        self.publish(head, view, &pages);
         Counters::add(&self.counters.decoded_records, 1);
         Ok(Applied::Record {
             first_txn: record.header.first_txn,
@@ -324,40 +393,23 @@ impl Store {
         applied: &AppliedState,
         page_count: u32,
     ) -> Result<Decoded, ApplyError> {
-        let mut digest = applied.digest;
-        let mut images =
-            Vec::with_capacity(record.full.len() + record.diffs.len() + record.freed.len());
-        let mut superblock = None;
-        record
-            .check_freed(page_count)
-            .map_err(|source| ApplyError::Record { log_id, source })?;
+        let malformed = |source| ApplyError::Record { log_id, source };
+        let changed_pages = record.full.len() + record.diffs.len() + record.freed.len();
+        let mut decoding = Decoding {
+            log_id,
+            images: Vec::with_capacity(changed_pages),
+            digest: applied.digest,
+            superblock: None,
+        };
+
+        record.check_freed(page_count).map_err(malformed)?;
         for (first, count) in &record.freed {
             for number in (first.0..first.0 + count).map(PageNumber) {
                 let old = self.checksum_at(number, applied.txn_id)?;
-                digest = digest.replace(number, old, 0);
-                images.push((number, Image::Free));
+                decoding.add_free(number, old);
             }
         }
-        let mut finish = |number: PageNumber, page: Arc<Page>, old: u64, next: Option<&Page>| {
-            let expected = page.checksum();
-            let found = checksum::compute_before(number, &page, next);
-            if expected != found {
-                return Err(ApplyError::PageDiffers {
-                    log_id,
-                    page: number,
-                    expected,
-                    found,
-                });
-            }
-            if number == PageNumber(0) {
-                let decoded = Superblock::decode(&page)
-                    .map_err(|what| explain_superblock(log_id, &page, what))?;
-                superblock = Some(decoded);
-            }
-            digest = digest.replace(number, old, expected);
-            images.push((number, Image::Page(page)));
-            Ok(())
-        };
+
         for (number, start) in &record.full {
             // Beyond the old end of the file there was nothing to replace.
             let old = if number.0 < page_count {
@@ -365,56 +417,53 @@ impl Store {
             } else {
                 0
             };
-            finish(
-                *number,
-                raw::shared_copy(image_at(bytes, *start)),
-                old,
-                None,
-            )?;
+            let page = raw::shared_copy(image_at(bytes, *start));
+            decoding.add_page(*number, page, old, None)?;
         }
+
+        self.decode_diffs(&mut decoding, record, bytes, applied.txn_id)?;
+
+        let decoded = decoding.finish(record.header.digest)?;
+        record
+            .check_superblock(&decoded.superblock)
+            .map_err(malformed)?;
+        Ok(decoded)
+    }
+
+    /// Starts to load the pages of `diffs` into the CPU cache, and returns `diffs`.
+    #[inline]
+    fn prefetched<'d>(&self, diffs: &'d [PageDiff]) -> &'d [PageDiff] {
+        for diff in diffs {
+            self.versions.prefetch(diff.page);
+        }
+        diffs
+    }
+
+    /// Patches copies of the pages as of `snapshot`.
+    fn decode_diffs(
+        &self,
+        decoding: &mut Decoding,
+        record: &Record,
+        bytes: &[u8],
+        snapshot: TxnId,
+    ) -> Result<(), ApplyError> {
         // Looking up a few pages in a row lets their cache misses overlap.
-        let groups = record.diffs.chunks(16).inspect(|group| {
-            group
-                .iter()
-                .for_each(|diff| self.versions.prefetch(diff.page))
-        });
-        let mut bases = groups
-            .flatten()
-            .map(|diff| (diff, self.page_at(diff.page, applied.txn_id)))
+        const PREFETCH_PAGES: usize = 16;
+        let mut bases = record
+            .diffs
+            .chunks(PREFETCH_PAGES)
+            .flat_map(|group| self.prefetched(group))
+            .map(|diff| (diff, self.page_at(diff.page, snapshot)))
             .peekable();
         while let Some((diff, base)) = bases.next() {
             let base = base?;
             let mut page = raw::shared_copy(&base);
             diff.patch(bytes, Arc::get_mut(&mut page).expect("not shared yet"));
-            finish(
-                diff.page,
-                page,
-                base.checksum(),
-                bases.peek().and_then(|(_, next)| next.as_deref().ok()),
-            )?;
+            let old = base.checksum();
+            let next = bases.peek().and_then(|(_, next)| next.as_deref().ok());
+            decoding.add_page(diff.page, page, old, next)?;
         }
-        if digest != record.header.digest {
-            return Err(ApplyError::DigestDiffers {
-                log_id,
-                expected: record.header.digest,
-                found: digest,
-            });
-        }
-        let Some(superblock) = superblock else {
-            let source = RecordError {
-                offset: 0,
-                what: "it does not change the superblock",
-            };
-            return Err(ApplyError::Record { log_id, source });
-        };
-        record
-            .check_superblock(&superblock)
-            .map_err(|source| ApplyError::Record { log_id, source })?;
-        Ok(Decoded {
-            images,
-            digest,
-            superblock,
-        })
+        Ok(())
     }
 }
 
@@ -473,7 +522,10 @@ fn advanced(view: &View, frame: &Frame) -> AppliedState {
 fn same_payload(staged: &Payload, committed: &Payload) -> bool {
     let a = staged.bytes();
     let b = committed.bytes();
-    staged.hash() == committed.hash() && a.len() == b.len() && (a.as_ptr() == b.as_ptr() || a == b)
+    if staged.hash() != committed.hash() || a.len() != b.len() {
+        return false;
+    }
+    a.as_ptr() == b.as_ptr() || a == b
 }
 
 /// The full page image at offset `start` of a validated record.

@@ -16,19 +16,18 @@ impl Store {
         until: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        self.journal
-            .read(from, until, max_bytes)
-            .inspect_err(|error| self.note_damage(error))
+        let frames = self.journal.read(from, until, max_bytes);
+        if let Err(error) = &frames {
+            self.note_damage(error);
+        }
+        frames
     }
 
     /// Registers the damaged frame that a journal error names, if any.
     pub(crate) fn note_damage(&self, error: &StorageError) {
         if let StorageError::DamagedFrame { log_id, .. } = error {
-            self.data.register().note(Damage::new(
-                DamagedPart::Frame(*log_id),
-                error,
-                FoundBy::Read,
-            ));
+            let damage = Damage::new(DamagedPart::Frame(*log_id), error, FoundBy::Read);
+            self.data.register().note(damage);
         }
     }
 
@@ -44,22 +43,21 @@ impl Store {
             Err(error) if !error.is_unreadable() => return Err(error),
             read => read.is_ok(),
         };
-        for (number, bytes) in (first.0..)
-            .map(PageNumber)
-            .zip(buffer.as_chunks_mut::<PAGE_BYTES>().0)
-        {
+
+        let numbers = (first.0..).map(PageNumber);
+        let (pages, _) = buffer.as_chunks_mut::<PAGE_BYTES>();
+        for (number, bytes) in numbers.zip(pages) {
             let page = Page::from_ref(bytes);
             // A zeroed page and a stale page both pass their own checksum.
-            let is_expected = self
-                .data
-                .checksums()
-                .get(number)
-                .map_or(page.checksum() != 0, |known| known == page.checksum());
-            if !was_read
-                || !is_expected
-                || self.data.register().has_page(number)
-                || !checksum::verify(number, page)
-            {
+            let is_expected = match self.data.checksums().get(number) {
+                Some(known) => known == page.checksum(),
+                None => page.checksum() != 0,
+            };
+            let is_sound = was_read
+                && is_expected
+                && !self.data.register().has_page(number)
+                && checksum::verify(number, page);
+            if !is_sound {
                 self.copy_suspect(number, bytes)?;
             }
         }
@@ -87,6 +85,9 @@ impl Store {
             self.data.compare(number, &page, FoundBy::Read);
         }
         bytes.copy_from_slice(page.bytes());
-        self.data.damage_of(number).map_or(Ok(()), Err)
+        match self.data.damage_of(number) {
+            Some(damage) => Err(damage),
+            None => Ok(()),
+        }
     }
 }

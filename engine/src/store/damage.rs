@@ -98,8 +98,12 @@ impl Register {
             return false;
         }
         tracing::error!(
-            part = %damage.part, file = %damage.file.display(), offset = damage.offset, what = %damage.what,
-            found_by = ?damage.found_by, "damage: it is not served until it is repaired"
+            part = %damage.part,
+            file = %damage.file.display(),
+            offset = damage.offset,
+            what = %damage.what,
+            found_by = ?damage.found_by,
+            "damage: it is not served until it is repaired"
         );
         self.found.fetch_add(1, Ordering::Relaxed);
         if matches!(damage.part, DamagedPart::Page(_)) {
@@ -116,8 +120,12 @@ impl Register {
     /// Counts damage that was repaired as soon as it was found.
     pub(crate) fn note_repaired(&self, damage: &Damage) {
         tracing::warn!(
-            part = %damage.part, file = %damage.file.display(), offset = damage.offset, what = %damage.what,
-            found_by = ?damage.found_by, "damage, mended"
+            part = %damage.part,
+            file = %damage.file.display(),
+            offset = damage.offset,
+            what = %damage.what,
+            found_by = ?damage.found_by,
+            "damage, mended"
         );
         self.found.fetch_add(1, Ordering::Relaxed);
         self.repaired.fetch_add(1, Ordering::Relaxed);

@@ -139,19 +139,18 @@ impl DataFile {
         let file = disk.open(path, mode)?;
         let map = file.map(map_bytes)?;
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
-        let (verified, checksums, register, offers, unreadable, pages_at_open) = Default::default();
         Ok(Self {
             file,
             map,
             map_bytes,
-            verified,
+            verified: PageBits::default(),
             unscrubbed: OnceLock::new(),
             recheck: None,
-            checksums,
-            register,
-            offers,
-            unreadable,
-            pages_at_open,
+            checksums: PageChecksums::default(),
+            register: Register::default(),
+            offers: Mutex::default(),
+            unreadable: Mutex::default(),
+            pages_at_open: AtomicU32::new(0),
         })
     }
 
@@ -193,11 +192,11 @@ impl DataFile {
                 self.checksums.get(number) == Some(page.checksum())
                     && checksum::verify(number, page)
             };
-            if self
-                .recheck
-                .as_ref()
-                .is_none_or(|recheck| recheck.passes(number, is_sound))
-            {
+            let is_trusted = match &self.recheck {
+                Some(recheck) => recheck.passes(number, is_sound),
+                None => true,
+            };
+            if is_trusted {
                 return Ok(PageRef::Mapped(page));
             }
         }
@@ -207,9 +206,10 @@ impl DataFile {
     /// The page in the map, if it was verified.
     pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         let map = self.map.as_ref()?;
-        self.verified
-            .contains(number)
-            .then(|| mapped_page(map, number))
+        if !self.verified.contains(number) {
+            return None;
+        }
+        Some(mapped_page(map, number))
     }
 
     #[cold]
@@ -219,20 +219,20 @@ impl DataFile {
         {
             return Err(damage);
         }
+
         let page = self.read_or_note(number, FoundBy::Read)?;
-        self.compare(
-            number,
-            page.as_deref().unwrap_or(zero_page()),
-            FoundBy::Read,
-        );
+        let found = page.as_deref().unwrap_or(zero_page());
+        self.compare(number, found, FoundBy::Read);
         if let Some(damage) = self.damage_of(number) {
             return Err(damage);
         }
         let Some(page) = page.filter(|page| page.checksum() != 0) else {
             return Ok(PageRef::Mapped(zero_page()));
         };
+
+        let is_within_map = offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes;
         // Without a map, as on a simulated disk, the flag only permits half pages.
-        if self.map.is_none() || offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes {
+        if self.map.is_none() || is_within_map {
             self.verified.insert(number);
             // `note` registers damage and then clears the flag. The order here is the reverse, so
             // at least one side sees the other's write.
@@ -255,13 +255,13 @@ impl DataFile {
         found_by: FoundBy,
     ) -> Result<Option<Box<Page>>, StorageError> {
         let began = Instant::now();
-        self.read_unverified(number).map_err(|error| {
-            if !error.is_unreadable() {
-                return error;
+        match self.read_unverified(number) {
+            Err(error) if error.is_unreadable() => {
+                self.note_unreadable(number, &error, began, found_by);
+                Err(self.damaged_page(number, error.to_string()))
             }
-            self.note_unreadable(number, &error, began, found_by);
-            self.damaged_page(number, error.to_string())
-        })
+            read => read,
+        }
     }
 
     /// Registers a page whose read, started at `began`, has failed.
@@ -328,11 +328,12 @@ impl DataFile {
             return Some("it is all zeros, and is not a free page".to_owned());
         }
         let expected = self.checksums.get_or_adopt(number, found);
-        (expected != found).then(|| {
-            format!(
-                "its checksum is {found:016x} and should be {expected:016x}: it has old content"
-            )
-        })
+        if expected == found {
+            return None;
+        }
+        Some(format!(
+            "its checksum is {found:016x} and should be {expected:016x}: it has old content"
+        ))
     }
 
     /// Whether the file's own bitmap proves that a page is in use: see "Zeroed pages" above.
@@ -344,7 +345,10 @@ impl DataFile {
         let Ok(Some(bitmap)) = self.read_unverified(place) else {
             return false;
         };
-        place == number || (checksum::verify(place, &bitmap) && alloc::is_set(&bitmap, number))
+        if place == number {
+            return true;
+        }
+        checksum::verify(place, &bitmap) && alloc::is_set(&bitmap, number)
     }
 
     /// Registers a page as damaged.
@@ -483,15 +487,19 @@ impl DataFile {
             unscrubbed.remove(number);
             return page.bytes();
         }
+
+        let is_cached = self.verified.contains(number)
+            && self.map.as_ref().is_none_or(|map| map.is_resident(number));
+        if !is_cached {
+            return page.bytes();
+        }
+
         let (first, second) = page.bytes().split_at(BLOCK_BYTES as usize);
         let mut found = [0; PAGE_BYTES - BLOCK_BYTES as usize];
-        let is_there = self.verified.contains(number)
-            && self.map.as_ref().is_none_or(|map| map.is_resident(number))
-            && self
-                .file
-                .read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES)
-                .is_ok()
-            && found == second;
+        let read = self
+            .file
+            .read_exact_at(&mut found, offset_of(number) + BLOCK_BYTES);
+        let is_there = read.is_ok() && found == second;
         if is_there { first } else { page.bytes() }
     }
 

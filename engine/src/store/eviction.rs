@@ -22,7 +22,8 @@ thread_local! {
 #[inline]
 pub(super) fn seems_resident(is_resident: impl FnOnce() -> bool) -> bool {
     let reads = SINCE_MISS.get() + 1;
-    let missing = (reads <= WARY_READS || reads.is_multiple_of(SAMPLE_EVERY)) && !is_resident();
+    let is_time_to_ask = reads <= WARY_READS || reads.is_multiple_of(SAMPLE_EVERY);
+    let missing = is_time_to_ask && !is_resident();
     SINCE_MISS.set(if missing { 0 } else { reads });
     !missing
 }

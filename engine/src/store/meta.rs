@@ -79,10 +79,9 @@ pub fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u128_le(state.digest.0);
     out.put_u64_le(state.chain);
     out.put_u64_le(state.wall_time_micros);
-    put_log_id(
-        &mut out,
-        state.membership.as_ref().map(|(log_id, _)| *log_id),
-    );
+
+    let membership_id = state.membership.as_ref().map(|(log_id, _)| *log_id);
+    put_log_id(&mut out, membership_id);
     if let Some((_, bytes)) = &state.membership {
         assert!(
             bytes.len() <= MAX_MEMBERSHIP_BYTES,
@@ -106,9 +105,9 @@ fn read_all<T>(
     read: fn(&mut FieldReader<'_>) -> Result<T, RecordError>,
 ) -> Result<T, &'static str> {
     let mut reader = FieldReader { bytes, at: 0 };
-    read(&mut reader)
-        .and_then(|value| reader.ensure_end().map(|()| value))
-        .map_err(|error| error.what)
+    let value = read(&mut reader).map_err(|error| error.what)?;
+    reader.ensure_end().map_err(|error| error.what)?;
+    Ok(value)
 }
 
 fn read_counter(reader: &mut FieldReader<'_>) -> Result<u64, RecordError> {
@@ -123,10 +122,11 @@ fn read_counter(reader: &mut FieldReader<'_>) -> Result<u64, RecordError> {
 fn read_log_id(reader: &mut FieldReader<'_>) -> Result<Option<LogId>, RecordError> {
     match reader.u8()? {
         0 => Ok(None),
-        1 => Ok(Some(LogId::new(
-            read_counter(reader)?,
-            read_counter(reader)?,
-        ))),
+        1 => {
+            let term = read_counter(reader)?;
+            let index = read_counter(reader)?;
+            Ok(Some(LogId::new(term, index)))
+        }
         _ => reader.fail("a flag that is neither 0 nor 1"),
     }
 }
@@ -170,11 +170,13 @@ impl NodeMeta {
             out.put_u16_le(u16::try_from(text.len()).expect("names and addresses are short"));
             out.put_slice(text.as_bytes());
         }
+
         out.extend(encode_state(&self.checkpoint));
-        out.extend(encode_state(&AppliedState {
+        let target = AppliedState {
             membership: None,
             ..self.target.clone()
-        }));
+        };
+        out.extend(encode_state(&target));
         put_log_id(&mut out, self.purged);
         out.put_u64_le(self.segment_bytes);
         out

@@ -340,15 +340,19 @@ impl Store {
     /// Whether a batch may begin.
     pub(crate) fn has_memory(&self) -> bool {
         let bytes = self.versions.bytes();
-        bytes <= self.limits.version_bytes
-            || (bytes <= self.expiry_bytes()
-                && self.in_the_way().is_some_and(|reader| !reader.expired))
+        if bytes <= self.limits.version_bytes {
+            return true;
+        }
+        if bytes > self.expiry_bytes() {
+            return false;
+        }
+        self.in_the_way().is_some_and(|reader| !reader.expired)
     }
 
     /// The reader that blocks checkpoints, if any.
     pub(crate) fn in_the_way(&self) -> Option<ReaderInfo> {
-        self.readers
-            .in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
+        let checkpointed = TxnId(self.checkpointed.load(Ordering::Acquire));
+        self.readers.in_the_way(checkpointed)
     }
 
     /// Expires blocking readers if versions use too much memory.
@@ -356,10 +360,8 @@ impl Store {
         if self.versions.bytes() <= self.expiry_bytes() {
             return;
         }
-        for reader in self
-            .readers
-            .expire_in_the_way(TxnId(self.checkpointed.load(Ordering::Acquire)))
-        {
+        let checkpointed = TxnId(self.checkpointed.load(Ordering::Acquire));
+        for reader in self.readers.expire_in_the_way(checkpointed) {
             tracing::warn!(
                 snapshot = reader.txn_id.0, age = ?reader.age, opened_at = %reader.place,
                 "expired a reader: it holds checkpoints back, and page versions exceed their bound"

@@ -226,39 +226,47 @@ pub(crate) fn digest_of_file(
     let next_block = AtomicU64::new(0);
     let (sender, receiver) = sync_channel(2 * READERS);
     std::thread::scope(|scope| {
-        let reader = || {
+        let mut readers = Vec::with_capacity(READERS);
+        for _ in 0..READERS {
             let sender = sender.clone();
             let next_block = &next_block;
-            scope
-                .spawn(move || digest_of_blocks(file, page_count, checksum_of, next_block, &sender))
-        };
-        let readers: Vec<_> = (0..READERS).map(|_| reader()).collect();
+            let read = move || digest_of_blocks(file, page_count, checksum_of, next_block, &sender);
+            readers.push(scope.spawn(read));
+        }
         drop(sender);
+
         let stopped = receiver.iter().any(|bytes| progress(bytes).is_break());
         // Closing the channel stops the remaining readers.
         drop(receiver);
-        let joined = readers.into_iter().map(|reader| {
-            reader
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        let digests: Vec<Result<Digest, (PageNumber, DigestError)>> = joined.collect();
+
+        let mut results = Vec::with_capacity(READERS);
+        for reader in readers {
+            match reader.join() {
+                Ok(result) => results.push(result),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        }
         if stopped {
             return Err(DigestError::Stopped);
         }
-        let (digests, wrong): (Vec<_>, Vec<_>) = digests.into_iter().partition(Result::is_ok);
-        match wrong
-            .into_iter()
-            .filter_map(Result::err)
-            .min_by_key(|(number, _)| *number)
-        {
-            Some((_, error)) => Err(error),
-            None => Ok(digests
-                .into_iter()
-                .flatten()
-                .fold(Digest::default(), Digest::and)),
-        }
+        combine(results)
     })
+}
+
+/// The sum of the readers' digests, or the error at the lowest page.
+fn combine(results: Vec<Result<Digest, (PageNumber, DigestError)>>) -> Result<Digest, DigestError> {
+    let mut digest = Digest::default();
+    let mut errors = Vec::new();
+    for result in results {
+        match result {
+            Ok(part) => digest = digest.and(part),
+            Err(error) => errors.push(error),
+        }
+    }
+    match errors.into_iter().min_by_key(|(number, _)| *number) {
+        Some((_, error)) => Err(error),
+        None => Ok(digest),
+    }
 }
 
 /// The digest of the blocks that this reader claims, or its first error.
@@ -272,15 +280,12 @@ fn digest_of_blocks(
     let mut digest = Digest::default();
     let mut buffer = vec![0; BLOCK_PAGES as usize * PAGE_BYTES];
     loop {
-        let first = next_block
-            .fetch_add(1, Ordering::Relaxed)
-            .saturating_mul(BLOCK_PAGES);
-        let Some(first) = u32::try_from(first)
-            .ok()
-            .filter(|first| *first < page_count)
-        else {
-            return Ok(digest);
+        let claimed = next_block.fetch_add(1, Ordering::Relaxed);
+        let first = match u32::try_from(claimed.saturating_mul(BLOCK_PAGES)) {
+            Ok(first) if first < page_count => first,
+            _ => return Ok(digest),
         };
+
         let count = u64::from(page_count - first).min(BLOCK_PAGES);
         let block = &mut buffer[..count as usize * PAGE_BYTES];
         let stop = |number: u32, error: DigestError| {

@@ -76,13 +76,17 @@ impl PageChecksums {
         let (branch, leaf, place) = Self::place(number);
         let branch =
             self.branches[branch].get_or_init(|| Box::new([const { OnceLock::new() }; WIDTH]));
-        &branch[leaf].get_or_init(|| Box::new([const { AtomicU64::new(UNKNOWN) }; WIDTH]))[place]
+        let leaf =
+            branch[leaf].get_or_init(|| Box::new([const { AtomicU64::new(UNKNOWN) }; WIDTH]));
+        &leaf[place]
     }
 
     /// The expected checksum, if known. It is 0 for a free page.
     pub(crate) fn get(&self, number: PageNumber) -> Option<u64> {
         let (branch, leaf, place) = Self::place(number);
-        decode(self.branches[branch].get()?[leaf].get()?[place].load(Ordering::Acquire))
+        let branch = self.branches[branch].get()?;
+        let leaf = branch[leaf].get()?;
+        decode(leaf[place].load(Ordering::Acquire))
     }
 
     pub(crate) fn set(&self, number: PageNumber, checksum: u64) {

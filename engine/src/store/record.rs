@@ -131,20 +131,14 @@ impl RecordWriter {
 
     #[inline]
     pub(crate) fn put_u16(&mut self, number: usize) {
-        self.put(
-            &u16::try_from(number)
-                .expect("fits by construction")
-                .to_le_bytes(),
-        );
+        let number = u16::try_from(number).expect("fits by construction");
+        self.put(&number.to_le_bytes());
     }
 
     #[inline]
     pub(crate) fn put_u32(&mut self, number: usize) {
-        self.put(
-            &u32::try_from(number)
-                .expect("fits by construction")
-                .to_le_bytes(),
-        );
+        let number = u32::try_from(number).expect("fits by construction");
+        self.put(&number.to_le_bytes());
     }
 
     /// Fills in the header. The result wastes at most a quarter of its length in capacity, because
@@ -160,19 +154,12 @@ impl RecordWriter {
         fixed[40..48].copy_from_slice(&header.wall_time_micros.to_le_bytes());
         fixed[48..64].copy_from_slice(&header.digest.0.to_le_bytes());
         fixed[64..80].copy_from_slice(&header.base_digest.0.to_le_bytes());
-        let Counts {
-            freed,
-            full,
-            diffs,
-            names,
-            operations,
-        } = counts;
-        for (place, count) in [freed, full, diffs, names, operations]
-            .into_iter()
-            .enumerate()
-        {
-            fixed[80 + place * 4..84 + place * 4].copy_from_slice(&count.to_le_bytes());
-        }
+        fixed[80..84].copy_from_slice(&counts.freed.to_le_bytes());
+        fixed[84..88].copy_from_slice(&counts.full.to_le_bytes());
+        fixed[88..92].copy_from_slice(&counts.diffs.to_le_bytes());
+        fixed[92..96].copy_from_slice(&counts.names.to_le_bytes());
+        fixed[96..100].copy_from_slice(&counts.operations.to_le_bytes());
+
         if self.bytes.capacity() > self.bytes.len() / 4 * 5 + 256 {
             return Bytes::copy_from_slice(&self.bytes);
         }
@@ -323,9 +310,13 @@ impl Record {
                 .get(offset..offset + 4)
                 .map_or(0, |word| u64::from(u32_at(word, 0)))
         };
-        let [runs, full, diffs] = [80, 84, 88].map(count_at);
-        let list = (RECORD_HEADER_BYTES..bytes.len()).step_by(8).zip(0..runs);
-        list.map(|(run, _)| count_at(run + 4)).sum::<u64>() + full + diffs
+        let runs = count_at(80);
+        let full = count_at(84);
+        let diffs = count_at(88);
+
+        let run_offsets = (RECORD_HEADER_BYTES..bytes.len()).step_by(8).zip(0..runs);
+        let freed: u64 = run_offsets.map(|(run, _)| count_at(run + 4)).sum();
+        freed + full + diffs
     }
 
     /// The format version of a record, if it is newer than the one that this program knows.
@@ -386,21 +377,7 @@ impl Record {
         reader.u32()?;
 
         let freed = Self::read_freed(&mut reader, freed)?;
-        let mut numbers = Vec::with_capacity(full);
-        for _ in 0..full {
-            numbers.push(PageNumber(reader.u32()?));
-        }
-        reader.ensure(
-            numbers.is_sorted_by(|a, b| a < b),
-            "images out of page order",
-        )?;
-        let start = reader.at;
-        reader.take(full * PAGE_BYTES)?;
-        let full = numbers
-            .into_iter()
-            .enumerate()
-            .map(|(i, number)| (number, start + i * PAGE_BYTES))
-            .collect();
+        let full = Self::read_full(&mut reader, full)?;
         let diffs = Self::read_diffs(&mut reader, diffs, details)?;
         let mut trees = Vec::with_capacity(names);
         for _ in 0..names {
@@ -408,9 +385,12 @@ impl Record {
         }
         let mut views = Vec::with_capacity(if details { operations } else { 0 });
         for _ in 0..operations {
-            views.extend(OperationView::read(&mut reader, trees.len(), details)?);
+            if let Some(view) = OperationView::read(&mut reader, trees.len(), details)? {
+                views.push(view);
+            }
         }
         reader.ensure_end()?;
+
         let record = Self {
             header,
             freed,
@@ -432,8 +412,9 @@ impl Record {
         for _ in 0..count {
             let first = reader.u32()?;
             let length = reader.u32()?;
-            let Some(end) = first.checked_add(length).filter(|_| length > 0) else {
-                return reader.fail("a freed run out of range");
+            let end = match first.checked_add(length) {
+                Some(end) if length > 0 => end,
+                _ => return reader.fail("a freed run out of range"),
             };
             reader.ensure(
                 first >= free_from,
@@ -445,32 +426,61 @@ impl Record {
         Ok(freed)
     }
 
+    /// Reads the numbers of the pages with full images, and steps over the images.
+    fn read_full(
+        reader: &mut FieldReader<'_>,
+        count: usize,
+    ) -> Result<Vec<(PageNumber, usize)>, RecordError> {
+        let mut numbers = Vec::with_capacity(count);
+        for _ in 0..count {
+            numbers.push(PageNumber(reader.u32()?));
+        }
+        let is_ascending = numbers.is_sorted_by(|a, b| a < b);
+        reader.ensure(is_ascending, "images out of page order")?;
+
+        let start = reader.at;
+        reader.take(count * PAGE_BYTES)?;
+        let full = numbers
+            .into_iter()
+            .enumerate()
+            .map(|(i, number)| (number, start + i * PAGE_BYTES))
+            .collect();
+        Ok(full)
+    }
+
     /// Whether a page has both an image and a diff, or one of them and is freed.
     fn names_a_page_twice(&self) -> bool {
-        let freed = |number: PageNumber| {
-            let after = self.freed.partition_point(|(first, _)| *first <= number);
-            after
-                .checked_sub(1)
-                .is_some_and(|run| number.0 - self.freed[run].0.0 < self.freed[run].1)
+        if self.full.iter().any(|(number, _)| self.frees(*number)) {
+            return true;
+        }
+        self.diffs
+            .iter()
+            .any(|diff| self.frees(diff.page) || self.has_image_of(diff.page))
+    }
+
+    fn frees(&self, number: PageNumber) -> bool {
+        let after = self.freed.partition_point(|(first, _)| *first <= number);
+        let Some(run) = after.checked_sub(1) else {
+            return false;
         };
-        let imaged = |number: PageNumber| {
-            self.full
-                .binary_search_by_key(&number, |(full, _)| *full)
-                .is_ok()
-        };
-        self.full.iter().any(|(number, _)| freed(*number))
-            || self
-                .diffs
-                .iter()
-                .any(|diff| freed(diff.page) || imaged(diff.page))
+        let (first, count) = self.freed[run];
+        number.0 - first.0 < count
+    }
+
+    fn has_image_of(&self, number: PageNumber) -> bool {
+        self.full
+            .binary_search_by_key(&number, |(full, _)| *full)
+            .is_ok()
     }
 
     /// Checks that all freed pages exist in a file of `page_count` pages. Call it before visiting
     /// them: an 8-byte run can claim four billion pages.
     pub(crate) fn check_freed(&self, page_count: u32) -> Result<(), RecordError> {
-        if self.freed.last().is_some_and(|(first, count)| {
-            u64::from(first.0) + u64::from(*count) > page_count.into()
-        }) {
+        let Some((first, count)) = self.freed.last() else {
+            return Ok(());
+        };
+        let end = u64::from(first.0) + u64::from(*count);
+        if end > u64::from(page_count) {
             return Err(RecordError {
                 offset: RECORD_HEADER_BYTES,
                 what: "a freed page past the end of the file",
@@ -484,16 +494,15 @@ impl Record {
     pub(crate) fn check_superblock(&self, superblock: &Superblock) -> Result<(), RecordError> {
         let fail = |what| Err(RecordError { offset: 0, what });
         let header = &self.header;
-        if (
-            superblock.txn_id,
-            superblock.timeline,
-            superblock.wall_time_micros,
-        ) != (header.last_txn, header.timeline, header.wall_time_micros)
-        {
+        let matches_header = superblock.txn_id == header.last_txn
+            && superblock.timeline == header.timeline
+            && superblock.wall_time_micros == header.wall_time_micros;
+        if !matches_header {
             return fail("its superblock and its header name different transactions");
         }
         let last_full = self.full.last().map(|(number, _)| *number);
-        let last = last_full.max(self.diffs.last().map(|diff| diff.page));
+        let last_diff = self.diffs.last().map(|diff| diff.page);
+        let last = last_full.max(last_diff);
         if last.is_some_and(|last| last.0 >= superblock.page_count) {
             return fail("a page past the page count of its superblock");
         }
@@ -525,7 +534,9 @@ impl Record {
                 free_from = offset + length;
                 let start = reader.at;
                 reader.take(length)?;
-                ranges.extend(details.then_some((offset, start..start + length)));
+                if details {
+                    ranges.push((offset, start..start + length));
+                }
             }
             diffs.push(PageDiff {
                 page,
@@ -686,7 +697,10 @@ impl OperationView {
             3 => ValueAt::Run(reader.u32()?, reader.u32()?),
             _ => return reader.fail("an unknown value location"),
         };
-        Ok(wanted.then(|| Self {
+        if !wanted {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             txn,
             kind,
             tree,

@@ -167,17 +167,15 @@ impl SlotFile {
             .flat_map(|number| PartHeader::NEVER_WRITTEN.encode(number, &[]));
         let empty: Vec<u8> = parts.collect();
         file.write_at(&[IoSlice::new(&empty)], 0)?;
-        let mended = None;
-        let unfinished = None;
-        let failed = None;
+
         let mut slots = Self {
             file,
             slot_bytes,
             sequence: 0,
             payload: Vec::new(),
-            mended,
-            unfinished,
-            failed,
+            mended: None,
+            unfinished: None,
+            failed: None,
         };
         slots.write(first_payload)?;
         disk.rename(&temporary, path)?;
@@ -212,18 +210,16 @@ impl SlotFile {
             sequence,
             slot,
         } = read_newest(&*file, slot_bytes)?;
-        let mended = damage;
-        let unfinished = None;
-        let failed = None;
         let slots = Self {
             file,
             slot_bytes,
             sequence,
             payload: payload.clone(),
-            mended,
-            unfinished,
-            failed,
+            mended: damage,
+            unfinished: None,
+            failed: None,
         };
+
         slots.put(slot, sequence, &payload)?;
         if slots.mended.is_some() {
             slots.repair(1 - slot)?;
@@ -278,15 +274,15 @@ impl SlotFile {
                 return Ok(());
             }
         }
-        self.write_as(
-            self.sequence.checked_add(1).expect("sequences exhausted"),
-            payload,
-        )
+        let sequence = self.sequence.checked_add(1).expect("sequences exhausted");
+        self.write_as(sequence, payload)
     }
 
     fn write_as(&mut self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
-        self.put_both(sequence, payload)
-            .inspect_err(|error| self.record_failure(error, sequence, payload))?;
+        if let Err(error) = self.put_both(sequence, payload) {
+            self.record_failure(&error, sequence, payload);
+            return Err(error);
+        }
         self.sequence = sequence;
         self.payload = payload.to_vec();
         Ok(())
@@ -313,9 +309,8 @@ impl SlotFile {
         }
         let mut found = Vec::new();
         for slot in [0, 1] {
-            let what = match Slot::read(&*self.file, slot, self.slot_bytes, true)
-                .or_else(Slot::unreadable)?
-            {
+            let read = Slot::read(&*self.file, slot, self.slot_bytes, true);
+            let what = match read.or_else(Slot::unreadable)? {
                 Slot::Whole(sequence, payload)
                     if sequence == self.sequence && payload == self.payload =>
                 {
@@ -329,10 +324,11 @@ impl SlotFile {
                 Slot::Damaged(what) => what,
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
-            let sequence = self.sequence;
-            let payload = self.payload.clone();
-            self.repair(slot)
-                .inspect_err(|error| self.record_failure(error, sequence, &payload))?;
+            if let Err(error) = self.repair(slot) {
+                let payload = self.payload.clone();
+                self.record_failure(&error, self.sequence, &payload);
+                return Err(error);
+            }
         }
         Ok(found)
     }
@@ -358,9 +354,10 @@ impl SlotFile {
     }
 
     fn check_failed(&self) -> Result<(), StorageError> {
-        self.failed.as_ref().map_or(Ok(()), |error| {
-            Err(StorageError::Poisoned(error.to_string()))
-        })
+        match &self.failed {
+            Some(error) => Err(StorageError::Poisoned(error.to_string())),
+            None => Ok(()),
+        }
     }
 
     fn put_both(&self, sequence: u64, payload: &[u8]) -> Result<(), StorageError> {
@@ -528,7 +525,11 @@ fn read_newest(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageErro
             }
             let lost = |slot, has, newest: u64| {
                 let what = format!("it holds sequence {has} instead of {newest}: it lost a write");
-                (newest - has > 1).then(|| damaged(slot, &what)).flatten()
+                if newest - has > 1 {
+                    damaged(slot, &what)
+                } else {
+                    None
+                }
             };
             if one > zero {
                 (1, one, other, lost(0, zero, one))
@@ -694,9 +695,8 @@ impl SlotsSurvey {
                 let mut bytes = [0; PART_BYTES];
                 let offset = slot_offset + u64::from(number) * PART_BYTES as u64;
                 let got = file.read_at(&mut bytes, offset)?;
-                if let Err(what) =
-                    PartHeader::decode(&bytes[..got], first_part(slot, slot_bytes) + number)
-                {
+                let number_in_file = first_part(slot, slot_bytes) + number;
+                if let Err(what) = PartHeader::decode(&bytes[..got], number_in_file) {
                     let what = format!("slot {slot}: part {number}: {what}");
                     unsound.push(UnsoundPart {
                         slot_offset,

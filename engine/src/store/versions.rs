@@ -148,15 +148,9 @@ impl VersionTable {
     /// count.
     pub(crate) fn prefetch(&self, number: PageNumber) {
         let shard = self.shard(number).read();
-        if let Some(
-            [
-                ..,
-                Version {
-                    image: Image::Page(page),
-                    ..
-                },
-            ],
-        ) = shard.get(&number).map(SmallVec::as_slice)
+        let newest = shard.get(&number).and_then(|versions| versions.last());
+        if let Some(version) = newest
+            && let Image::Page(page) = &version.image
         {
             crate::tree::raw::prefetch_addresses(page);
         }
@@ -386,13 +380,7 @@ impl<S> LaneReaders<S> {
         checkpointer: bool,
     ) -> Registration<S> {
         let place = Location::caller();
-        let number = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(ReaderSlot {
-                expired: Arc::default(),
-                reader: None,
-            });
-            self.slots.len() - 1
-        });
+        let number = self.take_free_slot();
         let slot = &mut self.slots[number];
         slot.expired.store(false, Ordering::Release);
         slot.reader = Some(OpenReader {
@@ -407,6 +395,18 @@ impl<S> LaneReaders<S> {
             published,
             expired: slot.expired.clone(),
         }
+    }
+
+    /// The number of an unoccupied slot. Adds a slot if there is none.
+    fn take_free_slot(&mut self) -> usize {
+        if let Some(number) = self.free.pop() {
+            return number;
+        }
+        self.slots.push(ReaderSlot {
+            expired: Arc::default(),
+            reader: None,
+        });
+        self.slots.len() - 1
     }
 
     fn readers(&self) -> impl Iterator<Item = ReaderRef<'_, S>> {
@@ -538,7 +538,10 @@ impl<S> Readers<S> {
             return Some(self.newest.lock().clone());
         };
         let live = readers(lanes).any(|entry| entry.txn_id() == oldest.txn_id() && entry.is_live());
-        live.then(|| oldest.reader.published.clone())
+        if !live {
+            return None;
+        }
+        Some(oldest.reader.published.clone())
     }
 
     /// Registers the checkpointer at the oldest reader's snapshot, or at the newest state if no
@@ -590,10 +593,14 @@ impl<S> Readers<S> {
     pub fn expire_in_the_way(&self, checkpointed: TxnId) -> Vec<ReaderInfo> {
         let lanes = self.lanes.lock_all();
         let blockers = self.blockers(&lanes, checkpointed);
-        let live = blockers
-            .iter()
-            .filter(|entry| !entry.expired.swap(true, Ordering::AcqRel));
-        live.map(ReaderRef::info).collect()
+        let mut newly_expired = Vec::new();
+        for entry in &blockers {
+            let was_expired = entry.expired.swap(true, Ordering::AcqRel);
+            if !was_expired {
+                newly_expired.push(entry.info());
+            }
+        }
+        newly_expired
     }
 
     /// The oldest reader.
