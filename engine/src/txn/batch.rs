@@ -197,7 +197,8 @@ impl Batch {
     /// Call before handing the batch to user code. Methods that begin or end a transaction then do
     /// nothing, and [`Self::take_back`] reports the attempt.
     pub(crate) fn lend(&mut self) {
-        (self.lent, self.misused) = (true, None);
+        self.lent = true;
+        self.misused = None;
     }
 
     /// Reverts [`Self::lend`].
@@ -206,9 +207,10 @@ impl Batch {
     /// [`BatchError::EndedWithin`] if user code tried to end the transaction, which is still open.
     pub(crate) fn take_back(&mut self) -> Result<(), BatchError> {
         self.lent = false;
-        self.misused
-            .take()
-            .map_or(Ok(()), |method| Err(BatchError::EndedWithin(method)))
+        match self.misused.take() {
+            Some(method) => Err(BatchError::EndedWithin(method)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the batch is lent, and if so records the first misuse.
@@ -268,11 +270,14 @@ impl Batch {
         let open = self.open.as_ref().expect("a transaction is open");
         let done = &self.operations[open.begin.operations..];
         let only_deletes = done.iter().all(|operation| operation.kind.only_frees());
-        match open.changed {
-            false => Footprint::Nothing,
-            true if only_deletes => Footprint::Deletes,
-            true if self.pages.in_use() <= open.pages_in_use => Footprint::Keeps,
-            true => Footprint::Grows,
+        if !open.changed {
+            Footprint::Nothing
+        } else if only_deletes {
+            Footprint::Deletes
+        } else if self.pages.in_use() <= open.pages_in_use {
+            Footprint::Keeps
+        } else {
+            Footprint::Grows
         }
     }
 
@@ -321,11 +326,8 @@ impl Batch {
         let changed = self.open.as_ref().expect("a transaction is open").changed;
         let mark = self.mark(changed);
         let savepoint = Savepoint(NEXT.fetch_add(1, Ordering::Relaxed));
-        self.open
-            .as_mut()
-            .expect("a transaction is open")
-            .savepoints
-            .push((savepoint, mark));
+        let open = self.open.as_mut().expect("a transaction is open");
+        open.savepoints.push((savepoint, mark));
         savepoint
     }
 
@@ -344,14 +346,17 @@ impl Batch {
             .savepoints
             .iter()
             .rposition(|(other, _)| *other == savepoint);
-        if let Some(place) = place {
-            open.savepoints.truncate(place + 1);
-            let mark = &open.savepoints[place].1;
-            self.restore(mark);
-            open.changed = mark.changed;
-        }
+        let Some(place) = place else {
+            self.open = Some(open);
+            return Err(BatchError::NoSuchSavepoint);
+        };
+
+        open.savepoints.truncate(place + 1);
+        let (_, mark) = &open.savepoints[place];
+        self.restore(mark);
+        open.changed = mark.changed;
         self.open = Some(open);
-        place.map(drop).ok_or(BatchError::NoSuchSavepoint)
+        Ok(())
     }
 
     fn mark(&mut self, changed: bool) -> BatchMark {
@@ -372,13 +377,11 @@ impl Batch {
         self.puts.truncate(&self.operations, mark.operations);
         self.operations.truncate(mark.operations);
         // The values that were saved after the mark are in the tree again.
-        for place in self
-            .kept
-            .drain(mark.kept..)
-            .filter(|place| *place < mark.operations)
-        {
-            self.operations[place].value = PendingValue::InTree(None);
-            self.puts.put_back(&self.operations, place);
+        for place in self.kept.drain(mark.kept..) {
+            if place < mark.operations {
+                self.operations[place].value = PendingValue::InTree(None);
+                self.puts.put_back(&self.operations, place);
+            }
         }
         self.names.truncate(mark.names);
         self.operation_bytes = mark.operation_bytes;

@@ -53,13 +53,15 @@ pub(super) fn append_ranges(
         }
         for (index, bits) in changes.iter().enumerate().filter(|(_, bits)| **bits != 0) {
             let word = start + index * 8;
-            let range = word + bits.trailing_zeros() as usize / 8
-                ..word + 8 - bits.leading_zeros() as usize / 8;
+            let unchanged_before = bits.trailing_zeros() as usize / 8;
+            let unchanged_after = bits.leading_zeros() as usize / 8;
+            let range = word + unchanged_before..word + 8 - unchanged_after;
             if !join_last(&mut ranges[first..], &range) {
                 ranges.push(range);
             }
         }
     }
+
     ranges.extend(must);
     ranges[first..].sort_unstable_by_key(|range| range.start);
     let mut end = first;
@@ -85,12 +87,12 @@ fn changed_bits(old: &Page, new: &Page, start: usize) -> [u64; CACHE_LINE_BYTES 
 /// it did.
 #[inline]
 fn join_last(ranges: &mut [Range<usize>], next: &Range<usize>) -> bool {
-    let Some(last) = ranges
-        .last_mut()
-        .filter(|last| next.start <= last.end + JOIN_BYTES)
-    else {
+    let Some(last) = ranges.last_mut() else {
         return false;
     };
+    if next.start > last.end + JOIN_BYTES {
+        return false;
+    }
     last.end = last.end.max(next.end);
     true
 }

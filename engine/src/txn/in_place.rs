@@ -86,7 +86,11 @@ impl<'b> WriteCursor<'b> {
             CursorState::Unpositioned | CursorState::BeforeFirst => self.first(),
             CursorState::AfterLast => Ok(false),
             CursorState::AtEntry => self.go(CursorState::AfterLast, |cursor, key| {
-                Ok(cursor.seek(key)? && (cursor.key() != key || cursor.next()?))
+                let found = cursor.seek(key)?;
+                if found && cursor.key() == key {
+                    return cursor.next();
+                }
+                Ok(found)
             }),
         }
     }
@@ -97,7 +101,11 @@ impl<'b> WriteCursor<'b> {
             CursorState::Unpositioned | CursorState::AfterLast => self.last(),
             CursorState::BeforeFirst => Ok(false),
             CursorState::AtEntry => self.go(CursorState::BeforeFirst, |cursor, key| {
-                Ok(cursor.seek_back(key)? && (cursor.key() != key || cursor.previous()?))
+                let found = cursor.seek_back(key)?;
+                if found && cursor.key() == key {
+                    return cursor.previous();
+                }
+                Ok(found)
             }),
         }
     }
@@ -110,8 +118,10 @@ impl<'b> WriteCursor<'b> {
 
     /// The current entry. `None` if it was deleted, or the cursor is not at a key.
     pub fn entry(&self) -> Result<Option<Entry<'_>>, BatchError> {
-        self.key()
-            .map_or(Ok(None), |key| self.batch.get(&self.tree, key))
+        match self.key() {
+            Some(key) => self.batch.get(&self.tree, key),
+            None => Ok(None),
+        }
     }
 
     /// Deletes the current entry, if any, and returns its version.

@@ -83,11 +83,8 @@ impl PutIndex {
     fn remove(&mut self, operations: &[Pending], tree: u16, key: &[u8]) -> Option<usize> {
         let of_key =
             |place: &usize| operations[*place].tree == tree && *operations[*place].key == *key;
-        let (place, _) = self
-            .places
-            .find_entry(hash(tree, key), of_key)
-            .ok()?
-            .remove();
+        let entry = self.places.find_entry(hash(tree, key), of_key).ok()?;
+        let (place, _) = entry.remove();
         if let Some(ordered) = &mut self.ordered {
             ordered.remove(&(tree, key.to_vec()));
         }
@@ -149,10 +146,12 @@ impl PutIndex {
             .range((from, to))
             .map(|(key, _)| key.clone())
             .collect();
-        let taken = inside
-            .iter()
-            .map(|key| ordered.remove(key).expect("just found"))
-            .collect::<Vec<_>>();
+
+        let mut taken = Vec::with_capacity(inside.len());
+        for key in &inside {
+            let place = ordered.remove(key).expect("just found");
+            taken.push(place);
+        }
         for place in &taken {
             let entry = self
                 .places

@@ -47,6 +47,12 @@ pub(super) struct Dirty {
 }
 
 impl Dirty {
+    /// Whether the undo log is in use, and has not saved the page in this epoch.
+    #[inline]
+    fn is_unsaved_in(&self, undo_epoch: Option<u64>) -> bool {
+        undo_epoch.is_some_and(|epoch| self.saved_in != epoch)
+    }
+
     /// Returns the whole page for writing. Copies it if the undo log shares it.
     fn page_mut(&mut self) -> &mut Page {
         self.written = Lines::ALL;
@@ -118,11 +124,8 @@ impl Copies {
 
     /// The original of a dirty page.
     pub(super) fn base_of_dirty(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
-        match self
-            .dirty
-            .get(&number)
-            .and_then(|dirty| dirty.base.as_deref())
-        {
+        let dirty = self.dirty.get(&number);
+        match dirty.and_then(|dirty| dirty.base.as_deref()) {
             Some(page) => Ok(PageRef::Mapped(page)),
             None => self.base(number),
         }
@@ -133,29 +136,33 @@ impl Copies {
     /// cache.
     pub(super) fn seal(&mut self, number: PageNumber, next: Option<PageNumber>) -> u64 {
         let next = next.map(|number| (number, &self.dirty[&number]));
-        if let Some((number, dirty)) = next
-            && !dirty.fresh
-            && let Some(base) = dirty
-                .base
-                .as_deref()
-                .or_else(|| self.store.cached_page(number))
-        {
-            // The processor itself follows a longer run.
-            dirty
-                .written
-                .iter()
-                .take(16)
-                .for_each(|line| raw::prefetch_line(base, line));
+        if let Some((next_number, dirty)) = next {
+            self.prefetch_original(next_number, dirty);
         }
-        let new = checksum::compute_before(
-            number,
-            &self.dirty[&number].page,
-            next.map(|(_, dirty)| &*dirty.page),
-        );
-        let page = Arc::make_mut(&mut self.dirty.get_mut(&number).expect("a dirty page").page);
+        let next_page = next.map(|(_, dirty)| &*dirty.page);
+        let new = checksum::compute_before(number, &self.dirty[&number].page, next_page);
+
+        let dirty = self.dirty.get_mut(&number).expect("a dirty page");
+        let page = Arc::make_mut(&mut dirty.page);
         let old = page.checksum();
         page.bytes_mut()[..8].copy_from_slice(&new.to_le_bytes());
         old
+    }
+
+    /// Prefetches the lines of a dirty page's original that its diff will compare.
+    #[inline]
+    fn prefetch_original(&self, number: PageNumber, dirty: &Dirty) {
+        if dirty.fresh {
+            return;
+        }
+        let in_memory = dirty.base.as_deref();
+        let Some(base) = in_memory.or_else(|| self.store.cached_page(number)) else {
+            return;
+        };
+        // The processor itself follows a longer run.
+        for line in dirty.written.iter().take(16) {
+            raw::prefetch_line(base, line);
+        }
     }
 
     /// Saves the current state of a page in the undo log, once per epoch.
@@ -182,19 +189,15 @@ impl Copies {
             PageRef::Mapped(page) => (raw::shared_copy(page), None),
         };
         self.save(number);
-        let written = Lines::CHECKSUM;
-        let saved_in = self.last_epoch;
-        self.dirty.insert(
-            number,
-            Dirty {
-                page,
-                fresh: false,
-                reallocated: false,
-                base,
-                written,
-                saved_in,
-            },
-        );
+        let dirty = Dirty {
+            page,
+            fresh: false,
+            reallocated: false,
+            base,
+            written: Lines::CHECKSUM,
+            saved_in: self.last_epoch,
+        };
+        self.dirty.insert(number, dirty);
         Ok(())
     }
 
@@ -202,11 +205,10 @@ impl Copies {
     fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> &mut [u8] {
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
         dirty.written.insert(&part);
-        let bytes = &mut Arc::make_mut(&mut dirty.page).bytes_mut()[part.clone()];
-        if self
-            .undo_epoch
-            .is_some_and(|undo_epoch| dirty.saved_in != undo_epoch)
-        {
+        let must_save = dirty.is_unsaved_in(self.undo_epoch);
+        let page = Arc::make_mut(&mut dirty.page);
+        let bytes = &mut page.bytes_mut()[part.clone()];
+        if must_save {
             self.saved_parts.extend_from_slice(bytes);
             self.undo.push(Undo::Part(number, part));
         }
@@ -219,18 +221,15 @@ impl Copies {
         if reallocated && self.undo_epoch.is_some() {
             self.undo.push(Undo::Unfreed(number));
         }
-        let page = Page::shared_zeroed();
-        self.dirty.insert(
-            number,
-            Dirty {
-                page,
-                fresh: true,
-                reallocated,
-                base: None,
-                written: Lines::ALL,
-                saved_in: self.last_epoch,
-            },
-        );
+        let dirty = Dirty {
+            page: Page::shared_zeroed(),
+            fresh: true,
+            reallocated,
+            base: None,
+            written: Lines::ALL,
+            saved_in: self.last_epoch,
+        };
+        self.dirty.insert(number, dirty);
     }
 
     /// Replaces a page with zeros. The old checksum stays, because sealing needs it to update the
@@ -251,17 +250,16 @@ impl Copies {
             .expect("a new page is not shared")
             .bytes_mut();
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-        self.dirty.insert(
-            number,
-            Dirty {
-                page,
-                fresh,
-                reallocated,
-                base,
-                written: Lines::ALL,
-                saved_in: self.last_epoch,
-            },
-        );
+
+        let dirty = Dirty {
+            page,
+            fresh,
+            reallocated,
+            base,
+            written: Lines::ALL,
+            saved_in: self.last_epoch,
+        };
+        self.dirty.insert(number, dirty);
         let dirty = self.dirty.get_mut(&number).expect("just inserted");
         Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
     }
@@ -270,29 +268,31 @@ impl Copies {
         self.has_freed = true;
         let was_in_base = if self.dirty.contains_key(&number) {
             self.save(number);
-            self.dirty
-                .remove(&number)
-                .is_some_and(|dirty| !dirty.fresh || dirty.reallocated)
+            let removed = self.dirty.remove(&number);
+            removed.is_some_and(|dirty| !dirty.fresh || dirty.reallocated)
         } else {
             true
         };
-        if was_in_base {
-            assert!(self.freed.insert(number), "page {number} is freed twice");
-            if self.undo_epoch.is_some() {
-                match self.undo[self.marked..].last_mut() {
-                    Some(Undo::Freed(first, count)) if first.0 + *count == number.0 => *count += 1,
-                    _ => self.undo.push(Undo::Freed(number, 1)),
-                }
+        if !was_in_base {
+            return;
+        }
+
+        let is_new = self.freed.insert(number);
+        assert!(is_new, "page {number} is freed twice");
+        if self.undo_epoch.is_some() {
+            match self.undo[self.marked..].last_mut() {
+                Some(Undo::Freed(first, count)) if first.0 + *count == number.0 => *count += 1,
+                _ => self.undo.push(Undo::Freed(number, 1)),
             }
         }
     }
 
     /// Whether writing to the page needs a new copy.
     fn needs_copy(&self, number: PageNumber) -> bool {
-        self.dirty.get(&number).is_none_or(|dirty| {
-            self.undo_epoch
-                .is_some_and(|undo_epoch| dirty.saved_in != undo_epoch)
-        })
+        match self.dirty.get(&number) {
+            Some(dirty) => dirty.is_unsaved_in(self.undo_epoch),
+            None => true,
+        }
     }
 
     /// Starts an epoch at position `marked` of the undo log.
@@ -309,24 +309,24 @@ impl Copies {
                     self.saved -= 1;
                     self.dirty.insert(number, dirty);
                 }
-                Undo::Page(number, None) => drop(self.dirty.remove(&number)),
+                Undo::Page(number, None) => {
+                    self.dirty.remove(&number);
+                }
                 Undo::Part(number, part) => {
                     let page = &mut self.dirty.get_mut(&number).expect("a dirty page").page;
-                    let saved = self
-                        .saved_parts
-                        .drain(self.saved_parts.len() - part.len()..);
+                    let start = self.saved_parts.len() - part.len();
+                    let saved = self.saved_parts.drain(start..);
                     Arc::make_mut(page).bytes_mut()[part].copy_from_slice(saved.as_slice());
                 }
                 Undo::Freed(first, count) => {
                     for number in first.0..first.0 + count {
-                        assert!(
-                            self.freed.remove(PageNumber(number)),
-                            "page {number} was freed"
-                        );
+                        let was_freed = self.freed.remove(PageNumber(number));
+                        assert!(was_freed, "page {number} was freed");
                     }
                 }
                 Undo::Unfreed(number) => {
-                    assert!(self.freed.insert(number), "page {number} was reallocated")
+                    let is_new = self.freed.insert(number);
+                    assert!(is_new, "page {number} was reallocated");
                 }
             }
         }
@@ -355,11 +355,8 @@ impl BitmapPages for Copies {
         } else {
             self.copy(number)?;
         }
-        Ok(self
-            .dirty
-            .get_mut(&number)
-            .expect("a dirty page")
-            .page_mut())
+        let dirty = self.dirty.get_mut(&number).expect("a dirty page");
+        Ok(dirty.page_mut())
     }
 
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
@@ -457,11 +454,9 @@ impl BatchPages {
     pub(super) fn forget_marks(&mut self) {
         self.copies.undo.clear();
         self.copies.saved_parts.clear();
-        (
-            self.copies.saved,
-            self.copies.marked,
-            self.copies.undo_epoch,
-        ) = (0, 0, None);
+        self.copies.saved = 0;
+        self.copies.marked = 0;
+        self.copies.undo_epoch = None;
     }
 
     /// Truncates the free tail of the file, and frees the bitmaps of the groups that disappear.
@@ -469,11 +464,10 @@ impl BatchPages {
         let before = self.page_count;
         self.allocator
             .trim_tail(&mut self.copies, &mut self.page_count)?;
-        for number in (self.page_count..before)
-            .map(PageNumber)
-            .filter(|number| alloc::is_bitmap_page(*number))
-        {
-            self.copies.remove(number);
+        for number in (self.page_count..before).map(PageNumber) {
+            if alloc::is_bitmap_page(number) {
+                self.copies.remove(number);
+            }
         }
         Ok(())
     }
@@ -498,12 +492,8 @@ impl PageStore for BatchPages {
             self.check_memory(1)?;
             return BitmapPages::page_mut(&mut self.copies, number);
         }
-        Ok(self
-            .copies
-            .dirty
-            .get_mut(&number)
-            .expect("copied for this transaction")
-            .page_mut())
+        let dirty = self.copies.dirty.get_mut(&number);
+        Ok(dirty.expect("copied for this transaction").page_mut())
     }
 
     fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> Result<&mut [u8], ReadError> {
@@ -598,11 +588,8 @@ impl FreedPages {
 
     /// The run that a page lies in.
     fn run_of(&self, number: u32) -> Option<(u32, u32)> {
-        self.runs
-            .range(..=number)
-            .next_back()
-            .map(|(first, end)| (*first, *end))
-            .filter(|(_, end)| number < *end)
+        let (&first, &end) = self.runs.range(..=number).next_back()?;
+        (number < end).then_some((first, end))
     }
 
     /// Adds a page. Returns `false` if it was already in the set.
@@ -611,10 +598,8 @@ impl FreedPages {
         if self.run_of(number).is_some() {
             return false;
         }
-        let first = number
-            .checked_sub(1)
-            .and_then(|before| self.run_of(before))
-            .map_or(number, |(first, _)| first);
+        let run_before = number.checked_sub(1).and_then(|before| self.run_of(before));
+        let first = run_before.map_or(number, |(first, _)| first);
         let end = self.runs.remove(&(number + 1)).unwrap_or(number + 1);
         self.runs.insert(first, end);
         self.pages += 1;

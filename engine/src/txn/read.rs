@@ -57,10 +57,9 @@ impl<'a, S: PageSource> Tree<'a, S> {
 
     /// Iterates over the entries of a plain tree whose keys start with `prefix`.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Entries<'a, S>, ReadError> {
-        self.range((
-            Bound::Included(prefix.as_ref().to_vec()),
-            btree::prefix_end(prefix.as_ref()),
-        ))
+        let start = Bound::Included(prefix.as_ref().to_vec());
+        let end = btree::prefix_end(prefix.as_ref());
+        self.range((start, end))
     }
 
     /// Counts the keys in a range. Only the entries at the two ends are read.
@@ -92,7 +91,9 @@ impl<'a, S: PageSource> Tree<'a, S> {
     /// # let database = calamus_engine::Database::open(directory.path())?;
     /// # database.transact(|txn| {
     /// #     txn.create_multi_tree("seen at")?;
-    /// #     ["brook", "lake", "reeds"].iter().try_for_each(|place| txn.add("seen at", "heron", place).map(drop))
+    /// #     ["brook", "lake", "reeds"]
+    /// #         .iter()
+    /// #         .try_for_each(|place| txn.add("seen at", "heron", place).map(drop))
     /// # })?;
     /// let snapshot = database.snapshot();
     /// let mut places = snapshot.tree("seen at")?.values("heron")?;
@@ -265,9 +266,11 @@ impl ReadTxn {
         };
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let part = btree::first_part(self, &state, Bound::Included(start), end, KEYS, PAGES)?;
-        for (first, count) in part.runs.iter().filter(|_| values) {
-            for number in first.0..first.0.saturating_add(*count) {
-                self.store.checksum_at(PageNumber(number), self.txn_id())?;
+        if values {
+            for (first, count) in &part.runs {
+                for number in first.0..first.0.saturating_add(*count) {
+                    self.store.checksum_at(PageNumber(number), self.txn_id())?;
+                }
             }
         }
         Ok((part.pages, part.next))
@@ -281,9 +284,10 @@ impl ReadTxn {
         start: Bound<&[u8]>,
         end: Bound<&[u8]>,
     ) -> Result<Option<u64>, ReadError> {
-        self.tree(tree)?
-            .map(|state| btree::count_range(self, &state, start, end))
-            .transpose()
+        let Some(state) = self.tree(tree)? else {
+            return Ok(None);
+        };
+        btree::count_range(self, &state, start, end).map(Some)
     }
 }
 
@@ -343,12 +347,8 @@ impl Batch {
         start: Bound<&[u8]>,
         end: Bound<&[u8]>,
     ) -> Result<u64, BatchError> {
-        Ok(btree::count_range(
-            &self.pages,
-            &self.tree(tree)?.state,
-            start,
-            end,
-        )?)
+        let state = self.tree(tree)?.state;
+        Ok(btree::count_range(&self.pages, &state, start, end)?)
     }
 }
 
@@ -370,9 +370,10 @@ macro_rules! reads_by_name {
 
             /// [`Tree::get`], or `None` if the tree does not exist.
             pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, $error> {
-                Ok(self
-                    .find_tree(tree)?
-                    .map_or(Ok(None), |tree| tree.get(key))?)
+                match self.find_tree(tree)? {
+                    Some(tree) => Ok(tree.get(key)?),
+                    None => Ok(None),
+                }
             }
 
             /// [`Tree::cursor`], or `None` if the tree does not exist.
@@ -415,23 +416,26 @@ macro_rules! reads_by_name {
                 tree: &str,
                 key: &[u8],
             ) -> Result<ValuesCursor<'_, $source>, $error> {
-                Ok(self
-                    .find_tree(tree)?
-                    .map_or_else(|| Ok(ValuesCursor::nothing()), |tree| tree.values(key))?)
+                match self.find_tree(tree)? {
+                    Some(tree) => Ok(tree.values(key)?),
+                    None => Ok(ValuesCursor::nothing()),
+                }
             }
 
             /// [`Tree::contains`], or `false` if the tree does not exist.
             pub fn contains(&self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, $error> {
-                Ok(self
-                    .find_tree(tree)?
-                    .map_or(Ok(false), |tree| tree.contains(key, value))?)
+                match self.find_tree(tree)? {
+                    Some(tree) => Ok(tree.contains(key, value)?),
+                    None => Ok(false),
+                }
             }
 
             /// [`Tree::count_values`], or 0 if the tree does not exist.
             pub fn count_values(&self, tree: &str, key: &[u8]) -> Result<u64, $error> {
-                Ok(self
-                    .find_tree(tree)?
-                    .map_or(Ok(0), |tree| tree.count_values(key))?)
+                match self.find_tree(tree)? {
+                    Some(tree) => Ok(tree.count_values(key)?),
+                    None => Ok(0),
+                }
             }
         }
     };

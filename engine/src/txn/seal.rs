@@ -81,15 +81,16 @@ struct RecordPlan {
 impl RecordPlan {
     /// The size of the record without its names and operations.
     fn bytes(&self) -> usize {
+        let range_bytes: usize = self
+            .ranges
+            .iter()
+            .map(|range| RANGE_HEADER_BYTES + range.len())
+            .sum();
         RECORD_HEADER_BYTES
             + self.freed.len() * 8
             + self.full.len() * (4 + PAGE_BYTES)
             + self.diffs.len() * DIFF_HEADER_BYTES
-            + self
-                .ranges
-                .iter()
-                .map(|range| RANGE_HEADER_BYTES + range.len())
-                .sum::<usize>()
+            + range_bytes
     }
 }
 
@@ -102,7 +103,8 @@ struct RecordOffsets<'p> {
 
 impl RecordOffsets<'_> {
     fn image(&self, page: PageNumber) -> Option<usize> {
-        Some(self.first_image + self.plan.full.binary_search(&page).ok()? * PAGE_BYTES)
+        let index = self.plan.full.binary_search(&page).ok()?;
+        Some(self.first_image + index * PAGE_BYTES)
     }
 
     /// The record offset of `length` bytes at `offset` of a page, if the record holds them
@@ -112,13 +114,15 @@ impl RecordOffsets<'_> {
             return Some(start + offset);
         }
         let RecordPlan { diffs, ranges, .. } = self.plan;
-        let (_, share) = &diffs[diffs
+        let place = diffs
             .binary_search_by_key(&page, |(number, _)| *number)
-            .ok()?];
+            .ok()?;
+        let (_, share) = &diffs[place];
         let index = share
             .clone()
             .find(|index| offset + length <= ranges[*index].end)?;
-        Some(self.ranges[index] + offset.checked_sub(ranges[index].start)?)
+        let within_range = offset.checked_sub(ranges[index].start)?;
+        Some(self.ranges[index] + within_range)
     }
 }
 
@@ -183,9 +187,9 @@ impl Batch {
         self.superblock.txn_id = self.last_txn;
         self.superblock.page_count = self.pages.page_count;
         self.superblock.trees = self.trees.root;
-        if !(wall_time_micros..=wall_time_micros.saturating_add(SKEW_MICROS))
-            .contains(&self.superblock.wall_time_micros)
-        {
+        let within_skew = wall_time_micros..=wall_time_micros.saturating_add(SKEW_MICROS);
+        let keeps_previous_time = within_skew.contains(&self.superblock.wall_time_micros);
+        if !keeps_previous_time {
             self.superblock.wall_time_micros = wall_time_micros;
         }
         self.superblock.encode(self.pages.page_mut(PageNumber(0))?);
@@ -211,9 +215,13 @@ impl Batch {
                 }
             };
             trees = Some((pending.tree, state));
-            let found = match put.filter(|_| !self.pages.copies.has_freed) {
-                Some(place) => btree::locate_at(&self.pages, &state, &pending.key, place)?,
-                None => btree::locate(&self.pages, &state, &pending.key)?,
+
+            let hints_are_valid = !self.pages.copies.has_freed;
+            let found = match put {
+                Some(place) if hints_are_valid => {
+                    btree::locate_at(&self.pages, &state, &pending.key, place)?
+                }
+                _ => btree::locate(&self.pages, &state, &pending.key)?,
             };
             let (version, location) = found.expect("deleting a key saves its value");
             let written_by = TxnId(self.builds_on.0 + 1 + u64::from(pending.txn));
@@ -265,13 +273,11 @@ impl Batch {
             digest: self.digest,
         };
         for (place, number) in numbers.iter().copied().enumerate() {
+            let next = numbers.get(place + 1).copied();
             // Until it is sealed, a copy still has the checksum of its original.
-            let copied_from = self
-                .pages
-                .copies
-                .seal(number, numbers.get(place + 1).copied());
-            let (in_page, later) =
-                values.split_at(values.iter().take_while(|part| part.page == number).count());
+            let copied_from = self.pages.copies.seal(number, next);
+            let parts_in_page = values.iter().take_while(|part| part.page == number).count();
+            let (in_page, later) = values.split_at(parts_in_page);
             self.plan_page(&mut plan, number, copied_from, in_page)?;
             values = later;
         }
@@ -306,15 +312,13 @@ impl Batch {
             plan.full.push(number);
             return Ok(());
         }
+
         let first = plan.ranges.len();
         let must = values.iter().map(|part| part.bytes.clone());
-        diff::append_ranges(
-            &mut plan.ranges,
-            &*self.pages.copies.base_of_dirty(number)?,
-            page,
-            written,
-            must,
-        );
+        let base = self.pages.copies.base_of_dirty(number)?;
+        diff::append_ranges(&mut plan.ranges, &base, page, written, must);
+        drop(base);
+
         let size: usize = plan.ranges[first..]
             .iter()
             .map(|range| range.len() + RANGE_HEADER_BYTES)
@@ -349,6 +353,7 @@ impl Batch {
         for number in &plan.full {
             out.put_u32(number.0 as usize);
         }
+
         let mut places = RecordOffsets {
             plan,
             first_image: out.len(),
@@ -360,6 +365,7 @@ impl Batch {
         for (number, share) in &plan.diffs {
             self.write_diff(&mut out, &mut places, *number, &plan.ranges[share.clone()]);
         }
+
         for name in self.names.iter() {
             out.put_u16(name.len());
             out.put(name.as_bytes());
@@ -375,6 +381,7 @@ impl Batch {
                 &value,
             );
         }
+
         let count = |length: usize| u32::try_from(length).expect("a batch is bounded in bytes");
         let counts = Counts {
             freed: count(plan.freed.len()),
@@ -439,16 +446,12 @@ impl Batch {
                 }),
             ) => {
                 let place = places.span(page, usize::from(at), usize::from(length));
-                ValueRef::Span(
-                    offset(place.expect("diffs cover the values they set")),
-                    u32::from(length),
-                )
+                let place = place.expect("diffs cover the values they set");
+                ValueRef::Span(offset(place), u32::from(length))
             }
             (PendingValue::InTree(_), Some(ValueLocation::Overflow { first, length })) => {
-                ValueRef::Run(
-                    offset(places.image(first).expect("a run has full images")),
-                    length,
-                )
+                let place = places.image(first).expect("a run has full images");
+                ValueRef::Run(offset(place), length)
             }
             _ => {
                 debug_assert!(pending.kind != OperationKind::Put);
@@ -470,6 +473,7 @@ impl Batch {
             exclusive,
             ..
         } = self;
+
         let mut numbers = plan.full;
         numbers.extend(plan.diffs.into_iter().map(|(number, _)| number));
         let mut dirty = pages.copies.dirty;
@@ -483,6 +487,7 @@ impl Batch {
             store.versions.push(number, last_txn, Image::Free);
             numbers.push(number);
         }
+
         let mut head = store.head.lock();
         let batch = head.next_batch;
         head.next_batch = BatchId(batch.0 + 1);
@@ -522,6 +527,7 @@ impl Batch {
         if walk.given_up || self.pages.page_count <= end || budget == 0 {
             return;
         }
+
         let changed = self.pages.copies.dirty.len();
         walk.credit = (walk.credit + 1 + changed as u32 / 4).min(MAX_CREDIT);
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
@@ -532,7 +538,10 @@ impl Batch {
             self.trees.roll_back_to(&trees);
             // The limit on freed pages applies per batch, so the next batch can continue.
             if !matches!(error, BatchError::TooManyPages(_)) {
-                tracing::warn!(%error, "compaction of the data file is disabled until the database is reopened");
+                tracing::warn!(
+                    %error,
+                    "compaction of the data file is disabled until the database is reopened"
+                );
                 walk.given_up = true;
             }
         }
@@ -573,9 +582,11 @@ impl Batch {
             if let Some(place) = settled.next {
                 walk.place = place;
             } else if let Some(next) = self.tree_after(&walk.tree)? {
-                (walk.tree, walk.place) = (next, SettlePlace::default());
+                walk.tree = next;
+                walk.place = SettlePlace::default();
             } else {
-                (walk.tree, walk.place) = Default::default();
+                walk.tree = String::new();
+                walk.place = SettlePlace::default();
                 break;
             }
         }
@@ -591,6 +602,9 @@ impl Batch {
         } else {
             cursor.seek(&after)?
         };
-        Ok(found.then(|| String::from_utf8_lossy(cursor.key()).into_owned()))
+        if !found {
+            return Ok(None);
+        }
+        Ok(Some(String::from_utf8_lossy(cursor.key()).into_owned()))
     }
 }

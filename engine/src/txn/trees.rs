@@ -32,11 +32,8 @@ pub fn find<S: PageSource + ?Sized>(
 
 fn decode(name: &str, bytes: &[u8]) -> Result<TreeState, ReadError> {
     TreeState::decode(bytes).ok_or_else(|| {
-        ReadError::Storage(StorageError::corrupted(
-            "data",
-            0,
-            format!("the state of tree {name:?} is invalid"),
-        ))
+        let what = format!("the state of tree {name:?} is invalid");
+        ReadError::Storage(StorageError::corrupted("data", 0, what))
     })
 }
 
@@ -215,11 +212,10 @@ impl OpenTrees {
         pages: &BatchPages,
         name: &str,
     ) -> Result<(&mut Option<TreeState>, &mut Edge), BatchError> {
-        let place = self
-            .places
-            .get(name)
-            .copied()
-            .map_or_else(|| self.load(pages, name), Ok)?;
+        let place = match self.places.get(name) {
+            Some(place) => *place,
+            None => self.load(pages, name)?,
+        };
         let open = &mut self.open[place];
         if open.saved_in != self.epoch {
             self.undo.push((place, open.clone()));
@@ -342,9 +338,11 @@ impl TreeNames {
             self.last = index;
             return Some(index);
         }
-        let index = u16::try_from(self.in_order.len())
-            .ok()
-            .filter(|index| usize::from(*index) < MAX_NAMES)?;
+        let index = u16::try_from(self.in_order.len()).ok()?;
+        if usize::from(index) >= MAX_NAMES {
+            return None;
+        }
+
         let name: Arc<str> = name.into();
         self.in_order.push(name.clone());
         self.indexes.insert(name, index);

@@ -76,12 +76,8 @@ impl Batch {
             return Ok(false);
         };
         *self.trees.open(&self.pages, new_name)? = Some(state);
-        self.log(
-            OperationKind::RenameTree,
-            tree,
-            &[],
-            PendingValue::Inline(new_name.as_bytes().to_vec()),
-        )?;
+        let logged = PendingValue::Inline(new_name.as_bytes().to_vec());
+        self.log(OperationKind::RenameTree, tree, &[], logged)?;
         Ok(true)
     }
 
@@ -225,7 +221,8 @@ impl Batch {
     /// let mut rest = Some(Vec::new());
     /// while let Some(start) = rest.take() {
     ///     database.write(|txn| {
-    ///         (_, rest) = txn.delete_range_part("birds", Bound::Included(&start), Bound::Unbounded, 100_000, 4096)?;
+    ///         let start = Bound::Included(start.as_slice());
+    ///         (_, rest) = txn.delete_range_part("birds", start, Bound::Unbounded, 100_000, 4096)?;
     ///         Ok(())
     ///     })?;
     /// }
@@ -243,8 +240,8 @@ impl Batch {
         check_bounds(start, end)?;
         let state = self.tree(tree)?.state;
         let rest = btree::first_part(&self.pages, &state, start, end, keys, pages)?.next;
-        let deleted =
-            self.delete_range(tree, start, rest.as_deref().map_or(end, Bound::Excluded))?;
+        let end_of_part = rest.as_deref().map_or(end, Bound::Excluded);
+        let deleted = self.delete_range(tree, start, end_of_part)?;
         Ok((deleted, rest))
     }
 
@@ -289,12 +286,8 @@ impl Batch {
             .existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let added = multi::add(&mut self.pages, state, key, value, version)?;
         if added {
-            self.log(
-                OperationKind::AddValue,
-                tree,
-                key,
-                PendingValue::Inline(value.to_vec()),
-            )?;
+            let logged = PendingValue::Inline(value.to_vec());
+            self.log(OperationKind::AddValue, tree, key, logged)?;
         }
         Ok(added)
     }
@@ -318,12 +311,8 @@ impl Batch {
             .existing(&self.pages, tree, Some(TreeKind::Multi))?;
         let removed = multi::remove_value(&mut self.pages, state, key, value, version)?;
         if removed {
-            self.log(
-                OperationKind::RemoveValue,
-                tree,
-                key,
-                PendingValue::Inline(value.to_vec()),
-            )?;
+            let logged = PendingValue::Inline(value.to_vec());
+            self.log(OperationKind::RemoveValue, tree, key, logged)?;
         }
         Ok(removed)
     }
@@ -361,14 +350,8 @@ impl Batch {
         let state = self
             .trees
             .existing(&self.pages, tree, Some(TreeKind::Multi))?;
-        Ok(multi::remove_values(
-            &mut self.pages,
-            state,
-            key,
-            start,
-            end,
-            version,
-        )?)
+        let removed = multi::remove_values(&mut self.pages, state, key, start, end, version)?;
+        Ok(removed)
     }
 
     fn log_removed_values(
@@ -420,13 +403,14 @@ impl Batch {
             return Ok(DropProgress::NoSuchTree);
         };
         let goal = state.pages.saturating_sub(pages.max(1));
-        let left = match state.kind {
-            _ if goal == 0 => 0,
-            TreeKind::Plain => self.shorten(tree, &state, goal)?,
-            TreeKind::Multi => self.shorten_multi(tree, &state, goal)?,
-        };
-        if goal > 0 && left <= goal {
-            return Ok(DropProgress::More);
+        if goal > 0 {
+            let left = match state.kind {
+                TreeKind::Plain => self.shorten(tree, &state, goal)?,
+                TreeKind::Multi => self.shorten_multi(tree, &state, goal)?,
+            };
+            if left <= goal {
+                return Ok(DropProgress::More);
+            }
         }
         self.drop_tree(tree)?;
         Ok(DropProgress::Dropped)
@@ -487,7 +471,8 @@ impl Batch {
                 _ => {
                     let state = self.trees.existing(&self.pages, tree, None)?;
                     btree::remove(&mut self.pages, state, &key)?;
-                    (gone, part) = (Some(key), None);
+                    gone = Some(key);
+                    part = None;
                 }
             }
             left = self.tree(tree)?.state.pages;
@@ -570,9 +555,10 @@ impl Batch {
         let places = self.puts.take_range(&self.operations, tree, start, end);
         // Record them all first, so that a rollback restores them even if a copy fails.
         self.kept.extend(&places);
-        places
-            .into_iter()
-            .try_for_each(|place| self.materialise(place))
+        for place in places {
+            self.materialise(place)?;
+        }
+        Ok(())
     }
 
     fn materialise(&mut self, place: usize) -> Result<(), BatchError> {
