@@ -173,12 +173,10 @@ pub(super) struct Geometry {
 
 impl Geometry {
     pub fn position(self, segment: u64, offset: u64) -> JournalPosition {
-        JournalPosition(
-            segment
-                .checked_mul(self.segment_bytes)
-                .expect("journal positions exhausted")
-                + offset,
-        )
+        let start = segment
+            .checked_mul(self.segment_bytes)
+            .expect("journal positions exhausted");
+        JournalPosition(start + offset)
     }
 
     /// The segment and the offset in it, in bytes.
@@ -220,10 +218,11 @@ pub(super) fn spare_path(directory: &Path, number: u64) -> PathBuf {
 
 /// The number in a segment's name.
 pub(super) fn segment_number(name: &str) -> Option<u64> {
-    name.strip_suffix(".seg")
-        .filter(|digits| digits.len() == 20)?
-        .parse()
-        .ok()
+    let digits = name.strip_suffix(".seg")?;
+    if digits.len() != 20 {
+        return None;
+    }
+    digits.parse().ok()
 }
 
 /// The number in a spare's name.
@@ -382,11 +381,11 @@ impl FrameHeader {
         {
             return Err(FrameError::Header("lengths"));
         }
-        let [term, index, commit] = [16, 24, 32].map(|offset| u64_at(bytes, offset));
-        if [term, index, commit]
-            .iter()
-            .any(|number| *number >= NEVER_REACHED)
-        {
+
+        let term = u64_at(bytes, 16);
+        let index = u64_at(bytes, 24);
+        let commit = u64_at(bytes, 32);
+        if term.max(index).max(commit) >= NEVER_REACHED {
             return Err(FrameError::Header("a term or an index that no log reaches"));
         }
         Ok(Self {
@@ -467,23 +466,23 @@ impl Frame {
         previous_chain: u64,
         payload: Payload,
     ) -> Self {
-        let mut header = [0; FRAME_HEADER_BYTES];
         let payload_bytes = payload.bytes.len();
+        let stored_frame_bytes = u32::try_from(frame_bytes(payload_bytes)).expect("bounded");
+        let stored_payload_bytes = u32::try_from(payload_bytes).expect("bounded");
+        let stored_commit = commit.map_or(0, |index| index.0 + 1);
+
+        let mut header = [0; FRAME_HEADER_BYTES];
         header[0..4].copy_from_slice(&FRAME_MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&FRAME_FORMAT_VERSION.to_le_bytes());
         header[6] = kind as u8;
-        header[8..12].copy_from_slice(
-            &u32::try_from(frame_bytes(payload_bytes))
-                .expect("bounded")
-                .to_le_bytes(),
-        );
-        header[12..16]
-            .copy_from_slice(&u32::try_from(payload_bytes).expect("bounded").to_le_bytes());
+        header[8..12].copy_from_slice(&stored_frame_bytes.to_le_bytes());
+        header[12..16].copy_from_slice(&stored_payload_bytes.to_le_bytes());
         header[16..24].copy_from_slice(&log_id.term.0.to_le_bytes());
         header[24..32].copy_from_slice(&log_id.index.0.to_le_bytes());
-        header[32..40].copy_from_slice(&commit.map_or(0, |index| index.0 + 1).to_le_bytes());
+        header[32..40].copy_from_slice(&stored_commit.to_le_bytes());
         header[40..48].copy_from_slice(&payload.hash.to_le_bytes());
         header[48..52].copy_from_slice(&payload.crc.to_le_bytes());
+
         let chain = xxh3_64_with_seed(&header[..CHAIN_OFFSET], previous_chain);
         header[CHAIN_OFFSET..CHAIN_OFFSET + 8].copy_from_slice(&chain.to_le_bytes());
         let crc = crc32fast::hash(&header[..HEADER_CRC_OFFSET]);
@@ -672,20 +671,23 @@ impl GroupBlock {
             3 => GroupKind::Attest,
             _ => return None,
         };
-        let block = Self {
+        if u64_at(bytes, 32) != position.0 {
+            return None;
+        }
+
+        let length = u64::from(u32_at(bytes, 40)) * UNIT_BYTES;
+        let end = position.0.checked_add(length)?;
+        Some(Self {
             kind,
             number: u64_at(bytes, 8),
             epoch: u64_at(bytes, 16),
             attested: JournalPosition(u64_at(bytes, 24)),
-            position: JournalPosition(u64_at(bytes, 32)),
-            end: JournalPosition(
-                u64_at(bytes, 32).checked_add(u64::from(u32_at(bytes, 40)) * UNIT_BYTES)?,
-            ),
+            position,
+            end: JournalPosition(end),
             first_index: LogIndex(u64_at(bytes, 48)),
             frames: u32_at(bytes, 56),
             chain_low: u32_at(bytes, 44),
-        };
-        (block.position == position).then_some(block)
+        })
     }
 
     /// Whether this block's epoch and number are plausibly close to those of an earlier block.
@@ -755,7 +757,9 @@ impl SegmentHeader {
         if u16_at(bytes, 4) != SEGMENT_FORMAT_VERSION {
             return Err("unknown format version of a segment");
         }
-        let previous = (bytes[6] != 0).then(|| LogId::new(u64_at(bytes, 40), u64_at(bytes, 48)));
+
+        let has_previous = bytes[6] != 0;
+        let previous = has_previous.then(|| LogId::new(u64_at(bytes, 40), u64_at(bytes, 48)));
         let header = Self {
             number: u64_at(bytes, 8),
             segment_bytes: u64_at(bytes, 16),
@@ -768,10 +772,8 @@ impl SegmentHeader {
         };
         let (term, index) = previous.map_or((0, 0), |previous| (previous.term.0, previous.index.0));
         let end = header.number.saturating_mul(header.segment_bytes);
-        if [term, index, header.first_group, header.epoch, end]
-            .iter()
-            .any(|number| *number >= NEVER_REACHED)
-        {
+        let numbers = [term, index, header.first_group, header.epoch, end];
+        if numbers.iter().any(|number| *number >= NEVER_REACHED) {
             return Err("a number or a place that no journal reaches");
         }
         Ok(header)

@@ -59,29 +59,31 @@ impl Journal {
             progress: Condvar::new(),
             retrier,
         });
+        let owner = JournalOwner {
+            shared,
+            threads: Mutex::default(),
+        };
         let journal = Self {
-            inner: Arc::new(JournalOwner {
-                shared: shared.clone(),
-                threads: Mutex::default(),
-            }),
+            inner: Arc::new(owner),
         };
         if options.mode == JournalMode::Threaded {
-            for (name, body) in [
-                ("journal", writer::run as fn(&Shared)),
-                ("journal-spare", writer::run_spares),
-            ] {
-                let shared = shared.clone();
-                let thread = std::thread::Builder::new()
-                    .name(name.into())
-                    .spawn(move || body(&shared));
-                // On error, dropping `journal` stops the thread that already runs.
-                let thread = thread.map_err(|error| {
-                    StorageError::io(directory, 0, "start a thread for", &error)
-                })?;
-                journal.inner.threads.lock().push(thread);
-            }
+            // On error, dropping `journal` stops the thread that already runs.
+            journal.spawn("journal", writer::run)?;
+            journal.spawn("journal-spare", writer::run_spares)?;
         }
         Ok(journal)
+    }
+
+    /// Starts a thread, which closing joins.
+    fn spawn(&self, name: &str, body: fn(&Shared)) -> Result<(), StorageError> {
+        let directory = self.shared().directory.as_path();
+        let shared = self.shared().clone();
+        let thread = std::thread::Builder::new()
+            .name(name.into())
+            .spawn(move || body(&shared))
+            .map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
+        self.inner.threads.lock().push(thread);
+        Ok(())
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
@@ -131,10 +133,10 @@ impl Journal {
     pub(crate) fn queue_append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         let shared = self.shared();
         let capacity = shared.geometry.fresh_capacity();
-        if let Some(frame) = frames
+        let too_large = frames
             .iter()
-            .find(|frame| span(frame.frame_bytes()) > capacity)
-        {
+            .find(|frame| span(frame.frame_bytes()) > capacity);
+        if let Some(frame) = too_large {
             let what = format!(
                 "frame {} has {} bytes, a segment holds {capacity}",
                 frame.log_id(),
@@ -311,9 +313,8 @@ impl Journal {
     /// [`crate::space::retry`].
     pub(crate) fn enable_retries(&self, reserve: Arc<Reserve>) {
         let shared = self.shared();
-        shared
-            .retrier
-            .begin(reserve, shared.options.mode == JournalMode::Threaded);
+        let waits = shared.options.mode == JournalMode::Threaded;
+        shared.retrier.begin(reserve, waits);
     }
 
     /// The retry policy for writes in [`Self::run_in_order`] jobs.
@@ -412,15 +413,14 @@ impl JournalOwner {
         let this_thread = std::thread::current().id();
         let within_callback = {
             let mut state = shared.state.lock();
-            if !state.closing
-                && state.poisoned.is_none()
-                && shared.options.mode == JournalMode::Inline
-            {
+            let is_open = !state.closing && state.poisoned.is_none();
+            if is_open && shared.options.mode == JournalMode::Inline {
                 state.attest();
             }
             state.closing = true;
             state.drainer == Some(this_thread)
         };
+
         shared.retrier.end();
         shared.wake.notify_all();
         shared.spare_wake.notify_all();
@@ -428,6 +428,7 @@ impl JournalOwner {
         if shared.options.mode == JournalMode::Inline {
             shared.drain();
         }
+
         let mut threads = self.threads.lock();
         let is_ours = threads
             .iter()
@@ -438,12 +439,11 @@ impl JournalOwner {
             return;
         }
         let threads = std::mem::take(&mut *threads);
-        for thread in threads
-            .into_iter()
-            .filter(|thread| thread.thread().id() != this_thread)
-        {
-            // A panic has already poisoned the journal and been reported.
-            drop(thread.join());
+        for thread in threads {
+            if thread.thread().id() != this_thread {
+                // A panic has already poisoned the journal and been reported.
+                drop(thread.join());
+            }
         }
     }
 }

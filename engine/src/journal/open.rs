@@ -71,14 +71,13 @@ impl Journal {
             );
             return reject(ErrorKind::InvalidInput, what);
         }
+
         calamus_disk::create_dir_durable(&*disk, directory)?;
-        if disk
-            .list_dir(directory)?
-            .iter()
-            .any(|name| segment_number(name).is_some())
-        {
+        let names = disk.list_dir(directory)?;
+        if names.iter().any(|name| segment_number(name).is_some()) {
             return reject(ErrorKind::AlreadyExists, "a journal already exists".into());
         }
+
         let temporary = spare_path(directory, 0);
         let geometry = Geometry { segment_bytes };
         let first = spare::create_empty(&*disk, &temporary)?;
@@ -104,12 +103,8 @@ impl Journal {
             last: start,
         };
         let writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
-        let segment = Segment::new(
-            FIRST_SEGMENT,
-            start,
-            disk.open(&path, OpenMode::Read)?,
-            rooms.least,
-        );
+        let read_only = disk.open(&path, OpenMode::Read)?;
+        let segment = Segment::new(FIRST_SEGMENT, start, read_only, rooms.least);
         let mut state = JournalState::new(
             geometry,
             Index::new(start),
@@ -136,12 +131,14 @@ impl Journal {
     ) -> Result<(Self, Scan), StorageError> {
         let mut walker = Walker::new(disk.clone(), directory)?;
         let (scan, index) = scan(&mut walker)?;
+        let epoch = walker.ending().epoch;
+        let number = walker.ending().number;
         // Later blocks must stay far below the numbers that a walk rejects.
-        if walker.ending().epoch.max(walker.ending().number) > NEVER_REACHED / 3 {
-            return Err(walker
-                .damage_here("a block has an impossible epoch or number".to_owned())
-                .error());
+        if epoch.max(number) > NEVER_REACHED / 3 {
+            let what = "a block has an impossible epoch or number".to_owned();
+            return Err(walker.damage_here(what).error());
         }
+
         let geometry = walker.geometry;
         let (segment, offset) = walker.tail;
         let end = TruncationPoint {
@@ -150,8 +147,9 @@ impl Journal {
             last: scan.last,
         };
         let mut writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
-        (writer.number, writer.epoch, writer.must_truncate) =
-            (walker.ending().number, walker.ending().epoch, true);
+        writer.number = number;
+        writer.epoch = epoch;
+        writer.must_truncate = true;
 
         // A segment whose first group is torn holds no frame, so the journal ends in the previous
         // segment.
@@ -162,7 +160,9 @@ impl Journal {
             .filter(|number| *number > segment)
             .collect();
         let mut state = JournalState::new(geometry, index, walker.segments, options.cache_bytes);
-        state.measure_rooms(Rooms::new(&*writer.file, geometry, &options)?)?;
+        let rooms = Rooms::new(&*writer.file, geometry, &options)?;
+        state.measure_rooms(rooms)?;
+
         if let Some(damage) = &scan.damage {
             state.damaged = Some(damage.error());
             state.strays = std::mem::take(&mut strays);
@@ -171,24 +171,23 @@ impl Journal {
                 // A group that attests another segment is the first in its own, so the header is
                 // rewritten too.
                 let (attested_segment, attested) = geometry.place(walker.attested);
-                rewrite(
-                    &*writer.file,
-                    if attested_segment == segment {
-                        attested
-                    } else {
-                        0
-                    },
-                    offset,
-                )?;
+                let from = if attested_segment == segment {
+                    attested
+                } else {
+                    0
+                };
+                rewrite(&*writer.file, from, offset)?;
                 state.stats.syncs += 1;
             }
             writer.truncate(&*disk, directory, &end, &JournalOptions::default())?;
             state.stats.syncs += 1;
             state.stats.cuts += 1;
         }
+
         state.spares = spare::tidy(&*disk, directory, state.spares.rooms, &strays)?;
         state.end_offset = writer.offset;
-        Ok((Self::start(disk, directory, options, state, writer)?, scan))
+        let journal = Self::start(disk, directory, options, state, writer)?;
+        Ok((journal, scan))
     }
 }
 
@@ -206,18 +205,16 @@ fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
     let damage = walker.ending().damage.clone();
     let cut_bytes = walker.ending().unfinished_bytes;
     let end = walker.geometry.position(walker.tail.0, walker.tail.1);
-    Ok((
-        Scan {
-            first,
-            last: walker.last,
-            frames,
-            highest_commit,
-            damage,
-            cut_bytes,
-            end,
-        },
-        index,
-    ))
+    let scan = Scan {
+        first,
+        last: walker.last,
+        frames,
+        highest_commit,
+        damage,
+        cut_bytes,
+        end,
+    };
+    Ok((scan, index))
 }
 
 /// Rewrites a range with its own bytes and syncs it. This makes it durable even if an earlier sync
@@ -225,8 +222,8 @@ fn scan(walker: &mut Walker) -> Result<(Scan, Index), StorageError> {
 fn rewrite(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> {
     const PIECE_BYTES: u64 = 1 << 20;
     for start in (from..to).step_by(PIECE_BYTES as usize) {
-        let mut bytes =
-            vec![0; usize::try_from(PIECE_BYTES.min(to - start)).expect("a piece fits memory")];
+        let length = usize::try_from(PIECE_BYTES.min(to - start)).expect("a piece fits memory");
+        let mut bytes = vec![0; length];
         file.read_exact_at(&mut bytes, start)?;
         file.write_at(&[IoSlice::new(&bytes)], start)?;
     }

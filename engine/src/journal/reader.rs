@@ -52,15 +52,15 @@ pub(super) fn read(
     let mut frames: Vec<Frame> = Vec::new();
     let mut left = max_bytes;
     let mut next = from;
-    while next < until && (frames.is_empty() || left > 0) {
-        let looked_up = look_up(
-            &shared.state.lock(),
-            shared,
-            next,
-            until,
-            left,
-            frames.is_empty(),
-        )?;
+    while next < until {
+        let at_least_one = frames.is_empty();
+        if !at_least_one && left == 0 {
+            break;
+        }
+
+        let state = shared.state.lock();
+        let looked_up = look_up(&state, shared, next, until, left, at_least_one)?;
+        drop(state);
         let found = match looked_up {
             Next::Frames(found) => found,
             Next::Run(run) => match read_run(&run)? {
@@ -82,13 +82,13 @@ pub(super) fn read(
                 }
             },
         };
+
         let Some(last) = found.last() else { break };
         next = last.log_id().index.next();
         left = left.saturating_sub(found.iter().map(Frame::frame_bytes).sum());
         // After a concurrent truncation, the new frames may belong to another history.
-        if frames
-            .last()
-            .is_some_and(|before| !found[0].follows(before.chain()))
+        if let Some(before) = frames.last()
+            && !found[0].follows(before.chain())
         {
             break;
         }
@@ -121,6 +121,7 @@ fn look_up(
             what,
         ));
     }
+
     let mut taken = 0;
     let mut fits = |bytes: usize| {
         let first = at_least_one && taken == 0;
@@ -129,17 +130,33 @@ fn look_up(
     };
     if state.cache.first_index().is_some_and(|first| first <= from) {
         let cached = (from.0..until.0).map_while(|index| state.cache.get(LogIndex(index)));
-        return Ok(Next::Frames(
-            cached
-                .take_while(|frame| fits(frame.frame_bytes()))
-                .cloned()
-                .collect(),
-        ));
+        let mut frames = Vec::new();
+        for frame in cached {
+            if !fits(frame.frame_bytes()) {
+                break;
+            }
+            frames.push(frame.clone());
+        }
+        return Ok(Next::Frames(frames));
     }
-    let until = state
-        .cache
-        .first_index()
-        .map_or(until, |first| until.min(first));
+
+    let first_cached = state.cache.first_index();
+    let until = first_cached.map_or(until, |first| until.min(first));
+    let run = plan_run(state, from, until, fits);
+    if run.frames.is_empty() {
+        return Ok(Next::Frames(Vec::new()));
+    }
+    Ok(Next::Run(run))
+}
+
+/// Chooses the written frames for one read. `fits` counts each frame's bytes against the caller's
+/// limit.
+fn plan_run(
+    state: &JournalState,
+    from: LogIndex,
+    until: LogIndex,
+    mut fits: impl FnMut(usize) -> bool,
+) -> ReadRun {
     let entry_at = |index| state.index.get(index).expect("below the end of the index");
     let (segment, offset) = state.geometry.place(entry_at(from).position);
     let kept = state
@@ -153,30 +170,28 @@ fn look_up(
         offset,
         frames: Vec::new(),
     };
+
     let mut end = 0;
     for index in (from.0..until.0).map(LogIndex) {
         let entry = entry_at(index);
         let (segment, offset) = state.geometry.place(entry.position);
         let too_far =
             segment != run.segment || offset + span(entry.bytes as usize) - run.offset > RUN_BYTES;
-        if (index > from && too_far) || !fits(entry.bytes as usize) {
+        if index > from && too_far {
+            break;
+        }
+        if !fits(entry.bytes as usize) {
             break;
         }
         assert!(offset >= end, "frames are stored in log order");
         end = offset + u64::from(entry.bytes);
-        run.frames.push((
-            state
-                .index
-                .log_id(index)
-                .expect("below the end of the index"),
-            entry,
-        ));
+        let log_id = state
+            .index
+            .log_id(index)
+            .expect("below the end of the index");
+        run.frames.push((log_id, entry));
     }
-    Ok(if run.frames.is_empty() {
-        Next::Frames(Vec::new())
-    } else {
-        Next::Run(run)
-    })
+    run
 }
 
 /// A frame that failed verification, its segment offset, and the reason.
@@ -184,14 +199,12 @@ type Mismatch = ((LogId, IndexEntry), u64, String);
 
 /// Reads and verifies a run. The inner error is the first frame that does not match the index.
 fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
-    let first = run.frames.first().expect("a run has frames").1.position.0;
+    let (_, first_entry) = run.frames.first().expect("a run has frames");
+    let first = first_entry.position.0;
     let (_, last) = run.frames.last().expect("a run has frames");
     let length = last.position.0 - first + u64::from(last.bytes);
-    let buffer = match read_bytes(
-        &*run.file,
-        run.offset,
-        usize::try_from(length).expect("a run fits memory"),
-    ) {
+    let length = usize::try_from(length).expect("a run fits memory");
+    let buffer = match read_bytes(&*run.file, run.offset, length) {
         Err(error) if error.is_unreadable() => {
             return match run.frames[..] {
                 [frame] => Ok(Err((frame, run.offset, error.to_string()))),
@@ -206,7 +219,8 @@ fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError>
         let from = usize::try_from(at)
             .expect("within the run")
             .min(buffer.len());
-        let bytes = buffer.slice(from..buffer.len().min(from + entry.bytes as usize));
+        let to = buffer.len().min(from + entry.bytes as usize);
+        let bytes = buffer.slice(from..to);
         match decode(&bytes, *id, entry) {
             Ok(frame) => frames.push(frame),
             Err(what) => return Ok(Err(((*id, *entry), run.offset + at, what))),
@@ -221,12 +235,13 @@ fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>
     let mut frames = Vec::with_capacity(run.frames.len());
     for &(id, entry) in &run.frames {
         let offset = run.offset + (entry.position.0 - first);
-        match read_run(&ReadRun {
+        let single = ReadRun {
             file: run.file.clone(),
             segment: run.segment,
             offset,
             frames: vec![(id, entry)],
-        })? {
+        };
+        match read_run(&single)? {
             Ok(frame) => frames.extend(frame),
             mismatch => return Ok(mismatch),
         }
@@ -325,7 +340,9 @@ impl Journal {
             if state.replaced {
                 return WaitOutcome::Replaced;
             }
-            if let Some(end) = last_final(&state).filter(|end| *end >= next) {
+            if let Some(end) = last_final(&state)
+                && end >= next
+            {
                 return WaitOutcome::UpTo(end);
             }
             if let Some(error) = &state.poisoned {

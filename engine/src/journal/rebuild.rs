@@ -42,10 +42,9 @@ pub(super) fn infer_id(
     at: usize,
     header: Option<&SegmentHeader>,
 ) -> Option<BlockId> {
-    match (
-        from_earlier_blocks(units, at, header),
-        from_later_blocks(units, at),
-    ) {
+    let before = from_earlier_blocks(units, at, header);
+    let after = from_later_blocks(units, at);
+    match (before, after) {
         (Some(before), Some(after)) => (before == after).then_some(before),
         (before, after) => before.or(after),
     }
@@ -81,17 +80,13 @@ fn from_later_blocks(units: &[Unit], at: usize) -> Option<BlockId> {
 
 /// Infers the id that a segment header holds, from the first blocks of the segment.
 pub(super) fn infer_first_id(segment: u64, units: &[Unit]) -> Option<BlockId> {
-    match units.first()? {
-        Unit {
-            kind: GroupKind::Append,
-            block: Some(block),
-            ..
-        } => Some((block.number, block.epoch)),
-        Unit {
-            kind: GroupKind::Append,
-            ..
-        } => infer_id(units, 0, None),
-        _ => (segment == FIRST_SEGMENT).then_some((1, 0)),
+    let first = units.first()?;
+    if first.kind != GroupKind::Append {
+        return (segment == FIRST_SEGMENT).then_some((1, 0));
+    }
+    match &first.block {
+        Some(block) => Some((block.number, block.epoch)),
+        None => infer_id(units, 0, None),
     }
 }
 
@@ -104,22 +99,18 @@ pub(super) fn block(
     id: BlockId,
 ) -> Option<GroupBlock> {
     let (segment, _) = state.geometry.place(state.index.get(next)?.position);
-    let mut block = GroupBlock::new(
-        kind,
-        id,
-        state.geometry.position(segment, offset),
-        state.index.end_before(next)?,
-    );
+    let position = state.geometry.position(segment, offset);
+    let before = state.index.end_before(next)?;
+    let mut block = GroupBlock::new(kind, id, position, before);
     if kind == GroupKind::Append {
         // The group extends to the next gap between frames.
         for index in (next.0..).map(LogIndex) {
-            let Some(entry) = state
-                .index
-                .get(index)
-                .filter(|entry| entry.position == block.end)
-            else {
+            let Some(entry) = state.index.get(index) else {
                 break;
             };
+            if entry.position != block.end {
+                break;
+            }
             block.end = entry.end();
             block.frames += 1;
             block.chain_low = chain_low(entry.chain);

@@ -218,7 +218,9 @@ impl Journal {
     /// The bytes of disk between the starts of two frames; `None` unless both are on disk.
     pub(crate) fn distance(&self, from: LogIndex, to: LogIndex) -> Option<u64> {
         let state = self.shared().state.lock();
-        Some(state.distance(state.written_position(from)?, state.written_position(to)?))
+        let from = state.written_position(from)?;
+        let to = state.written_position(to)?;
+        Some(state.distance(from, to))
     }
 
     /// The bytes of disk that all segments and spares take.
@@ -243,10 +245,9 @@ impl Journal {
     /// Whether segments wait to be removed, or would if the frames up to `upto` were purged.
     pub(crate) fn can_shrink(&self, upto: Option<LogIndex>) -> bool {
         let state = self.shared().state.lock();
-        let end_of_first = state
-            .segments
-            .get(1)
-            .and_then(|second| second.start.previous);
-        end_of_first.is_some_and(|last| Some(last.index) <= upto) || state.spares.is_shrinking()
+        let second = state.segments.get(1);
+        let end_of_first = second.and_then(|second| second.start.previous);
+        let would_purge = end_of_first.is_some_and(|last| Some(last.index) <= upto);
+        would_purge || state.spares.is_shrinking()
     }
 }

@@ -107,8 +107,12 @@ impl Journal {
             got => got?,
         };
         buffer[got..].fill(0);
-        let bad = confirm(shared, &run, compare(shared, &run, &buffer.into(), aligned));
-        let next = run.frames.last().expect("a run has frames").0.index.next();
+
+        let bytes = Bytes::from(buffer);
+        let failed = compare(shared, &run, &bytes, aligned);
+        let bad = confirm(shared, &run, failed);
+        let (last, _) = run.frames.last().expect("a run has frames");
+        let next = last.index.next();
         Ok(Some(ScrubbedRun {
             next,
             frames: run.frames.len() as u64,
@@ -129,8 +133,11 @@ impl Journal {
         let near = |index: u64| {
             let entry = state.index.get(LogIndex(index))?;
             let is_near = reaches(entry, frame) && reaches(frame, entry);
-            (is_near && state.geometry.place(entry.position).0 == segment)
-                .then_some((LogIndex(index), entry))
+            let (its_segment, _) = state.geometry.place(entry.position);
+            if !is_near || its_segment != segment {
+                return None;
+            }
+            Some((LogIndex(index), entry))
         };
         let (from, first) = (0..index.0)
             .rev()
@@ -140,19 +147,17 @@ impl Journal {
         let (_, last) = (index.0..).map_while(near).last().unwrap_or((index, frame));
         drop(state);
         let bytes = last.end().0 - first.position.0 + SEGMENT_HEADER_BYTES + BLOCK_BYTES;
-        Ok(self
-            .scrub_from(from, bytes)?
-            .map(|piece| piece.bad)
-            .unwrap_or_default())
+        match self.scrub_from(from, bytes)? {
+            Some(run) => Ok(run.bad),
+            None => Ok(Vec::new()),
+        }
     }
 }
 
 /// Reads block by block. Unreadable blocks become zeros, which then fail verification.
 fn read_in_blocks(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> usize {
-    for (block, at) in buffer
-        .chunks_mut(BLOCK_BYTES as usize)
-        .zip((offset..).step_by(BLOCK_BYTES as usize))
-    {
+    let offsets = (offset..).step_by(BLOCK_BYTES as usize);
+    for (block, at) in buffer.chunks_mut(BLOCK_BYTES as usize).zip(offsets) {
         let got = file.read_past_cache(block, at).unwrap_or(0);
         block[got..].fill(0);
     }
@@ -173,17 +178,19 @@ fn plan(state: &JournalState, first: LogIndex, max_bytes: u64) -> Option<ScrubRu
         let (number, end) = geometry.place(entry.end());
         (number == segment).then_some(end)
     };
-    let previous_end = first
-        .0
-        .checked_sub(1)
-        .and_then(frame_at)
-        .and_then(end_in_segment);
-    let start = previous_end.is_none().then_some(kept.start);
-    let from = previous_end.unwrap_or(0);
-    frames.extend(
-        durable
-            .take_while(|frame| end_in_segment(*frame).is_some_and(|end| end - from <= max_bytes)),
-    );
+
+    let previous = first.0.checked_sub(1).and_then(frame_at);
+    let (from, start) = match previous.and_then(end_in_segment) {
+        Some(previous_end) => (previous_end, None),
+        None => (0, Some(kept.start)),
+    };
+    for frame in durable {
+        match end_in_segment(frame) {
+            Some(end) if end - from <= max_bytes => frames.push(frame),
+            _ => break,
+        }
+    }
+
     let to = end_in_segment(*frames.last()?)?;
     let chain = index.end_before(first).expect("a retained frame").chain;
     Some(ScrubRun {
@@ -224,35 +231,24 @@ fn compare(shared: &Shared, run: &ScrubRun, bytes: &Bytes, aligned: u64) -> Vec<
     let sound = header.as_ref().and_then(|header| header.as_ref().ok());
     if let Some(Err(what)) = &header {
         let first = rebuild::infer_first_id(run.segment, &units);
-        bad.push(block(
-            0,
-            0,
-            what,
-            first.map(|block_id| (GroupKind::Append, block_id)),
-        ));
+        let block_id = first.map(|block_id| (GroupKind::Append, block_id));
+        bad.push(block(0, 0, what, block_id));
     }
-    for (at, unit) in units
-        .iter()
-        .enumerate()
-        .filter(|(_, unit)| unit.block.is_none())
-    {
+
+    for (at, unit) in units.iter().enumerate() {
+        if unit.block.is_some() {
+            continue;
+        }
         let block_id = rebuild::infer_id(&units, at, sound).map(|block_id| (unit.kind, block_id));
-        bad.push(block(
-            unit.next_frame,
-            unit.offset,
-            "a group block is missing",
-            block_id,
-        ));
+        let what = "a group block is missing";
+        bad.push(block(unit.next_frame, unit.offset, what, block_id));
     }
+
     let mut chain = run.chain;
     for (of, (id, entry)) in run.frames.iter().enumerate() {
         let (_, offset) = shared.geometry.place(entry.position);
-        if let Err(what) = check(
-            &slice(offset, offset + u64::from(entry.bytes)),
-            *id,
-            entry,
-            chain,
-        ) {
+        let frame = slice(offset, offset + u64::from(entry.bytes));
+        if let Err(what) = check(&frame, *id, entry, chain) {
             bad.push(FailedCheck {
                 part: DamagedPart::Frame(*id),
                 of,
@@ -361,8 +357,8 @@ fn rebuilt(
     (kind, block_id): (GroupKind, BlockId),
 ) -> Option<Rebuilt> {
     let (before, _) = run.frames[bad.of];
-    let bytes = match run.start.filter(|_| bad.offset == 0) {
-        Some(start) => {
+    let bytes = match run.start {
+        Some(start) if bad.offset == 0 => {
             let segment_bytes = state.geometry.segment_bytes;
             let (first_group, epoch) = block_id;
             let header = SegmentHeader {
@@ -375,9 +371,10 @@ fn rebuilt(
             // Only the first sector, so that the attest block's copy survives.
             header.encode()[..SECTOR_BYTES as usize].to_vec()
         }
-        None => rebuild::block(state, kind, bad.offset, before.index, block_id)?
-            .encode()
-            .to_vec(),
+        _ => {
+            let block = rebuild::block(state, kind, bad.offset, before.index, block_id)?;
+            block.encode().to_vec()
+        }
     };
     Some(Rebuilt {
         before,
@@ -392,9 +389,15 @@ fn locate(shared: &Shared, frame: &Frame) -> Option<(u64, u64)> {
     let index = &shared.state.lock().index;
     let id = frame.log_id();
     let position = index.get(id.index)?.position;
-    let matches = index.still_has((id, IndexEntry::of(frame, position)))
-        && index.end_before(id.index)?.accept(frame);
-    (matches && position.0 > 0).then(|| shared.geometry.place(position))
+    if !index.still_has((id, IndexEntry::of(frame, position))) {
+        return None;
+    }
+    let continues_log = index.end_before(id.index)?.accept(frame);
+    let is_written = position.0 > 0;
+    if !continues_log || !is_written {
+        return None;
+    }
+    Some(shared.geometry.place(position))
 }
 
 /// Writes and syncs `parts`. Returns `false` if that requires zeroing an unreadable disk block, and
@@ -414,32 +417,44 @@ fn overwrite(
     let write = || shared.retrier.retry(|| file.write_at(&parts, offset));
     if let Err(error) = write() {
         let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        let mut edges = [offset, end - 1].map(|at| at - at % BLOCK_BYTES).to_vec();
-        edges.dedup();
-        edges.retain(|at| {
-            file.read_at(&mut [0], *at)
-                .is_err_and(|error| error.is_unreadable())
-        });
+        let edges = unreadable_edges(&*file, offset, end);
         let Some(last) = edges.last() else {
             return Err(error);
         };
-        if !may_erase
-            || !has_group_from(
-                &shared.state.lock(),
-                shared.geometry.position(segment, *last).0 + BLOCK_BYTES,
-            )
-        {
+        if !may_erase {
             return Ok(false);
         }
+        let erased_until = shared.geometry.position(segment, *last).0 + BLOCK_BYTES;
+        let is_attested = has_group_from(&shared.state.lock(), erased_until);
+        if !is_attested {
+            return Ok(false);
+        }
+
+        let zeros = [0; BLOCK_BYTES as usize];
         for at in edges {
             shared
                 .retrier
-                .retry(|| file.write_at(&[IoSlice::new(&[0; BLOCK_BYTES as usize])], at))?;
+                .retry(|| file.write_at(&[IoSlice::new(&zeros)], at))?;
         }
         write()?;
     }
     file.sync_data()?;
     Ok(true)
+}
+
+/// The offsets of the first and the last disk block of `offset..end`, if they are unreadable.
+fn unreadable_edges(file: &dyn DiskFile, offset: u64, end: u64) -> Vec<u64> {
+    let mut edges = [offset, end - 1].map(|at| at - at % BLOCK_BYTES).to_vec();
+    edges.dedup();
+
+    let mut unreadable = Vec::new();
+    for at in edges {
+        let read = file.read_at(&mut [0], at);
+        if read.is_err_and(|error| error.is_unreadable()) {
+            unreadable.push(at);
+        }
+    }
+    unreadable
 }
 
 /// Whether a durable group begins at `position` or later. Its block is the gap between two frames.
@@ -492,12 +507,13 @@ impl Journal {
             }
             // Only the header's disk block has no frames. Frames may be the only copy, and the read
             // error temporary.
+            let may_erase = rebuilt.offset == 0;
             overwrite(
                 shared,
                 rebuilt.segment,
                 rebuilt.offset,
                 &[&rebuilt.bytes],
-                rebuilt.offset == 0,
+                may_erase,
             )
         })
     }
@@ -510,7 +526,11 @@ impl Journal {
         let written = Arc::new(AtomicBool::new(false));
         let shared = self.shared().clone();
         let result = written.clone();
-        let job = move || repair(&shared).map(|written| result.store(written, Ordering::Release));
+        let job = move || -> Result<(), StorageError> {
+            let was_written = repair(&shared)?;
+            result.store(was_written, Ordering::Release);
+            Ok(())
+        };
         self.run_and_wait(Box::new(job), Drainer::Thread)?;
         Ok(written.load(Ordering::Acquire))
     }

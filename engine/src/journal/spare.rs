@@ -155,7 +155,10 @@ impl Spares {
     /// The spare number for a retired segment, or `None` if it does not suit or there are enough
     /// spares.
     fn keep_as(&mut self, segment: Retired) -> Option<u64> {
-        (self.rooms.suits(segment.room) && self.suitable() < self.kept()).then(|| self.next())
+        if !self.rooms.suits(segment.room) || self.suitable() >= self.kept() {
+            return None;
+        }
+        Some(self.next())
     }
 
     /// Requests a spare, unless one is ready.
@@ -176,7 +179,8 @@ impl Spares {
     pub fn has_task(&self) -> bool {
         let may_create =
             self.wanted && self.suitable() == 0 && is_due(self.create_failure.as_ref());
-        (self.may_retire() || self.surplus().is_some() || may_create) && !self.working
+        let has_due_task = self.may_retire() || self.surplus().is_some() || may_create;
+        has_due_task && !self.working
     }
 
     /// The place in `ready` of a spare to remove.
@@ -185,7 +189,13 @@ impl Spares {
             .ready
             .iter()
             .position(|spare| !self.rooms.suits(spare.room));
-        unsuitable.or_else(|| (self.ready.len() > self.kept()).then(|| self.ready.len() - 1))
+        if unsuitable.is_some() {
+            return unsuitable;
+        }
+        if self.ready.len() > self.kept() {
+            return Some(self.ready.len() - 1);
+        }
+        None
     }
 
     fn take_suitable(&mut self) -> Option<Spare> {
@@ -204,15 +214,12 @@ impl Spares {
         if self.may_retire()
             && let Some(segment) = self.purged.pop_front()
         {
-            return Some(Task::Retire {
-                segment,
-                keep_as: self.keep_as(segment),
-            });
+            let keep_as = self.keep_as(segment);
+            return Some(Task::Retire { segment, keep_as });
         }
         if let Some(place) = self.surplus() {
-            return Some(Task::Remove {
-                spare: self.ready.remove(place).path,
-            });
+            let spare = self.ready.remove(place).path;
+            return Some(Task::Remove { spare });
         }
         let in_advance = runner != Runner::Writer && !self.urgent;
         Some(Task::Create {
@@ -220,6 +227,38 @@ impl Spares {
             rooms: self.rooms,
             in_advance,
         })
+    }
+
+    /// Records that a task has ended without an error, and has left `spare`.
+    fn note_done(&mut self, task: &Task, spare: Option<Spare>) {
+        match task {
+            Task::Retire { .. } => self.retire_failure = None,
+            // The next group asks again, and so does a waiting writer.
+            Task::Create { .. } if spare.is_none() => self.wanted = false,
+            Task::Create { .. } => {
+                self.create_failure = None;
+                self.failure_logged = false;
+            }
+            Task::Remove { .. } => {}
+        }
+        self.ready.extend(spare);
+    }
+
+    fn note_failed(&mut self, task: &Task, error: &StorageError) {
+        let failure = Failure {
+            error: error.clone(),
+            at: Instant::now(),
+        };
+        match task {
+            Task::Retire { segment, .. } => {
+                // Later segments must wait, or the numbers on disk would have a gap.
+                self.purged.push_front(*segment);
+                self.retire_failure = Some(failure);
+            }
+            Task::Create { .. } => self.create_failure = Some(failure),
+            // The file stays until the journal is reopened.
+            Task::Remove { .. } => {}
+        }
     }
 }
 
@@ -245,38 +284,18 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
         }
         Task::Remove { spare } => disk.remove_file(spare).map(|()| None),
     };
+
     let mut state = shared.state.lock();
-    (state.spares.working, state.spares.made_bytes) = (false, 0);
+    state.spares.working = false;
+    state.spares.made_bytes = 0;
     shared.spare_wake.notify_all();
     match outcome {
         Ok(spare) => {
-            match task {
-                Task::Retire { .. } => state.spares.retire_failure = None,
-                // The next group asks again, and so does a waiting writer.
-                Task::Create { .. } if spare.is_none() => state.spares.wanted = false,
-                Task::Create { .. } => {
-                    (state.spares.create_failure, state.spares.failure_logged) = (None, false)
-                }
-                Task::Remove { .. } => {}
-            }
-            state.spares.ready.extend(spare);
+            state.spares.note_done(&task, spare);
             Ok(true)
         }
         Err(error) => {
-            let failure = Some(Failure {
-                error: error.clone(),
-                at: Instant::now(),
-            });
-            match task {
-                Task::Retire { segment, .. } => {
-                    // Later segments must wait, or the numbers on disk would have a gap.
-                    state.spares.purged.push_front(segment);
-                    state.spares.retire_failure = failure;
-                }
-                Task::Create { .. } => state.spares.create_failure = failure,
-                // The file stays until the journal is reopened.
-                Task::Remove { .. } => {}
-            }
+            state.spares.note_failed(&task, &error);
             Err(error)
         }
     }
@@ -301,28 +320,26 @@ fn create(
 /// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as
 /// unlimited.
 fn fits(shared: &Shared, bytes: u64) -> bool {
-    shared
-        .disk
-        .free_bytes(&shared.directory)
-        .unwrap_or(u64::MAX)
-        >= bytes
+    let free = shared.disk.free_bytes(&shared.directory);
+    free.unwrap_or(u64::MAX) >= bytes
 }
 
 /// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
 fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
     let mut state = shared.state.lock();
     state.spares.made_bytes = done;
-    if shared.options.mode == JournalMode::Threaded
-        && state.is_busy()
-        && !state.spares.urgent
-        && !state.closing
-    {
+    let may_pause =
+        shared.options.mode == JournalMode::Threaded && !state.spares.urgent && !state.closing;
+    if may_pause && state.is_busy() {
         shared.spare_wake.wait_for(&mut state, PAUSE);
     }
-    match (may_stop && state.closing, state.spares.urgent) {
-        (true, _) => Zeroing::Stop,
-        (false, true) => Zeroing::AllocateTheRest,
-        (false, false) => Zeroing::Continue,
+
+    if may_stop && state.closing {
+        Zeroing::Stop
+    } else if state.spares.urgent {
+        Zeroing::AllocateTheRest
+    } else {
+        Zeroing::Continue
     }
 }
 
@@ -367,11 +384,14 @@ pub(super) fn retire_now(shared: &Shared, segments: &[Retired]) -> Result<(), St
 pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
     let mut state = shared.state.lock();
     // The writer needs it now, so retry failed tasks without delay.
-    (state.spares.create_failure, state.spares.retire_failure) = (None, None);
+    state.spares.create_failure = None;
+    state.spares.retire_failure = None;
+
     let mut failed = false;
     loop {
         if let Some(spare) = state.spares.take_suitable() {
-            (state.spares.wanted, state.spares.urgent) = (false, false);
+            state.spares.wanted = false;
+            state.spares.urgent = false;
             if failed {
                 shared.retrier.succeeded();
             }
@@ -379,12 +399,8 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
         }
         // The failure stays recorded during the wait, so that the spare thread does not retry
         // early.
-        if let Some(error) = state
-            .spares
-            .create_failure
-            .as_ref()
-            .map(|failure| failure.error.clone())
-        {
+        if let Some(failure) = &state.spares.create_failure {
+            let error = failure.error.clone();
             let room = state.spares.rooms.next();
             let again =
                 MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, room));
@@ -396,19 +412,23 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
             state.spares.urgent = false;
             return Err(error);
         }
+
         state.ensure_running()?;
         state.spares.wanted = true;
         // While closing, the spare thread may be gone: then the writer does its work.
-        if shared.options.mode == JournalMode::Threaded && (state.spares.working || !state.closing)
-        {
+        let spare_thread_runs = state.spares.working || !state.closing;
+        if shared.options.mode == JournalMode::Threaded && spare_thread_runs {
             state.spares.urgent = true;
             shared.spare_wake.notify_all();
             shared.spare_wake.wait(&mut state);
         } else {
             drop(state);
-            let failed = housekeep(shared, Runner::Writer).err();
+            let outcome = housekeep(shared, Runner::Writer);
             state = shared.state.lock();
-            if let Some(error) = failed.filter(|_| state.spares.create_failure.is_none()) {
+            // The next round handles a failure to create a spare.
+            if let Err(error) = outcome
+                && state.spares.create_failure.is_none()
+            {
                 return Err(error);
             }
         }
@@ -437,14 +457,17 @@ pub(super) fn run(shared: &Shared) {
             while !state.closing && !state.spares.has_task() {
                 shared.spare_wake.wait(&mut state);
             }
-            if state.closing && (!state.spares.has_task() || state.spares.purged.is_empty()) {
+            let has_segment_to_retire = !state.spares.purged.is_empty() && state.spares.has_task();
+            if state.closing && !has_segment_to_retire {
                 return;
             }
         }
+        let Err(error) = housekeep(shared, Runner::SpareThread) else {
+            continue;
+        };
         // Retried every second, but logged only once.
-        if let Err(error) = housekeep(shared, Runner::SpareThread)
-            && !std::mem::replace(&mut shared.state.lock().spares.failure_logged, true)
-        {
+        let was_logged = std::mem::replace(&mut shared.state.lock().spares.failure_logged, true);
+        if !was_logged {
             tracing::warn!(%error, "no spare journal segment could be prepared");
         }
     }
@@ -470,26 +493,23 @@ pub(super) fn tidy(
         let path = directory.join(&name);
         let file = disk.open(&path, OpenMode::Read)?;
         if file.len()? == rooms.whole && spares.ready() < spares.kept() {
-            spares.ready.push(Spare {
-                path,
-                room: rooms.measure(&*file)?,
-            });
+            let room = rooms.measure(&*file)?;
+            spares.ready.push(Spare { path, room });
         } else {
             disk.remove_file(&path)?;
         }
     }
     disk.sync_dir(directory)?;
+
     for number in strays.iter().rev().copied() {
-        let room = rooms.measure(&*disk.open(&segment_path(directory, number), OpenMode::Read)?)?;
+        let file = disk.open(&segment_path(directory, number), OpenMode::Read)?;
+        let room = rooms.measure(&*file)?;
+        drop(file);
+
         let segment = Retired { number, room };
         let keep_as = spares.keep_as(segment);
-        spares.ready.extend(retire_file(
-            disk,
-            directory,
-            segment,
-            keep_as,
-            &Retrier::default(),
-        )?);
+        let kept = retire_file(disk, directory, segment, keep_as, &Retrier::default())?;
+        spares.ready.extend(kept);
     }
     Ok(spares)
 }
@@ -532,7 +552,7 @@ pub(super) fn make_spare(
     room: u64,
     next: &dyn Fn(u64) -> Zeroing,
 ) -> Result<bool, StorageError> {
-    let make = || {
+    let make = || -> Result<bool, StorageError> {
         let finished = write_zeros(file, room, next)?;
         if finished && room < rooms.whole {
             file.set_len(rooms.whole)?;
@@ -540,7 +560,11 @@ pub(super) fn make_spare(
         }
         Ok(finished)
     };
-    make().inspect_err(|_| disk.remove_file(file.path()).unwrap_or(()))
+    let made = make();
+    if made.is_err() {
+        let _ = disk.remove_file(file.path());
+    }
+    made
 }
 
 /// Makes a failed sync retryable. That is safe only here, because the retry starts with a new file.

@@ -203,9 +203,10 @@ impl JournalState {
     }
 
     pub fn ensure_running(&self) -> Result<(), StorageError> {
-        self.poisoned.as_ref().map_or(Ok(()), |error| {
-            Err(StorageError::Poisoned(error.to_string()))
-        })
+        match &self.poisoned {
+            Some(error) => Err(StorageError::Poisoned(error.to_string())),
+            None => Ok(()),
+        }
     }
 
     /// Fails unless the journal accepts new jobs.
@@ -254,24 +255,20 @@ impl JournalState {
     /// # Panics
     /// If `last` is neither a retained frame nor the frame just before those.
     pub fn truncate_after(&mut self, last: Option<LogId>, done: Done) {
-        let known = last.map_or(self.index.start().previous, |last| {
-            self.index.log_id(last.index)
-        });
+        let known = match last {
+            Some(last) => self.index.log_id(last.index),
+            None => self.index.start().previous,
+        };
         assert_eq!(
             known, last,
             "truncation after a frame that the journal does not have"
         );
-        let first_gone = LogEnd {
-            previous: last,
-            chain: 0,
-        }
-        .next_index();
+
+        let first_gone = index_after(last);
         self.index.truncate_after(last);
         self.cache.truncate_from(first_gone);
-        if self
-            .durable
-            .is_some_and(|durable| durable.index >= first_gone)
-        {
+        let is_gone = |id: LogId| id.index >= first_gone;
+        if self.durable.is_some_and(is_gone) {
             self.durable = last;
         }
         if let Some(in_flight) = &mut self.in_flight {
@@ -280,17 +277,11 @@ impl JournalState {
         for queued in &mut self.queue {
             match &mut queued.job {
                 Job::Append(frames) => {
-                    while let Some(frame) =
-                        frames.pop_back_if(|frame| frame.log_id().index >= first_gone)
-                    {
+                    while let Some(frame) = frames.pop_back_if(|frame| is_gone(frame.log_id())) {
                         self.queued_bytes -= frame.frame_bytes();
                     }
                 }
-                Job::Truncate(earlier)
-                    if earlier.is_some_and(|earlier| earlier.index >= first_gone) =>
-                {
-                    *earlier = last
-                }
+                Job::Truncate(earlier) if earlier.is_some_and(is_gone) => *earlier = last,
                 _ => {}
             }
         }
@@ -306,14 +297,13 @@ impl JournalState {
             return gone;
         }
         let upto = Some(upto).min(self.durable.map(|durable| durable.index));
-        while self.segments.len() > 1
-            && self.segments[1]
-                .start
-                .previous
-                .map(|previous| previous.index)
-                <= upto
-        {
-            gone.push(self.segments.pop_front().expect("more than one").retired());
+        while let Some(second) = self.segments.get(1) {
+            let last_of_first = second.start.previous.map(|previous| previous.index);
+            if last_of_first > upto {
+                break;
+            }
+            let first = self.segments.pop_front().expect("more than one");
+            gone.push(first.retired());
         }
         if !gone.is_empty() {
             let start = self.segments[0].start;
@@ -366,11 +356,10 @@ impl JournalState {
         let mut bytes = 0;
         let mut fresh = false;
         let mut capacity = room::capacity(self.spares.rooms.current, offset);
-        'jobs: while let Some(Queued {
-            job: Job::Append(waiting),
-            ..
-        }) = self.queue.front_mut()
-        {
+        'jobs: while let Some(queued) = self.queue.front_mut() {
+            let Job::Append(waiting) = &mut queued.job else {
+                break;
+            };
             while let Some(frame) = waiting.front() {
                 let span = span(frame.frame_bytes());
                 if frames.is_empty() && span > capacity {
@@ -378,17 +367,20 @@ impl JournalState {
                     capacity = room::fresh_capacity(self.spares.rooms.next());
                 }
                 let too_large = used + span > capacity || used + span > max_group_bytes as u64;
-                if frames.len() == MAX_GROUP_FRAMES || (too_large && !frames.is_empty()) {
+                let is_full = too_large && !frames.is_empty();
+                if is_full || frames.len() == MAX_GROUP_FRAMES {
                     break 'jobs;
                 }
                 used += span;
                 bytes += frame.frame_bytes();
                 frames.extend(waiting.pop_front());
             }
-            completions
-                .0
-                .extend(self.queue.pop_front().and_then(|queued| queued.done));
+            let emptied = self.queue.pop_front();
+            if let Some(done) = emptied.and_then(|queued| queued.done) {
+                completions.0.push_back(done);
+            }
         }
+
         self.queued_bytes -= bytes;
         let live_below = frames
             .last()
@@ -463,6 +455,7 @@ impl JournalState {
         }
         self.end_offset = written.end_offset;
         self.cache.evict(self.durable.map(|durable| durable.index));
+
         self.stats.recent_sync = match self.stats.groups {
             0 => took,
             _ => (self.stats.recent_sync * 7 + took) / 8,
@@ -493,17 +486,18 @@ impl JournalState {
         {
             gone.push(segment.retired());
         }
-        self.spares.rooms.current = self
+        let last = self
             .segments
             .back()
-            .expect("a truncation targets a retained segment")
-            .room;
+            .expect("a truncation targets a retained segment");
+        self.spares.rooms.current = last.room;
         let least = self.spares.rooms.least;
         gone.extend(self.strays.drain(..).map(|number| Retired {
             number,
             room: least,
         }));
         gone.sort_unstable_by_key(|segment| segment.number);
+
         self.damaged = None;
         self.end_offset = end_offset;
         self.stats.cuts += 1;
@@ -517,12 +511,8 @@ impl JournalState {
         self.poisoned.get_or_insert_with(|| error.clone());
         self.in_flight = None;
         self.queued_bytes = 0;
-        Completions(
-            self.queue
-                .drain(..)
-                .filter_map(|queued| queued.done)
-                .collect(),
-        )
+        let callbacks = self.queue.drain(..).filter_map(|queued| queued.done);
+        Completions(callbacks.collect())
     }
 
     pub fn is_busy(&self) -> bool {
@@ -543,36 +533,27 @@ impl JournalState {
 
     /// Bytes of frames that are not durable yet.
     pub fn pending_bytes(&self) -> usize {
-        self.queued_bytes
-            + self
-                .in_flight
-                .as_ref()
-                .map_or(0, |in_flight| in_flight.bytes)
+        let in_flight = self.in_flight.as_ref().map_or(0, |work| work.bytes);
+        self.queued_bytes + in_flight
     }
 
     /// How many frames are not durable yet.
     pub fn pending_frames(&self) -> usize {
-        let queued = self.queue.iter().map(|queued| {
+        let mut count = self.in_flight.as_ref().map_or(0, |work| work.frames);
+        for queued in &self.queue {
             if let Job::Append(frames) = &queued.job {
-                frames.len()
-            } else {
-                0
+                count += frames.len();
             }
-        });
-        queued.sum::<usize>()
-            + self
-                .in_flight
-                .as_ref()
-                .map_or(0, |in_flight| in_flight.frames)
+        }
+        count
     }
 
     /// When the oldest unfinished job was queued.
     pub fn oldest_pending(&self) -> Option<Instant> {
-        let queued = self.queue.front().map(|queued| queued.since);
-        self.in_flight
-            .as_ref()
-            .map(|in_flight| in_flight.since)
-            .or(queued)
+        match &self.in_flight {
+            Some(in_flight) => Some(in_flight.since),
+            None => self.queue.front().map(|queued| queued.since),
+        }
     }
 
     pub fn stats(&self) -> JournalStats {
@@ -595,10 +576,9 @@ pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// result.
 pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) {
     let (sender, receiver) = std::sync::mpsc::channel();
-    (
-        Box::new(move |result| drop(sender.send(result))),
-        move || receiver.recv().unwrap_or_else(|_| Err(panicked())),
-    )
+    let done: Done = Box::new(move |result| drop(sender.send(result)));
+    let wait = move || receiver.recv().unwrap_or_else(|_| Err(panicked()));
+    (done, wait)
 }
 
 /// Completion callbacks; each is called exactly once. If their holder panics, they receive an
@@ -651,6 +631,11 @@ impl IndexEntry {
     }
 }
 
+/// The index of the frame that follows `last`.
+fn index_after(last: Option<LogId>) -> LogIndex {
+    last.map_or(LogIndex(0), |last| last.index.next())
+}
+
 /// The location of every retained frame, at 24 bytes per frame.
 ///
 /// Entries are consecutive, unwritten frames come last, and terms never decrease.
@@ -698,7 +683,8 @@ impl Index {
     }
 
     fn slot(&self, index: LogIndex) -> Option<usize> {
-        let slot = usize::try_from(index.0.checked_sub(self.first_index().0)?).ok()?;
+        let distance = index.0.checked_sub(self.first_index().0)?;
+        let slot = usize::try_from(distance).ok()?;
         (slot < self.entries.len()).then_some(slot)
     }
 
@@ -708,10 +694,8 @@ impl Index {
 
     /// The log id of a retained frame, or of the frame just before those.
     pub fn log_id(&self, index: LogIndex) -> Option<LogId> {
-        if let Some(previous) = self
-            .start
-            .previous
-            .filter(|previous| previous.index == index)
+        if let Some(previous) = self.start.previous
+            && previous.index == index
         {
             return Some(previous);
         }
@@ -736,7 +720,8 @@ impl Index {
     }
 
     pub fn chain(&self, index: LogIndex) -> Option<u64> {
-        Some(self.end_before(LogIndex(index.0.checked_add(1)?))?.chain)
+        let next = LogIndex(index.0.checked_add(1)?);
+        Some(self.end_before(next)?.chain)
     }
 
     /// Whether a frame that was looked up earlier has not been purged or truncated since.
@@ -760,11 +745,9 @@ impl Index {
             "the term of frame {log_id} is below that of {:?}",
             end.previous
         );
-        if self
-            .terms
-            .back()
-            .is_none_or(|(_, term)| *term != log_id.term)
-        {
+
+        let newest_term = self.terms.back().map(|(_, term)| *term);
+        if newest_term != Some(log_id.term) {
             self.terms.push_back((log_id.index, log_id.term));
         }
         self.entries.push_back(entry);
@@ -778,18 +761,12 @@ impl Index {
     }
 
     pub fn truncate_after(&mut self, last: Option<LogId>) {
-        let kept = LogEnd {
-            previous: last,
-            chain: 0,
-        }
-        .next_index()
-        .0 - self.first_index().0;
+        let first_gone = index_after(last);
+        let kept = first_gone.0 - self.first_index().0;
         self.entries
             .truncate(usize::try_from(kept).expect("within the index"));
-        while self
-            .terms
-            .back()
-            .is_some_and(|(first, _)| last.is_none_or(|last| *first > last.index))
+        while let Some(&(first, _)) = self.terms.back()
+            && first >= first_gone
         {
             self.terms.pop_back();
         }

@@ -118,7 +118,7 @@ pub fn survey(
         segment_bytes: header.segment_bytes,
     });
     if let (Some((from, current)), Some(geometry)) = (from, geometry) {
-        Resync {
+        let mut resync = Resync {
             disk: &**disk,
             directory,
             geometry,
@@ -126,8 +126,8 @@ pub fn survey(
             each,
             current,
             last: None,
-        }
-        .search(from)?;
+        };
+        resync.search(from)?;
     }
     Ok(found)
 }
@@ -181,10 +181,8 @@ fn walk(
             Ok(None) => break,
             Err(error) => {
                 found.damage.push(walker.damage_here(unreadable(error)?));
-                (found.end, found.attested) = (
-                    geometry.position(walker.tail.0, walker.tail.1),
-                    walker.attested,
-                );
+                found.end = geometry.position(walker.tail.0, walker.tail.1);
+                found.attested = walker.attested;
                 // The walker may have counted a group whose frames it could not read.
                 let (place, (epoch, number)) = walker.resume_point();
                 return Ok(Some((place, (epoch, number.saturating_sub(1)))));
@@ -251,47 +249,58 @@ struct Resync<'s> {
 impl Resync<'_> {
     /// Searches from (segment, offset) to the end of the last segment.
     fn search(&mut self, from: (u64, u64)) -> Result<(), StorageError> {
+        let (first_segment, first_offset) = from;
         let numbers: Vec<u64> = self
             .found
             .segments
             .iter()
             .map(|segment| segment.number)
             .collect();
-        for segment in numbers.into_iter().filter(|number| *number >= from.0) {
+        for segment in numbers
+            .into_iter()
+            .filter(|number| *number >= first_segment)
+        {
             let path = segment_path(self.directory, segment);
-            if segment > from.0 {
-                match open_segment(self.disk, &path, Some(self.geometry.segment_bytes)) {
-                    Ok((_, Ok(header))) if header.epoch >= self.current.0 => {
-                        self.last = Some(header.start)
-                    }
-                    Ok((
-                        _,
-                        Err(NoHeader {
-                            what,
-                            is_fresh: false,
-                        }),
-                    )) => self.damaged(segment, 0, what),
-                    Ok(_) => self.last = None,
-                    Err(error) => self.damaged(segment, 0, unreadable(error)?),
-                }
-            }
-            let file = self.disk.open(&path, OpenMode::Read)?;
-            let mut window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
-            let mut offset = if segment == from.0 {
-                from.1
+            if segment == first_segment {
+                self.search_segment(&path, segment, first_offset)?;
             } else {
-                SEGMENT_HEADER_BYTES
-            };
-            while offset <= self.geometry.limit() {
-                offset = match self.step(&mut window, segment, offset) {
-                    Ok(next) => next,
-                    Err(error) => {
-                        self.damaged(segment, offset, unreadable(error)?);
-                        window = Window::new(file.clone(), self.geometry, BLOCK_BYTES);
-                        (offset + 1).next_multiple_of(BLOCK_BYTES)
-                    }
-                };
+                self.read_header(&path, segment)?;
+                self.search_segment(&path, segment, SEGMENT_HEADER_BYTES)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Learns from a segment's header where its log starts, or reports the header as damaged.
+    fn read_header(&mut self, path: &Path, segment: u64) -> Result<(), StorageError> {
+        let (epoch, _) = self.current;
+        match open_segment(self.disk, path, Some(self.geometry.segment_bytes)) {
+            Ok((_, Ok(header))) if header.epoch >= epoch => self.last = Some(header.start),
+            Ok((_, Err(bad))) if !bad.is_fresh => self.damaged(segment, 0, bad.what),
+            Ok(_) => self.last = None,
+            Err(error) => self.damaged(segment, 0, unreadable(error)?),
+        }
+        Ok(())
+    }
+
+    /// Searches one segment, from `offset` to its end.
+    fn search_segment(
+        &mut self,
+        path: &Path,
+        segment: u64,
+        mut offset: u64,
+    ) -> Result<(), StorageError> {
+        let file = self.disk.open(path, OpenMode::Read)?;
+        let mut window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
+        while offset <= self.geometry.limit() {
+            offset = match self.step(&mut window, segment, offset) {
+                Ok(next) => next,
+                Err(error) => {
+                    self.damaged(segment, offset, unreadable(error)?);
+                    window = Window::new(file.clone(), self.geometry, BLOCK_BYTES);
+                    (offset + 1).next_multiple_of(BLOCK_BYTES)
+                }
+            };
         }
         Ok(())
     }
@@ -310,7 +319,10 @@ impl Resync<'_> {
         };
         match block.kind {
             GroupKind::Attest => {}
-            GroupKind::Cut => (self.current, self.last) = ((block.epoch, block.number), None),
+            GroupKind::Cut => {
+                self.current = (block.epoch, block.number);
+                self.last = None;
+            }
             GroupKind::Append => {
                 self.current = (block.epoch, block.number);
                 return self.group(window, segment, offset, &block);
@@ -320,14 +332,15 @@ impl Resync<'_> {
     }
 
     fn may_follow(&self, block: &GroupBlock) -> bool {
+        let (epoch, number) = self.current;
+        let is_newer = block.epoch >= epoch && block.number > number;
         let no_block_yet = self.current == (0, 0);
-        block.epoch >= self.current.0
-            && block.number > self.current.1
-            && (no_block_yet || block.is_near(self.current.0, self.current.1))
-            && block.end
-                <= self
-                    .geometry
-                    .position(block.position.0 / self.geometry.segment_bytes + 1, 0)
+        let is_plausible = no_block_yet || block.is_near(epoch, number);
+        if !is_newer || !is_plausible {
+            return false;
+        }
+        let (segment, _) = self.geometry.place(block.position);
+        block.end <= self.geometry.position(segment + 1, 0)
     }
 
     /// Reads the frames of a group and returns its end offset.
@@ -345,32 +358,28 @@ impl Resync<'_> {
             let header = FrameHeader::parse(&window.bytes(offset, FRAME_HEADER_BYTES as u64)?);
             let fits = |header: &FrameHeader| {
                 let last = self.last.filter(|last| last.next_index() == index);
-                header.log_id.index == index
-                    && offset + span(header.frame_bytes()) <= end
-                    && last.is_none_or(|last| header.follows(last.chain))
-                    && (left > 0 || chain_low(header.chain) == block.chain_low)
+                let is_next = header.log_id.index == index
+                    && last.is_none_or(|last| header.follows(last.chain));
+                let is_within_group = offset + span(header.frame_bytes()) <= end;
+                let matches_block = left > 0 || chain_low(header.chain) == block.chain_low;
+                is_next && is_within_group && matches_block
             };
             let header = match header {
                 Ok(header) if fits(&header) => header,
                 bad => {
-                    let what = bad.err().map_or_else(
-                        || "the frame does not belong to its group".into(),
-                        |bad| bad.to_string(),
-                    );
-                    self.lost(
-                        segment,
-                        offset,
-                        index,
-                        format!("{what}; of its group, {} frames are lost", left + 1),
-                    );
+                    let defect = match bad {
+                        Ok(_) => "the frame does not belong to its group".to_owned(),
+                        Err(error) => error.to_string(),
+                    };
+                    let what = format!("{defect}; of its group, {} frames are lost", left + 1);
+                    self.lost(segment, offset, index, what);
                     self.last = None;
                     return Ok(end);
                 }
             };
-            let payload = window.bytes(
-                offset + FRAME_HEADER_BYTES as u64,
-                header.payload_bytes() as u64,
-            )?;
+
+            let payload_at = offset + FRAME_HEADER_BYTES as u64;
+            let payload = window.bytes(payload_at, header.payload_bytes() as u64)?;
             let start = LogEnd {
                 previous: Some(header.log_id),
                 chain: header.chain,
@@ -400,12 +409,9 @@ impl Resync<'_> {
         let position = self.geometry.position(segment, offset);
         let file = segment_path(self.directory, segment);
         // The walk has already reported the first damage.
-        if !self
-            .found
-            .damage
-            .iter()
-            .any(|damage| (&damage.file, damage.offset) == (&file, offset))
-        {
+        let is_here = |damage: &JournalDamage| damage.file == file && damage.offset == offset;
+        let is_reported = self.found.damage.iter().any(is_here);
+        if !is_reported {
             self.found.damage.push(JournalDamage {
                 position,
                 file,
@@ -485,13 +491,11 @@ pub fn frames(
         }
         let next = walker.next_frame().transpose();
         over = !matches!(next, Some(Ok(_)));
-        next.or_else(|| {
-            walker
-                .ending()
-                .damage
-                .as_ref()
-                .map(|damage| Err(damage.error()))
-        })
+        if next.is_some() {
+            return next;
+        }
+        let damage = walker.ending().damage.as_ref()?;
+        Some(Err(damage.error()))
     }))
 }
 

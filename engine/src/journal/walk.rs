@@ -177,17 +177,14 @@ impl Walker {
                 format!("it is segment {}", header.number),
             ));
         }
+
+        let segment = Segment::new(first, header.start, file.clone(), geometry.segment_bytes);
         Ok(Self {
             disk,
             directory: directory.to_path_buf(),
             numbers,
             geometry,
-            segments: VecDeque::from([Segment::new(
-                first,
-                header.start,
-                file.clone(),
-                geometry.segment_bytes,
-            )]),
+            segments: VecDeque::from([segment]),
             last: header.start,
             tail: (first, SEGMENT_HEADER_BYTES),
             attested: geometry.position(first, SEGMENT_HEADER_BYTES),
@@ -218,17 +215,15 @@ impl Walker {
             }
             match self.frame_here(group)? {
                 Ok(frame) => return Ok(Some(self.step_over(frame, group))),
-                Err(what) => {
-                    let cut = self
-                        .block_here()?
-                        .filter(|block| self.is_next_cut(block, self.last));
-                    match cut {
-                        Some(block) => self.step_over_cut(&block),
-                        None => {
-                            self.end(&what, group.end_offset, group.end_offset - self.offset)?
-                        }
+                Err(what) => match self.block_here()? {
+                    Some(block) if self.is_next_cut(&block, self.last) => {
+                        self.step_over_cut(&block)
                     }
-                }
+                    _ => {
+                        let unfinished_bytes = group.end_offset - self.offset;
+                        self.end(&what, group.end_offset, unfinished_bytes)?;
+                    }
+                },
             }
         }
         Ok(None)
@@ -272,10 +267,12 @@ impl Walker {
 
     /// The highest attested position, counting an attest block at the end.
     pub fn attested_at_end(&mut self) -> Result<JournalPosition, StorageError> {
-        let block = self
-            .block_here()?
-            .filter(|block| block.kind == GroupKind::Attest && block.epoch == self.epoch);
-        Ok(block.map_or(self.attested, |block| self.attested.max(block.attested)))
+        match self.block_here()? {
+            Some(block) if block.kind == GroupKind::Attest && block.epoch == self.epoch => {
+                Ok(self.attested.max(block.attested))
+            }
+            _ => Ok(self.attested),
+        }
     }
 
     fn between_groups(&mut self) -> Result<(), StorageError> {
@@ -327,14 +324,11 @@ impl Walker {
     /// no witness attests.
     fn enter_group(&mut self, block: &GroupBlock) -> Result<(), StorageError> {
         let end_offset = self.offset + (block.end.0 - block.position.0);
-        let frames_left = block.frames;
-        let chain_low = block.chain_low;
-        let attested = block.attested;
         let group = CurrentGroup {
-            frames_left,
+            frames_left: block.frames,
             end_offset,
-            chain_low,
-            attested,
+            chain_low: block.chain_low,
+            attested: block.attested,
         };
         self.number = block.number;
         if let Some((bad_offset, what)) = self.bad_header(group)? {
@@ -375,8 +369,11 @@ impl Walker {
                     let bytes = self.headers.bytes(offset, GROUP_BLOCK_BYTES as u64)?;
                     let block =
                         GroupBlock::decode(&bytes, self.geometry.position(self.segment, offset));
-                    let cut = block.is_some_and(|block| self.is_next_cut(&block, last));
-                    return Ok((!cut).then_some((offset, what)));
+                    let is_cut = block.is_some_and(|block| self.is_next_cut(&block, last));
+                    if is_cut {
+                        return Ok(None);
+                    }
+                    return Ok(Some((offset, what)));
                 }
             }
         }
@@ -430,26 +427,15 @@ impl Walker {
         }
         let path = segment_path(&self.directory, number);
         let (file, header) = open_segment(&*self.disk, &path, Some(self.geometry.segment_bytes))?;
-        if let Err(NoHeader {
-            what,
-            is_fresh: false,
-        }) = header
-        {
-            let WitnessSearch { epoch, number, .. } =
-                self.find_witness(self.offset, self.position())?;
-            let damage = Some(JournalDamage {
-                file: path,
-                offset: 0,
-                ..self.damage_here(what)
-            });
-            self.ending = Some(Ending {
-                damage,
-                unfinished_bytes: 0,
-                epoch,
-                number,
-            });
-            return Ok(true);
-        }
+        let header = match header {
+            Ok(header) => header,
+            Err(bad) if bad.is_fresh => return Ok(false),
+            Err(bad) => {
+                self.end_at_bad_header(path, bad.what)?;
+                return Ok(true);
+            }
+        };
+
         let expected = SegmentHeader {
             number,
             segment_bytes: self.geometry.segment_bytes,
@@ -457,20 +443,34 @@ impl Walker {
             epoch: self.epoch,
             start: self.last,
         };
-        if header != Ok(expected) {
+        if header != expected {
             return Ok(false);
         }
-        self.segments.push_back(Segment::new(
-            number,
-            self.last,
-            file.clone(),
-            self.geometry.segment_bytes,
-        ));
+
+        let segment = Segment::new(number, self.last, file.clone(), self.geometry.segment_bytes);
+        self.segments.push_back(segment);
         self.window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
         self.headers = Window::new(file, self.geometry, HEADER_WINDOW_BYTES);
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         Ok(true)
+    }
+
+    /// Ends the walk here, because the header of the next segment, `file`, is damaged.
+    fn end_at_bad_header(&mut self, file: PathBuf, what: String) -> Result<(), StorageError> {
+        let search = self.find_witness(self.offset, self.position())?;
+        let damage = JournalDamage {
+            file,
+            offset: 0,
+            ..self.damage_here(what)
+        };
+        self.ending = Some(Ending {
+            damage: Some(damage),
+            unfinished_bytes: 0,
+            epoch: search.epoch,
+            number: search.number,
+        });
+        Ok(())
     }
 
     /// Ends the walk here: at damage if there is a witness, otherwise at an unfinished group.
@@ -480,28 +480,22 @@ impl Walker {
         search_from: u64,
         unfinished_bytes: u64,
     ) -> Result<(), StorageError> {
-        let WitnessSearch {
-            witness,
-            epoch,
-            number,
-        } = self.find_witness(search_from, self.position())?;
-        let damage = witness.map(
-            |GroupBlock {
-                 number,
-                 position,
-                 attested,
-                 ..
-             }| {
-                self.damage_here(format!(
-                    "{what}, though group {number} at {position} attests {attested}"
-                ))
-            },
-        );
+        let search = self.find_witness(search_from, self.position())?;
+        let damage = search.witness.map(|witness| {
+            let GroupBlock {
+                number,
+                position,
+                attested,
+                ..
+            } = witness;
+            let what = format!("{what}, though group {number} at {position} attests {attested}");
+            self.damage_here(what)
+        });
         self.ending = Some(Ending {
             damage,
             unfinished_bytes,
-            epoch,
-            number,
+            epoch: search.epoch,
+            number: search.number,
         });
         Ok(())
     }
@@ -521,16 +515,18 @@ fn next_header(
     let id = header.log_id;
     let end = offset + span(header.frame_bytes());
     let is_last = group.frames_left == 1;
-    if !(if is_last {
+    let lengths_agree = if is_last {
         end == group.end_offset
     } else {
         end < group.end_offset
-    }) {
+    };
+    if !lengths_agree {
         return Ok(Err(format!(
             "the lengths of frame {id} and of its group disagree"
         )));
     }
-    if id.index != last.next_index() || last.previous.is_some_and(|last| last.term > id.term) {
+    let term_goes_back = last.previous.is_some_and(|last| last.term > id.term);
+    if id.index != last.next_index() || term_goes_back {
         return Ok(Err(format!(
             "frame {id} does not follow {:?}",
             last.previous
@@ -566,67 +562,66 @@ impl Walker {
         search_from: u64,
         position: JournalPosition,
     ) -> Result<WitnessSearch, StorageError> {
-        let Self {
-            disk, directory, ..
-        } = self;
-        let geometry = self.geometry;
-        let from = (self.segment, search_from);
         let mut found = WitnessSearch {
             witness: None,
             epoch: self.epoch,
             number: self.number,
         };
-        for segment in self
-            .numbers
-            .iter()
-            .copied()
-            .filter(|segment| *segment >= from.0)
-        {
-            let mut window = Window::new(
-                disk.open(&segment_path(directory, segment), OpenMode::Read)?,
-                geometry,
-                WINDOW_BYTES,
-            );
-            let mut offset = SECOND_ATTEST_OFFSET;
-            let begin = if segment == from.0 {
-                from.1
-            } else {
-                SEGMENT_HEADER_BYTES
-            };
-            loop {
-                let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
-                    // At `from`, a read error may hide an acknowledged group. Elsewhere it hides at
-                    // most a witness, as bad bytes would.
-                    Err(error) if error.is_unreadable() && (segment, offset) != from => {
-                        offset = if offset == SECOND_ATTEST_OFFSET {
-                            begin
-                        } else {
-                            next_block(offset)
-                        };
-                        continue;
-                    }
-                    read => read?,
-                };
-                if bytes.len() < GROUP_BLOCK_BYTES {
-                    break;
-                }
-                let block = GroupBlock::decode(&bytes, geometry.position(segment, offset));
-                if let Some(block) = block.filter(|block| block.is_near(self.epoch, self.number)) {
-                    let newer = block.epoch >= self.epoch && block.number > self.number;
-                    if newer && block.attested > position && found.witness.is_none() {
-                        found.witness = Some(block);
-                    }
-                    found.epoch = found.epoch.max(block.epoch);
-                    found.number = found.number.max(block.number);
-                }
-                offset = if offset == SECOND_ATTEST_OFFSET {
-                    begin
-                } else {
-                    offset + UNIT_BYTES
-                };
+        for &segment in &self.numbers {
+            if segment == self.segment {
+                self.search_segment(segment, search_from, position, &mut found)?;
+            } else if segment > self.segment {
+                self.search_segment(segment, SEGMENT_HEADER_BYTES, position, &mut found)?;
             }
         }
         Ok(found)
+    }
+
+    /// Checks the attest block's copy in a segment's header, and then every unit from `begin`.
+    fn search_segment(
+        &self,
+        segment: u64,
+        begin: u64,
+        position: JournalPosition,
+        found: &mut WitnessSearch,
+    ) -> Result<(), StorageError> {
+        let path = segment_path(&self.directory, segment);
+        let file = self.disk.open(&path, OpenMode::Read)?;
+        let mut window = Window::new(file, self.geometry, WINDOW_BYTES);
+        let mut offset = SECOND_ATTEST_OFFSET;
+        loop {
+            let in_header = offset == SECOND_ATTEST_OFFSET;
+            let at_start_of_search = segment == self.segment && offset == begin;
+            let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {
+                // At the start of the search, a read error may hide an acknowledged group.
+                // Elsewhere it hides at most a witness, as bad bytes would.
+                Err(error) if error.is_unreadable() && !at_start_of_search => {
+                    offset = if in_header { begin } else { next_block(offset) };
+                    continue;
+                }
+                read => read?,
+            };
+            if bytes.len() < GROUP_BLOCK_BYTES {
+                return Ok(());
+            }
+
+            let block = GroupBlock::decode(&bytes, self.geometry.position(segment, offset));
+            if let Some(block) = block
+                && block.is_near(self.epoch, self.number)
+            {
+                let newer = block.epoch >= self.epoch && block.number > self.number;
+                if newer && block.attested > position && found.witness.is_none() {
+                    found.witness = Some(block);
+                }
+                found.epoch = found.epoch.max(block.epoch);
+                found.number = found.number.max(block.number);
+            }
+            offset = if in_header {
+                begin
+            } else {
+                offset + UNIT_BYTES
+            };
+        }
     }
 }
 
@@ -670,20 +665,18 @@ impl Window {
                 // requested blocks.
                 Err(error) if error.is_unreadable() => {
                     self.read_bytes = 0;
-                    self.read(
-                        offset,
-                        (offset + length).next_multiple_of(BLOCK_BYTES) - offset,
-                    )?
+                    let end = (offset + length).next_multiple_of(BLOCK_BYTES);
+                    self.read(offset, end - offset)?
                 }
                 read => read?,
             };
-            (self.start, self.bytes) = (offset, bytes);
+            self.start = offset;
+            self.bytes = bytes;
         }
+
         let from = usize::try_from(offset - self.start).expect("within the window");
-        let to = self
-            .bytes
-            .len()
-            .min(from + usize::try_from(length).expect("a frame fits memory"));
+        let length = usize::try_from(length).expect("a frame fits memory");
+        let to = self.bytes.len().min(from + length);
         Ok(self.bytes.slice(from..to))
     }
 

@@ -73,6 +73,14 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    /// Whether a test has set the fail point that runs a group's callbacks before its sync.
+    #[inline]
+    fn acknowledges_before_sync(&self) -> bool {
+        self.options
+            .fail_points
+            .is_set("journal.acknowledge_before_sync")
+    }
+
     /// Stops the journal. Fails `completions` first, then all queued jobs.
     fn poison(&self, error: &StorageError, mut completions: Completions) {
         tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
@@ -130,10 +138,7 @@ fn step(shared: &Shared, writer: &mut SegmentWriter) -> bool {
     match perform(shared, writer, work) {
         Ok(()) => {
             completions.complete(Ok(()));
-            if shared
-                .options
-                .fail_points
-                .is_set("journal.acknowledge_before_sync")
+            if shared.acknowledges_before_sync()
                 && let Err(error) = writer.file.sync_data()
             {
                 shared.poison(&error, Completions::default());
@@ -152,7 +157,8 @@ fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<()
             let took = began.elapsed();
             let mut state = shared.state.lock();
             state.finish_group(&frames, written, took);
-            if !std::mem::replace(&mut state.unattested, true) {
+            if !state.unattested {
+                state.unattested = true;
                 // Starts the writer thread's idle timer.
                 shared.wake.notify_one();
             }
@@ -224,7 +230,8 @@ pub(super) fn run(shared: &Shared) {
             continue;
         }
         let groups = state.stats.groups;
-        if state.closing && !(working && state.drainer.is_some()) {
+        let caller_drains = working && state.drainer.is_some();
+        if state.closing && !caller_drains {
             if working && state.unattested {
                 state.attest();
                 drop(state);
@@ -232,10 +239,13 @@ pub(super) fn run(shared: &Shared) {
             }
             return;
         }
+
         if !working || !state.unattested {
             shared.wake.wait(&mut state);
-        } else if shared.wake.wait_for(&mut state, IDLE).timed_out() && state.is_idle_since(groups)
-        {
+            continue;
+        }
+        let waited = shared.wake.wait_for(&mut state, IDLE);
+        if waited.timed_out() && state.is_idle_since(groups) {
             state.attest();
         }
     }
@@ -288,19 +298,18 @@ impl SegmentWriter {
         } = *end;
         let file = disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?;
         let attested = geometry.position(segment, offset);
-        let (number, epoch, must_truncate, tail, retrier) = Default::default();
         Ok(Self {
             geometry,
             segment,
             file,
             offset,
-            number,
-            epoch,
+            number: 0,
+            epoch: 0,
             attested,
             last,
-            must_truncate,
-            tail,
-            retrier,
+            must_truncate: false,
+            tail: None,
+            retrier: Arc::default(),
         })
     }
 
@@ -335,12 +344,14 @@ impl SegmentWriter {
             !self.must_truncate,
             "an append before the required truncation"
         );
+
         let attested = self.durable();
         let segment = if fresh {
             Some(self.begin_segment(shared, frames)?)
         } else {
             None
         };
+
         let begin = self.offset;
         let mut end = begin + UNIT_BYTES;
         let mut positions = Vec::with_capacity(frames.len());
@@ -352,6 +363,7 @@ impl SegmentWriter {
             end <= self.geometry.limit(),
             "a group stays within its segment"
         );
+
         let last = LogEnd::after(frames.last().expect("a group has frames"));
         let block = GroupBlock {
             attested,
@@ -370,13 +382,10 @@ impl SegmentWriter {
                 self.write_blocks(begin - before.len() as u64, &before, parts, end)?
             }
         };
-        if !shared
-            .options
-            .fail_points
-            .is_set("journal.acknowledge_before_sync")
-        {
+        if !shared.acknowledges_before_sync() {
             self.file.sync_data()?;
         }
+
         self.last = last;
         self.number = block.number;
         self.offset = end;
@@ -408,17 +417,10 @@ impl SegmentWriter {
         frames: &[Frame],
     ) -> Result<Segment, StorageError> {
         let spare = spare::take(shared)?;
-        let group_bytes = UNIT_BYTES
-            + frames
-                .iter()
-                .map(|frame| span(frame.frame_bytes()))
-                .sum::<u64>();
-        let needed = shared
-            .state
-            .lock()
-            .spares
-            .rooms
-            .holding(SEGMENT_HEADER_BYTES + group_bytes);
+        let frame_bytes: u64 = frames.iter().map(|frame| span(frame.frame_bytes())).sum();
+        let group_end = SEGMENT_HEADER_BYTES + UNIT_BYTES + frame_bytes;
+        let needed = shared.state.lock().spares.rooms.holding(group_end);
+
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
         // Each step is retried separately, so a completed step is never repeated.
@@ -433,18 +435,15 @@ impl SegmentWriter {
             self.retrier
                 .retry(|| self.file.allocate(spare.room, needed - spare.room))?;
         }
+
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         self.tail = None;
         let file = self
             .retrier
             .retry(|| shared.disk.open(&path, OpenMode::Read))?;
-        Ok(Segment::new(
-            number,
-            self.last,
-            file,
-            spare.room.max(needed),
-        ))
+        let room = spare.room.max(needed);
+        Ok(Segment::new(number, self.last, file, room))
     }
 
     /// Whether unattested groups exist and an attest block fits.
@@ -460,12 +459,8 @@ impl SegmentWriter {
         let encoded = self.next_block(GroupKind::Attest, position).encode();
         let offset = self.offset;
         let before = self.take_tail()?;
-        self.write_blocks(
-            offset - before.len() as u64,
-            &before,
-            vec![&encoded],
-            offset + UNIT_BYTES,
-        )?;
+        let block_start = offset - before.len() as u64;
+        self.write_blocks(block_start, &before, vec![&encoded], offset + UNIT_BYTES)?;
         self.tail = Some(before);
         self.attested = position;
         match self.attest_in_header(position) {
@@ -525,11 +520,10 @@ impl SegmentWriter {
             .map(IoSlice::new)
             .collect();
         self.retrier.retry(|| self.file.write_at(&slices, offset))?;
-        let written = &slices[..slices.len() - 1];
-        self.tail = Some(last_bytes(
-            written,
-            usize::try_from(end % BLOCK_BYTES).expect("less than a block"),
-        ));
+
+        let without_zeros = &slices[..slices.len() - 1];
+        let tail_bytes = usize::try_from(end % BLOCK_BYTES).expect("less than a block");
+        self.tail = Some(last_bytes(without_zeros, tail_bytes));
         Ok(full - offset)
     }
 }
@@ -608,6 +602,7 @@ impl SegmentWriter {
         if !options.fail_points.is_set("journal.truncation_not_synced") {
             file.sync_data()?;
         }
+
         self.segment = target.segment;
         self.file = file;
         self.offset = target.offset + UNIT_BYTES;
