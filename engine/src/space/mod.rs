@@ -173,15 +173,20 @@ impl Space {
     /// Sets the level. `frame_bytes` is the space that an ordinary frame may need.
     pub(crate) fn with_level(mut self, options: &SpaceOptions, frame_bytes: u64) -> Self {
         let mark = |bytes: u64| options.reserve_bytes.saturating_add(bytes);
-        self.level = match self.room_bytes() {
-            available if available < frame_bytes => SpaceLevel::Full,
-            available if available < mark(options.low_bytes) => SpaceLevel::DeletesOnly,
-            available if available < mark(options.high_bytes) => SpaceLevel::NoGrowth,
-            _ => SpaceLevel::Normal,
+        let low_mark = mark(options.low_bytes);
+        let high_mark = mark(options.high_bytes);
+        let available = self.room_bytes();
+
+        self.level = if available < frame_bytes {
+            SpaceLevel::Full
+        } else if available < low_mark {
+            SpaceLevel::DeletesOnly
+        } else if available < high_mark {
+            SpaceLevel::NoGrowth
+        } else {
+            SpaceLevel::Normal
         };
-        self.growth_bytes = self
-            .room_bytes()
-            .saturating_sub(mark(options.high_bytes).max(frame_bytes));
+        self.growth_bytes = available.saturating_sub(high_mark.max(frame_bytes));
         self
     }
 }
@@ -289,7 +294,12 @@ impl Reserve {
     /// Releases `bytes`, or one step if that is more, if `error` reports a full disk. Returns
     /// whether to retry.
     pub(crate) fn release_for(&self, error: &StorageError, bytes: u64) -> bool {
-        error.wants_space() && self.give(bytes.max(MIN_RELEASE_BYTES).max(self.wanted() / 16)) > 0
+        if !error.wants_space() {
+            return false;
+        }
+        let step = MIN_RELEASE_BYTES.max(self.wanted() / 16);
+        let given = self.give(bytes.max(step));
+        given > 0
     }
 
     /// Runs `call`, and retries it while the disk is full and the reserve can release space.
@@ -298,9 +308,13 @@ impl Reserve {
         mut call: impl FnMut() -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         loop {
-            match call() {
-                Err(error) if self.release_for(&error, 0) => {}
-                done => return done,
+            let error = match call() {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let released = self.release_for(&error, 0);
+            if !released {
+                return Err(error);
             }
         }
     }

@@ -127,23 +127,29 @@ impl Retrier {
     ) -> Result<T, StorageError> {
         let mut failed = false;
         loop {
-            match call() {
+            let error = match call() {
                 Ok(done) => {
                     if failed {
                         self.succeeded();
                     }
                     return Ok(done);
                 }
-                Err(error) if self.should_retry(&error, 0) => failed = true,
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+            if !self.should_retry(&error, 0) {
+                return Err(error);
             }
+            failed = true;
         }
     }
 
     /// Decides whether to retry after `error`. First releases at least `bytes` from the reserve, or
     /// pauses if that does not help.
     pub(crate) fn should_retry(&self, error: &StorageError, bytes: u64) -> bool {
-        let (Some(settings), Some(shortage)) = (self.settings.get(), Shortage::of(error)) else {
+        let Some(settings) = self.settings.get() else {
+            return false;
+        };
+        let Some(shortage) = Shortage::of(error) else {
             return false;
         };
         if settings.reserve.release_for(error, bytes) {
@@ -153,7 +159,8 @@ impl Retrier {
         if !settings.waits || self.ended.load(Ordering::Acquire) {
             return false;
         }
-        if waits_for.replace(shortage) != Some(shortage) {
+        let waited_for = waits_for.replace(shortage);
+        if waited_for != Some(shortage) {
             tracing::error!(%error, "the journal waits for {}", shortage.words());
         }
         self.end.wait_for(&mut waits_for, PAUSE);

@@ -145,14 +145,12 @@ const AMPLE_BYTES: u64 = 1 << 30;
 impl Sizes {
     /// The sizes as the options give them.
     pub fn configured(space: SpaceOptions, checkpoint_bytes: u64, retention_bytes: u64) -> Self {
-        let segment_bytes = u64::MAX;
-        let ordinary_frame_bytes = u64::MAX;
         Self {
             space,
             checkpoint_bytes,
             retention_bytes,
-            segment_bytes,
-            ordinary_frame_bytes,
+            segment_bytes: u64::MAX,
+            ordinary_frame_bytes: u64::MAX,
             margin_bytes: 0,
         }
     }
@@ -176,9 +174,8 @@ impl Sizes {
             sizes.retention_bytes = self.retention_bytes.min(journal_share / 8);
         }
         if fitted.checkpoint {
-            sizes.checkpoint_bytes = self
-                .checkpoint_bytes
-                .min((journal_share / 12).max(LEAST_CHECKPOINT_BYTES));
+            let affordable = (journal_share / 12).max(LEAST_CHECKPOINT_BYTES);
+            sizes.checkpoint_bytes = self.checkpoint_bytes.min(affordable);
             if usage.free.saturating_sub(space.high_bytes) < AMPLE_BYTES {
                 sizes.margin_bytes = MARGIN_BYTES.min(capacity / 8);
             }
