@@ -57,9 +57,9 @@ pub(crate) fn prefetch_line(page: &Page, line: usize) {
 /// in parallel, which in a virtual machine takes longer than the load itself.
 #[inline]
 pub(crate) fn prefetch_addresses(page: &Page) {
-    [0, PAGE_BYTES / 2, PAGE_BYTES - 1]
-        .into_iter()
-        .for_each(|byte| prefetch_line(page, byte / CACHE_LINE_BYTES));
+    for byte in [0, PAGE_BYTES / 2, PAGE_BYTES - 1] {
+        prefetch_line(page, byte / CACHE_LINE_BYTES);
+    }
 }
 
 /// The XXH3-64 of bytes 8.. of `page`, by the fastest code that the processor runs. Prefetches
@@ -70,7 +70,9 @@ pub(super) fn hash_page(page: &Page, seed: u64, next: &Page) -> u64 {
         // SAFETY: the processor has AVX2.
         return unsafe { super::page::avx2::hash(page, seed, next) };
     }
-    (0..PAGE_BYTES / CACHE_LINE_BYTES).for_each(|line| prefetch_line(next, line));
+    for line in 0..PAGE_BYTES / CACHE_LINE_BYTES {
+        prefetch_line(next, line);
+    }
     xxhash_rust::xxh3::xxh3_64_with_seed(&page.bytes()[8..], seed)
 }
 

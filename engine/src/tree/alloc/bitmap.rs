@@ -143,7 +143,10 @@ pub(super) fn find_clear(bitmap: &Page, from: u32, count: u32, note: u32) -> Run
             start = at;
         }
     }
-    search.words = at.min(PAGES_PER_GROUP - 1) / 64 + 1 - from.min(PAGES_PER_GROUP - 1) / 64;
+
+    let first_word = from.min(PAGES_PER_GROUP - 1) / 64;
+    let last_word = at.min(PAGES_PER_GROUP - 1) / 64;
+    search.words = last_word + 1 - first_word;
     search
 }
 
@@ -167,9 +170,8 @@ pub(super) fn clear_from(bitmap: &Page, start: u32, most: u32) -> u32 {
     let mut count = 0;
     while count < most && start + count < PAGES_PER_GROUP {
         let first = start + count;
-        let clear = (word(bitmap, first / 64) >> (first % 64))
-            .trailing_zeros()
-            .min(64 - first % 64);
+        let rest = word(bitmap, first / 64) >> (first % 64);
+        let clear = rest.trailing_zeros().min(64 - first % 64);
         count += clear;
         if clear < 64 - first % 64 {
             break;

@@ -108,12 +108,10 @@ impl Summary {
         self.allocated += count;
         self.longest = self.longest.min(PAGES_PER_GROUP - self.allocated);
         self.begins[class] = search.first_noted as u16;
-        for begins in self
-            .begins
-            .iter_mut()
-            .filter(|begins| u32::from(**begins) == start)
-        {
-            *begins = (start + count) as u16;
+        for begins in &mut self.begins {
+            if u32::from(*begins) == start {
+                *begins = (start + count) as u16;
+            }
         }
     }
 
@@ -183,12 +181,8 @@ impl Allocator {
             let bitmap = source.page(number)?;
             if let Some(what) = bitmap_defect(&bitmap, group, page_count) {
                 let offset = u64::from(number.0) * PAGE_BYTES as u64;
-                return Err(StorageError::corrupted(
-                    source.file(),
-                    offset,
-                    format!("page {number}: {what}"),
-                )
-                .into());
+                let what = format!("page {number}: {what}");
+                return Err(StorageError::corrupted(source.file(), offset, what).into());
             }
             groups.push(Summary::new(bitmap::count_set(&bitmap)));
         }
@@ -329,11 +323,8 @@ impl Allocator {
             "page count {page_count}, not {}",
             self.page_count
         );
-        while self.groups.len() > 1
-            && self
-                .groups
-                .last()
-                .is_some_and(|summary| summary.allocated == 1)
+        while let [_, .., last] = self.groups.as_slice()
+            && last.allocated == 1
         {
             Arc::make_mut(&mut self.groups).pop();
             self.page_count = self.groups.len() as u32 * PAGES_PER_GROUP;
@@ -369,12 +360,8 @@ impl Allocator {
     /// The number of free pages in the file.
     #[must_use]
     pub fn free_pages(&self) -> u32 {
-        self.page_count
-            - self
-                .groups
-                .iter()
-                .map(|summary| summary.allocated)
-                .sum::<u32>()
+        let allocated: u32 = self.groups.iter().map(|summary| summary.allocated).sum();
+        self.page_count - allocated
     }
 
     /// The number of bitmap words scanned so far.
@@ -404,10 +391,8 @@ fn bitmap_defect(bitmap: &Page, group: PageGroup, page_count: u32) -> Option<&'s
     if bitmap.kind() != Some(PageKind::Bitmap) {
         return Some("expected an allocation bitmap");
     }
-    if bitmap.bytes()[9..crate::tree::page::PAGE_HEADER_BYTES]
-        .iter()
-        .any(|byte| *byte != 0)
-    {
+    let reserved = &bitmap.bytes()[9..crate::tree::page::PAGE_HEADER_BYTES];
+    if reserved.iter().any(|byte| *byte != 0) {
         return Some("an allocation bitmap with non-zero reserved header bytes");
     }
     if (0..group.fixed_pages()).any(|index| !bitmap::bit(bitmap, index)) {

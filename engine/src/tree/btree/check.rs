@@ -71,7 +71,8 @@ pub(crate) fn check_tree<S: PageSource + ?Sized, V: TreeVisitor + ?Sized>(
         }
         return Ok(());
     };
-    walk(source, tree, root, Content::Entries(tree.kind), visitor).map(drop)
+    walk(source, tree, root, Content::Entries(tree.kind), visitor)?;
+    Ok(())
 }
 
 /// Checks a non-empty tree and returns the number of pages found.
@@ -178,8 +179,10 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
             return Err(PageDefect("a page without cells").into());
         }
         if level == LEAF {
-            return (0..node.count())
-                .try_for_each(|slot| self.entry(number, &node.leaf_cell(slot)?));
+            for slot in 0..node.count() {
+                self.entry(number, &node.leaf_cell(slot)?)?;
+            }
+            return Ok(());
         }
         if level + 1 == self.height && node.count() == 1 {
             return Err(PageDefect("a root with only one child").into());
@@ -255,10 +258,8 @@ impl<'c, S: PageSource + ?Sized, V: TreeVisitor + ?Sized> TreeCheck<'c, '_, S, V
                 self.visitor
                     .problem(number, "expected an overflow page".to_owned());
             }
-            if current.bytes()[9..PAGE_HEADER_BYTES]
-                .iter()
-                .any(|byte| *byte != 0)
-            {
+            let reserved = &current.bytes()[9..PAGE_HEADER_BYTES];
+            if reserved.iter().any(|byte| *byte != 0) {
                 self.visitor.problem(
                     number,
                     "an overflow page with non-zero reserved header bytes".to_owned(),
@@ -283,12 +284,14 @@ fn check_layout(page: &Page, node: &Node<'_>) -> Result<(), PageDefect> {
         .map(|slot| Ok((node.offset(slot)?, node.cell_bytes(slot)?)))
         .collect::<Result<Vec<_>, PageDefect>>()?;
     cells.sort_unstable();
-    if cells
-        .windows(2)
-        .any(|pair| pair[0].0 + pair[0].1 > pair[1].0)
-    {
-        return Err(PageDefect("cells overlap"));
+    let mut previous_end = 0;
+    for &(offset, bytes) in &cells {
+        if offset < previous_end {
+            return Err(PageDefect("cells overlap"));
+        }
+        previous_end = offset + bytes;
     }
+
     let live: usize = cells.iter().map(|(_, bytes)| bytes).sum();
     if PAGE_BYTES - node.cells_start() != live + node.dead_bytes() {
         return Err(PageDefect("a wrong count of dead bytes"));
@@ -319,7 +322,9 @@ fn check_keys(
         if previous.is_some_and(|previous| previous >= key) {
             return Err(PageDefect("keys out of order"));
         }
-        if lower.is_some_and(|lower| key < lower) || upper.is_some_and(|upper| key >= upper) {
+        let is_below = lower.is_some_and(|lower| key < lower);
+        let is_above = upper.is_some_and(|upper| key >= upper);
+        if is_below || is_above {
             return Err(PageDefect(
                 "a key outside the bounds that the branch above sets",
             ));

@@ -54,7 +54,7 @@ enum Direction {
 /// The next slot in `direction`, in a page of `count` slots.
 fn adjacent(slot: usize, count: usize, direction: Direction) -> Option<usize> {
     match direction {
-        Direction::Forward => Some(slot + 1).filter(|slot| *slot < count),
+        Direction::Forward => (slot + 1 < count).then_some(slot + 1),
         Direction::Back => slot.checked_sub(1),
     }
 }
@@ -250,17 +250,11 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         let leaf = self.current_leaf().clone();
         let number = self.steps[self.branches()].page;
         if self.entry.run.is_some() {
-            return Err(damaged(
-                self.source,
-                number,
-                PageDefect("an overflow run in a multi-value tree"),
-            ));
+            let defect = PageDefect("an overflow run in a multi-value tree");
+            return Err(damaged(self.source, number, defect));
         }
-        Ok((
-            number,
-            leaf,
-            self.entry.payload_start..self.entry.payload_end,
-        ))
+        let payload = self.entry.payload_start..self.entry.payload_end;
+        Ok((number, leaf, payload))
     }
 
     /// Returns an error unless the entry is a valid key without a payload, as in a tree of values.
@@ -282,7 +276,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     }
 
     fn reset(&mut self) {
-        (self.state, self.leaf) = (CursorState::Unpositioned, None);
+        self.state = CursorState::Unpositioned;
+        self.leaf = None;
     }
 
     fn fail(&mut self, number: PageNumber, damage: PageDefect) -> ReadError {
@@ -329,9 +324,10 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             })?;
         }
         let page = self.source.page(number)?;
-        let count = Node::leaf(&page)
-            .map_err(|damage| self.fail(number, damage))?
-            .count();
+        let count = match Node::leaf(&page) {
+            Ok(node) => node.count(),
+            Err(damage) => return Err(self.fail(number, damage)),
+        };
         if count == 0 {
             return Err(self.fail(number, PageDefect("a leaf without entries")));
         }
@@ -339,7 +335,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             page: number,
             slot: 0,
         };
-        (self.leaf, self.leaf_entries) = (Some(page), count);
+        self.leaf = Some(page);
+        self.leaf_entries = count;
         Ok(())
     }
 
@@ -369,26 +366,23 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             return Ok(None);
         };
         self.descend(root, 0, |node| node.child_slot(key))?;
-        let found = Node::leaf(self.leaf.as_ref().expect("a descent ends in a leaf"))
-            .and_then(|node| node.find(key));
-        found
-            .map(Some)
-            .map_err(|damage| self.fail(self.steps[self.branches()].page, damage))
+        let leaf = self.leaf.as_ref().expect("a descent ends in a leaf");
+        match Node::leaf(leaf).and_then(|node| node.find(key)) {
+            Ok(found) => Ok(Some(found)),
+            Err(damage) => Err(self.fail(self.steps[self.branches()].page, damage)),
+        }
     }
 
     /// Starts to prefetch the next leaf, if it has the same parent.
     fn start_prefetch(&mut self, direction: Direction) {
-        let Some(Step { page, slot }) = self
-            .branches()
-            .checked_sub(1)
-            .map(|index| self.steps[index])
-        else {
+        let Some(parent) = self.branches().checked_sub(1) else {
             return;
         };
+        let Step { page, slot } = self.steps[parent];
         let child = |branch| {
             let node = Node::branch(branch).ok()?;
-            node.child(adjacent(usize::from(slot), node.count(), direction)?)
-                .ok()
+            let next_slot = adjacent(usize::from(slot), node.count(), direction)?;
+            node.child(next_slot).ok()
         };
         let next = self.source.cached_page(page).and_then(child);
         let next = next.and_then(|number| self.source.cached_page(number));
@@ -433,9 +427,10 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         for index in (0..self.branches()).rev() {
             let Step { page: number, slot } = self.steps[index];
             let next = read_node(self.source, number, BRANCH, |node| {
-                adjacent(slot.into(), node.count(), direction)
-                    .map(|slot| Ok((slot, node.child(slot)?)))
-                    .transpose()
+                match adjacent(slot.into(), node.count(), direction) {
+                    Some(slot) => Ok(Some((slot, node.child(slot)?))),
+                    None => Ok(None),
+                }
             })?;
             if let Some((slot, child)) = next {
                 self.steps[index].slot = slot as u16;
@@ -475,7 +470,9 @@ impl<'a> Prefetch<'a> {
     fn step(&mut self) {
         let Some(page) = self.page else { return };
         let end = (self.line + self.lines_per_step).min(LINES);
-        (self.line..end).for_each(|line| prefetch_line(page, line));
+        for line in self.line..end {
+            prefetch_line(page, line);
+        }
         self.line = end;
     }
 }

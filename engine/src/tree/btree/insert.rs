@@ -118,9 +118,12 @@ pub fn reserve<S: PageStore + ?Sized>(
     store.note_mutation();
     put_entry(store, tree, key, NewValue::Zeros(length_bytes), version).map(|put| put.previous)
 }
+
 #[inline]
 fn assert_insertable(tree: &TreeState, key: &[u8], value_bytes: usize) {
-    check_entry(key, value_bytes).unwrap_or_else(|error| panic!("{error}"));
+    if let Err(error) = check_entry(key, value_bytes) {
+        panic!("{error}");
+    }
     assert!(tree.kind == TreeKind::Plain, "insert needs a plain tree");
 }
 
@@ -132,10 +135,10 @@ fn put_entry<S: PageStore + ?Sized>(
     version: TxnId,
 ) -> Result<Put, ReadError> {
     assert_insertable(tree, key, value.len());
-    let mut path = tree
-        .root
-        .map(|root| descend_branches(store, root, tree, key))
-        .transpose()?;
+    let mut path = match tree.root {
+        Some(root) => Some(descend_branches(store, root, tree, key)?),
+        None => None,
+    };
     if let Some(path) = &mut path {
         // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at
         // every step.
@@ -150,8 +153,12 @@ fn put_entry<S: PageStore + ?Sized>(
             });
         }
     }
+
     let path = path.as_ref();
-    let at_edge = path.map_or(Ok(true), |path| is_at_edge(store, path))?;
+    let at_edge = match path {
+        Some(path) => is_at_edge(store, path)?,
+        None => true,
+    };
     let payload = write_payload(store, tree, key, value)?;
     put_new_cell(store, tree, path, &Cell::leaf(key, version, payload))?;
     Ok(Put {
@@ -164,10 +171,12 @@ fn put_entry<S: PageStore + ?Sized>(
 /// Whether a path ends after the last entry of the tree.
 fn is_at_edge<S: PageStore + ?Sized>(store: &S, path: &Path) -> Result<bool, ReadError> {
     let Step { page, slot } = path.leaf();
-    Ok(path.rightmost
-        && read_node(store, page, LEAF, |node| {
-            Ok(node.count() == usize::from(slot))
-        })?)
+    if !path.rightmost {
+        return Ok(false);
+    }
+    read_node(store, page, LEAF, |node| {
+        Ok(node.count() == usize::from(slot))
+    })
 }
 
 /// Inserts the cell of a new key at the end of `path`, which is `None` in an empty tree.
@@ -183,7 +192,8 @@ pub(super) fn put_new_cell<S: PageStore + ?Sized>(
     }
     let root = new_page(store, tree, 0)?;
     change(store, root, |page| node::append(page, cell))?;
-    (tree.root, tree.height) = (Some(root), 1);
+    tree.root = Some(root);
+    tree.height = 1;
     Ok(())
 }
 
@@ -203,7 +213,9 @@ pub(super) fn replace_cell<S: PageStore + ?Sized>(
         cell.write(store.part_mut(leaf.page, offset..offset + old_bytes)?);
         return Ok(());
     }
-    if !change(store, leaf.page, |page| node::replace(page, slot, cell))? {
+
+    let replaced = change(store, leaf.page, |page| node::replace(page, slot, cell))?;
+    if !replaced {
         change(store, leaf.page, |page| node::remove(page, slot..slot + 1))?;
         return put_in_leaf(store, tree, path, cell, false);
     }
@@ -224,14 +236,20 @@ fn put_in_leaf<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     let Step { page: leaf, slot } = path.leaf();
     let path = path.steps();
-    if change(store, leaf, |page| {
+    let inserted = change(store, leaf, |page| {
         node::insert(page, usize::from(slot), cell)
-    })? {
+    })?;
+    if inserted {
         return Ok(());
     }
-    if rightmost || !spill_to_sibling(store, path)? {
-        return put(store, tree, path, slot, cell, rightmost);
+    if rightmost {
+        return put(store, tree, path, slot, cell, true);
     }
+    let spilled = spill_to_sibling(store, path)?;
+    if !spilled {
+        return put(store, tree, path, slot, cell, false);
+    }
+
     let root = tree.root.expect("the tree has a leaf");
     let (path, _) = descend(store, root, tree, cell.key())?;
     put(store, tree, path.steps(), path.leaf().slot, cell, false)
@@ -263,10 +281,8 @@ fn write_payload<'v, S: PageStore + ?Sized>(
         fill_run(store, first, bytes)?;
     }
     tree.pages += u64::from(run_pages(value.len()));
-    Ok(CellPayload::Overflow(
-        first,
-        u32::try_from(value.len()).expect("a value is at most 8 MiB"),
-    ))
+    let length = u32::try_from(value.len()).expect("a value is at most 8 MiB");
+    Ok(CellPayload::Overflow(first, length))
 }
 
 /// Frees or reuses the run of the entry at `leaf`, writes the new value's run, and returns the old
@@ -288,12 +304,8 @@ fn replace_payload<'v, S: PageStore + ?Sized>(
         if let NewValue::Bytes(bytes) = value {
             fill_run(store, first, bytes)?;
         }
-        subtract(
-            store,
-            leaf.page,
-            &mut tree.pages,
-            u64::from(pages - run_pages(value.len())),
-        )?;
+        let freed = u64::from(pages - run_pages(value.len()));
+        subtract(store, leaf.page, &mut tree.pages, freed)?;
         let length = u32::try_from(value.len()).expect("a value is at most 8 MiB");
         return Ok((old_version, CellPayload::Overflow(first, length)));
     }
@@ -326,34 +338,38 @@ fn put<S: PageStore + ?Sized>(
     let number = last.page;
     let slot = usize::from(slot);
     let level = tree.height - u8::try_from(path.len()).expect("at most 32 levels");
-    if change(store, number, |page| node::insert(page, slot, cell))? {
+    let inserted = change(store, number, |page| node::insert(page, slot, cell))?;
+    if inserted {
         return Ok(());
     }
+
     let Split { separator, right } = split(store, tree, number, level, slot, cell, rightmost)?;
+    let right_cell = Cell::branch(&separator, right);
     match above.last() {
-        Some(parent) => put(
-            store,
-            tree,
-            above,
-            parent.slot + 1,
-            &Cell::branch(&separator, right),
-            rightmost,
-        ),
-        None => {
-            assert!(
-                usize::from(tree.height) < MAX_HEIGHT,
-                "a tree of {MAX_HEIGHT} levels cannot grow"
-            );
-            let root = new_page(store, tree, tree.height)?;
-            change(store, root, |page| {
-                node::append(page, &Cell::branch(&[], number))?;
-                node::append(page, &Cell::branch(&separator, right))
-            })?;
-            tree.root = Some(root);
-            tree.height += 1;
-            Ok(())
-        }
+        Some(parent) => put(store, tree, above, parent.slot + 1, &right_cell, rightmost),
+        None => raise_root(store, tree, number, &right_cell),
     }
+}
+
+/// Adds a level above the two halves of the root, which has split.
+fn raise_root<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    left: PageNumber,
+    right_cell: &Cell<'_>,
+) -> Result<(), ReadError> {
+    assert!(
+        usize::from(tree.height) < MAX_HEIGHT,
+        "a tree of {MAX_HEIGHT} levels cannot grow"
+    );
+    let root = new_page(store, tree, tree.height)?;
+    change(store, root, |page| {
+        node::append(page, &Cell::branch(&[], left))?;
+        node::append(page, right_cell)
+    })?;
+    tree.root = Some(root);
+    tree.height += 1;
+    Ok(())
 }
 
 /// The rightmost leaf, cached for ordered appends. Any other change clears it.
@@ -366,14 +382,12 @@ impl Edge {
             return Ok(Self(None));
         };
         for _ in 1..checked_height(store, number, tree)? {
-            let last = |node: Node<'_>| {
-                node.child(
-                    node.count()
-                        .checked_sub(1)
-                        .ok_or(PageDefect("a page without cells"))?,
-                )
-            };
-            number = read_node(store, number, BRANCH, last)?;
+            number = read_node(store, number, BRANCH, |node| {
+                let Some(last) = node.count().checked_sub(1) else {
+                    return Err(PageDefect("a page without cells"));
+                };
+                node.child(last)
+            })?;
         }
         Ok(Self(Some(number)))
     }
@@ -409,7 +423,8 @@ pub fn append<S: PageStore + ?Sized>(
     };
     let place = read_node(store, leaf, LEAF, |node| {
         let count = node.count();
-        Ok((count > 0 && node.key(count - 1)? < key).then_some(count))
+        let is_new_maximum = count > 0 && node.key(count - 1)? < key;
+        Ok(is_new_maximum.then_some(count))
     })?;
     let Some(slot) = place else {
         return Ok(Appended::NotAtEdge);
@@ -418,7 +433,8 @@ pub fn append<S: PageStore + ?Sized>(
         return Ok(Appended::NoRoom);
     }
     let cell = Cell::leaf(key, version, CellPayload::Inline(value));
-    if !change(store, leaf, |page| node::insert(page, slot, &cell))? {
+    let inserted = change(store, leaf, |page| node::insert(page, slot, &cell))?;
+    if !inserted {
         return Ok(Appended::NoRoom);
     }
     store.note_mutation();
@@ -463,6 +479,7 @@ fn split<S: PageStore + ?Sized>(
         change(store, right, |page| node::append(page, cell))?;
         return Ok(Split { separator, right });
     }
+
     let old: Page = (*store.page(number)?).clone();
     let percent = usize::from(store.split_policy().percent);
     let node = Node::at_level(&old, level).map_err(|damage| damaged(store, number, damage))?;
@@ -471,24 +488,7 @@ fn split<S: PageStore + ?Sized>(
 
     let right = new_page(store, tree, level)?;
     change(store, right, |page| {
-        for index in plan.left..=node.count() {
-            let moved = if index == slot {
-                *cell
-            } else {
-                Cell::copied(node.cell(old_slot(index, slot))?)
-            };
-            if level > 0 && index == plan.left {
-                let child = if index == slot {
-                    cell.child()
-                } else {
-                    node.child(old_slot(index, slot))?
-                };
-                node::append(page, &Cell::branch(&[], child))?;
-            } else {
-                node::append(page, &moved)?;
-            }
-        }
-        Ok(())
+        fill_right_half(page, &node, plan.left, slot, cell)
     })?;
     change(store, number, |page| {
         let stays = plan.left - usize::from(slot < plan.left);
@@ -505,16 +505,47 @@ fn split<S: PageStore + ?Sized>(
     })
 }
 
+/// Appends the cells of `old` from index `first` on to the new right page. Indexes count the new
+/// `cell`, which is at `slot`.
+fn fill_right_half(
+    page: &mut Page,
+    old: &Node<'_>,
+    first: usize,
+    slot: usize,
+    cell: &Cell<'_>,
+) -> Result<(), PageDefect> {
+    for index in first..=old.count() {
+        let moved = if index == slot {
+            *cell
+        } else {
+            Cell::copied(old.cell(old_slot(index, slot))?)
+        };
+        if !old.is_leaf() && index == first {
+            // Slot 0 of a branch has no key.
+            let child = if index == slot {
+                cell.child()
+            } else {
+                old.child(old_slot(index, slot))?
+            };
+            node::append(page, &Cell::branch(&[], child))?;
+        } else {
+            node::append(page, &moved)?;
+        }
+    }
+    Ok(())
+}
+
 /// The separator between a leaf and a new cell, if the cell sorts after all its entries.
 fn separator_at_end(
     node: Node<'_>,
     slot: usize,
     cell: &Cell<'_>,
 ) -> Result<Option<Vec<u8>>, PageDefect> {
-    let Some(last) = slot.checked_sub(1).filter(|_| slot == node.count()) else {
+    if slot == 0 || slot != node.count() {
         return Ok(None);
-    };
-    Ok(Some(separator(node.key(last)?, cell.key()).to_vec()))
+    }
+    let last_key = node.key(slot - 1)?;
+    Ok(Some(separator(last_key, cell.key()).to_vec()))
 }
 
 /// Maps an index that counts the new cell (at `new`) to a slot of the old page.
@@ -542,6 +573,7 @@ fn plan(
         };
         Ok(bytes + SLOT_BYTES)
     };
+
     let left = if rightmost && slot == node.count() {
         total_cells - least
     } else {
@@ -553,12 +585,15 @@ fn plan(
         for index in 0..total_cells - least {
             bytes += size(index)?;
             let fits = bytes <= BODY_BYTES && total_bytes - bytes <= BODY_BYTES;
-            if fits && index + 1 >= least && bytes.abs_diff(target) < best_distance {
-                (best, best_distance) = (Some(index + 1), bytes.abs_diff(target));
+            let distance = bytes.abs_diff(target);
+            if fits && index + 1 >= least && distance < best_distance {
+                best = Some(index + 1);
+                best_distance = distance;
             }
         }
         best.ok_or(PageDefect("oversized cells"))?
     };
+
     let key = |index: usize| {
         if index == slot {
             Ok(cell.key())

@@ -273,12 +273,8 @@ fn damaged<S: PageSource + ?Sized>(
     damage: PageDefect,
 ) -> ReadError {
     let offset = u64::from(number.0) * PAGE_BYTES as u64;
-    StorageError::corrupted(
-        source.file(),
-        offset,
-        format!("page {number}: {}", damage.0),
-    )
-    .into()
+    let what = format!("page {number}: {}", damage.0);
+    StorageError::corrupted(source.file(), offset, what).into()
 }
 
 /// Calls `read` on a page at the given level, and reports any damage with the page's number.

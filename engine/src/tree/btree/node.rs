@@ -340,10 +340,8 @@ impl<'p> Node<'p> {
     #[inline]
     pub(crate) fn child(&self, slot: usize) -> Result<PageNumber, PageDefect> {
         debug_assert!(!self.is_leaf());
-        Ok(PageNumber(u32_at(
-            self.bytes,
-            self.offset(slot)? + CHILD_OFFSET,
-        )))
+        let offset = self.offset(slot)?;
+        Ok(PageNumber(u32_at(self.bytes, offset + CHILD_OFFSET)))
     }
 
     /// The head in an existing slot.
@@ -400,18 +398,34 @@ impl<'p> Node<'p> {
             Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => {
                 self.child_slot(key)?
             }
-            Bound::Included(key) => self.find(key)?.unwrap_or_else(|slot| slot),
-            Bound::Excluded(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
+            Bound::Included(key) => self.first_slot_from(key)?,
+            Bound::Excluded(key) => self.first_slot_after(key)?,
         };
         let end = match end {
             Bound::Unbounded => self.count(),
             Bound::Included(key) | Bound::Excluded(key) if !self.is_leaf() => {
                 self.child_slot(key)? + 1
             }
-            Bound::Included(key) => self.find(key)?.map_or_else(|slot| slot, |slot| slot + 1),
-            Bound::Excluded(key) => self.find(key)?.unwrap_or_else(|slot| slot),
+            Bound::Included(key) => self.first_slot_after(key)?,
+            Bound::Excluded(key) => self.first_slot_from(key)?,
         };
         Ok(first..end.max(first))
+    }
+
+    /// The first slot of a leaf whose key is `key` or above.
+    #[inline]
+    fn first_slot_from(&self, key: &[u8]) -> Result<usize, PageDefect> {
+        let (Ok(slot) | Err(slot)) = self.find(key)?;
+        Ok(slot)
+    }
+
+    /// The first slot of a leaf whose key is above `key`.
+    #[inline]
+    fn first_slot_after(&self, key: &[u8]) -> Result<usize, PageDefect> {
+        match self.find(key)? {
+            Ok(slot) => Ok(slot + 1),
+            Err(slot) => Ok(slot),
+        }
     }
 
     /// The half-open range of slots whose head equals the head of `key`.
@@ -557,11 +571,12 @@ fn set_head(page: &mut Page, slot: usize) -> Result<(), PageDefect> {
 
 /// Formats a zeroed page as an empty node.
 pub(crate) fn format(page: &mut Page, level: u8) {
-    page.set_kind(if level == 0 {
+    let kind = if level == 0 {
         PageKind::Leaf
     } else {
         PageKind::Branch
-    });
+    };
+    page.set_kind(kind);
     set_u16(page, CELLS_START_OFFSET, PAGE_BYTES);
 }
 
@@ -576,11 +591,9 @@ impl Layout {
             return Err(PageDefect("more slots than fit"));
         };
         for (slot, entry) in cells.iter_mut().enumerate() {
-            *entry = (
-                short(view.offset(slot)?),
-                short(view.cell_bytes(slot)?),
-                short(slot),
-            );
+            let offset = short(view.offset(slot)?);
+            let size = short(view.cell_bytes(slot)?);
+            *entry = (offset, size, short(slot));
         }
         cells.sort_unstable_by(|a, b| b.cmp(a));
         let mut end = PAGE_BYTES;

@@ -35,19 +35,13 @@ pub(crate) fn run_page<S: PageSource + ?Sized>(
     index: u32,
 ) -> Result<PageRef<'_>, ReadError> {
     let Some(number) = first.0.checked_add(index).map(PageNumber) else {
-        return Err(damaged(
-            source,
-            first,
-            PageDefect("an overflow run beyond the last page number"),
-        ));
+        let defect = PageDefect("an overflow run beyond the last page number");
+        return Err(damaged(source, first, defect));
     };
     let page = source.page(number)?;
     if page.kind() != Some(PageKind::Overflow) {
-        return Err(damaged(
-            source,
-            number,
-            PageDefect("expected an overflow page"),
-        ));
+        let defect = PageDefect("expected an overflow page");
+        return Err(damaged(source, number, defect));
     }
     Ok(page)
 }
@@ -79,9 +73,8 @@ pub(crate) fn reuse_run<S: PageStore + ?Sized>(
     for index in 0..needed {
         // A page of another kind means damage, and must not be overwritten.
         run_page(store, first, index)?;
-        store
-            .overwrite(PageNumber(first.0 + index))?
-            .set_kind(PageKind::Overflow);
+        let page = store.overwrite(PageNumber(first.0 + index))?;
+        page.set_kind(PageKind::Overflow);
     }
     if needed < pages {
         store.free(PageNumber(first.0 + needed), pages - needed)?;

@@ -67,7 +67,12 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
             Bound::Unbounded => self.cursor.first()?,
             Bound::Included(key) => self.cursor.seek(key)?,
             Bound::Excluded(key) => {
-                self.cursor.seek(key)? && (self.cursor.key() != key || self.cursor.next()?)
+                let found = self.cursor.seek(key)?;
+                if found && self.cursor.key() == key {
+                    self.cursor.next()?
+                } else {
+                    found
+                }
             }
         };
         Ok(self.set_state(found && self.is_before_end(), CursorState::AfterLast))
@@ -80,8 +85,12 @@ impl<'a, S: PageSource + ?Sized> Range<'a, S> {
             Bound::Unbounded => self.cursor.last()?,
             Bound::Included(key) => self.cursor.seek_back(key)?,
             Bound::Excluded(key) => {
-                self.cursor.seek_back(key)?
-                    && (self.cursor.key() != key || self.cursor.previous()?)
+                let found = self.cursor.seek_back(key)?;
+                if found && self.cursor.key() == key {
+                    self.cursor.previous()?
+                } else {
+                    found
+                }
             }
         };
         Ok(self.set_state(found && self.is_after_start(), CursorState::BeforeFirst))
@@ -216,15 +225,22 @@ impl<'a, S: PageSource + ?Sized> Entries<'a, S> {
         } else {
             (&self.back, &self.front)
         };
+        let found = match moved {
+            Ok(found) => found,
+            Err(error) => {
+                self.finished = true;
+                return Some(Err(error));
+            }
+        };
+
         // Each end rests on the entry that it yielded last, so the iteration ends when the two
         // meet.
-        let found = moved.map(|found| {
-            found && (other.state != CursorState::AtEntry || other.key() != this.key())
-        });
-        self.finished = !matches!(found, Ok(true));
-        found
-            .map(|found| found.then(|| this.cursor.key_value()))
-            .transpose()
+        let ends_meet = found && other.state == CursorState::AtEntry && other.key() == this.key();
+        if !found || ends_meet {
+            self.finished = true;
+            return None;
+        }
+        Some(Ok(this.cursor.key_value()))
     }
 }
 
@@ -289,13 +305,8 @@ fn count_subtree<S: PageSource + ?Sized>(
         } else {
             Bound::Unbounded
         };
-        entries += count_subtree(
-            source,
-            node.child(slot).map_err(fail)?,
-            level - 1,
-            start,
-            end,
-        )?;
+        let child = node.child(slot).map_err(fail)?;
+        entries += count_subtree(source, child, level - 1, start, end)?;
     }
     Ok(entries)
 }
@@ -383,7 +394,8 @@ impl<S: PageSource + ?Sized> PartWalk<'_, S> {
         if !RangeBounds::<[u8]>::contains(&(Bound::Unbounded, self.end), cell.key) {
             return Ok(true);
         }
-        if self.keys > 0 && (self.keys >= self.max_keys || self.part.pages >= self.max_pages) {
+        let is_at_limit = self.keys >= self.max_keys || self.part.pages >= self.max_pages;
+        if self.keys > 0 && is_at_limit {
             self.part.next = Some(cell.key.to_vec());
             return Ok(true);
         }

@@ -99,11 +99,10 @@ impl Siblings {
         right_slot: usize,
     ) -> Result<Self, ReadError> {
         let (left, right, separator) = read_node(store, parent, BRANCH, |node| {
-            Ok((
-                node.child(right_slot - 1)?,
-                node.child(right_slot)?,
-                node.key(right_slot)?.to_vec(),
-            ))
+            let left = node.child(right_slot - 1)?;
+            let right = node.child(right_slot)?;
+            let separator = node.key(right_slot)?.to_vec();
+            Ok((left, right, separator))
         })?;
         let copy = |number: PageNumber| -> Result<_, ReadError> {
             Ok((number, Box::new((*store.page(number)?).clone())))
@@ -139,15 +138,19 @@ impl Siblings {
         change(store, self.right.0, |page| {
             if level > LEAF {
                 // The first child is about to lose slot 0, so it needs a key.
-                let first = Cell::branch(&self.separator, Node::branch(&self.right.1)?.child(0)?);
-                if !node::replace(page, 0, &first)? {
+                let first_child = Node::branch(&self.right.1)?.child(0)?;
+                let first = Cell::branch(&self.separator, first_child);
+                let replaced = node::replace(page, 0, &first)?;
+                if !replaced {
                     return Err(PageDefect("cells larger than the header says"));
                 }
             }
             let from = Node::at_level(&self.left.1, level)?;
-            (start..from.count()).try_for_each(|slot| {
-                node::insert_fitting(page, slot - start, &moved(&from, slot, start, &[])?)
-            })
+            for slot in start..from.count() {
+                let cell = moved(&from, slot, start, &[])?;
+                node::insert_fitting(page, slot - start, &cell)?;
+            }
+            Ok(())
         })
     }
 
@@ -160,8 +163,11 @@ impl Siblings {
     ) -> Result<(), ReadError> {
         change(store, self.left.0, |page| {
             let from = Node::at_level(&self.right.1, level)?;
-            (0..from.count().min(count))
-                .try_for_each(|slot| node::append(page, &moved(&from, slot, 0, &self.separator)?))
+            for slot in 0..from.count().min(count) {
+                let cell = moved(&from, slot, 0, &self.separator)?;
+                node::append(page, &cell)?;
+            }
+            Ok(())
         })
     }
 }
@@ -199,11 +205,25 @@ impl Neighbours {
                 .map_err(|damage| damaged(store, parent, damage)),
         };
         let has_right = slot + 1 < branch.count();
+
+        let own = used(slot)?;
+        let left = if slot > 0 {
+            Some(used(slot - 1)?)
+        } else {
+            None
+        };
+        let right = if has_right {
+            Some(used(slot + 1)?)
+        } else {
+            None
+        };
+        let lifted_left = lifted(slot)?;
+        let lifted_right = if has_right { lifted(slot + 1)? } else { 0 };
         Ok(Self {
-            own: used(slot)?,
-            left: (slot > 0).then(|| used(slot - 1)).transpose()?,
-            right: has_right.then(|| used(slot + 1)).transpose()?,
-            lifted: (lifted(slot)?, if has_right { lifted(slot + 1)? } else { 0 }),
+            own,
+            left,
+            right,
+            lifted: (lifted_left, lifted_right),
         })
     }
 }
@@ -217,26 +237,31 @@ fn join<S: PageStore + ?Sized>(
     level: u8,
 ) -> Result<(), ReadError> {
     let around = Neighbours::read(store, parent, slot, level)?;
-    if let Some(left) = around
-        .left
-        .filter(|left| left + around.own + around.lifted.0 <= BODY_BYTES)
+    let (lifted_left, lifted_right) = around.lifted;
+    if let Some(left) = around.left
+        && left + around.own + lifted_left <= BODY_BYTES
     {
         let pair = Siblings::read(store, parent, slot)?;
         return merge(store, tree, &pair, level, left >= around.own);
     }
-    if let Some(right) = around
-        .right
-        .filter(|right| right + around.own + around.lifted.1 <= BODY_BYTES)
+    if let Some(right) = around.right
+        && right + around.own + lifted_right <= BODY_BYTES
     {
         let pair = Siblings::read(store, parent, slot + 1)?;
         return merge(store, tree, &pair, level, around.own >= right);
     }
-    if let (0, Some(left), Some(right)) = (level, around.left, around.right)
+
+    if level == LEAF
+        && let Some(left) = around.left
+        && let Some(right) = around.right
         && left + around.own + right <= 2 * FULL_ENOUGH_BYTES
-        && divide(store, tree, parent, slot, left, right)?
     {
-        return Ok(());
+        let divided = divide(store, tree, parent, slot, left, right)?;
+        if divided {
+            return Ok(());
+        }
     }
+
     if around.own >= UNDERFULL_BYTES {
         return Ok(());
     }
@@ -281,17 +306,17 @@ fn divide<S: PageStore + ?Sized>(
         let to_left = left + bytes;
         let to_right = right + total - bytes;
         let distance = to_left.abs_diff(to_right);
-        if to_left <= BODY_BYTES
-            && to_right <= BODY_BYTES
-            && best.is_none_or(|(_, least)| distance < least)
-        {
+        let fits = to_left <= BODY_BYTES && to_right <= BODY_BYTES;
+        if fits && best.is_none_or(|(_, least)| distance < least) {
             best = Some((index + 1, distance));
         }
     }
     let Some((count, _)) = best else {
         return Ok(false);
     };
-    if !take_from_right(store, &pair, 0, Some(count))? {
+
+    let has_moved = take_from_right(store, &pair, 0, Some(count))?;
+    if !has_moved {
         return Ok(false);
     }
     let rest = Siblings::read(store, parent, slot + 1)?;
@@ -375,7 +400,8 @@ fn count_to_take(from_bytes: usize, to_bytes: usize, keep: usize, sizes: &[usize
         if enough || to_bytes + next > BODY_BYTES {
             break;
         }
-        (taken_bytes, taken) = (next, taken + 1);
+        taken_bytes = next;
+        taken += 1;
     }
     taken
 }
@@ -413,7 +439,12 @@ fn take_from_left<S: PageStore + ?Sized>(
         Ok((from, start, key))
     };
     let (from, start, key) = plan().map_err(|damage| damaged(store, *left, damage))?;
-    if start == from.count() || !pair.set_separator(store, key)? {
+    if start == from.count() {
+        return Ok(false);
+    }
+
+    let separator_fits = pair.set_separator(store, key)?;
+    if !separator_fits {
         return Ok(false);
     }
     pair.copy_to_right(store, level, start)?;
@@ -453,7 +484,12 @@ fn take_from_right<S: PageStore + ?Sized>(
         Ok((taken, key))
     };
     let (taken, key) = plan().map_err(|damage| damaged(store, *right, damage))?;
-    if taken == 0 || !pair.set_separator(store, key)? {
+    if taken == 0 {
+        return Ok(false);
+    }
+
+    let separator_fits = pair.set_separator(store, key)?;
+    if !separator_fits {
         return Ok(false);
     }
     pair.copy_to_left(store, level, taken)?;

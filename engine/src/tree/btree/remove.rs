@@ -80,8 +80,10 @@ pub(super) fn remove_entries<S: PageStore + ?Sized>(
     }
     let before = tree.entries;
     let level = checked_height(store, root, tree)? - 1;
-    if prune(store, tree, root, level, start, end)? {
-        (tree.root, tree.height) = (None, 0);
+    let root_is_freed = prune(store, tree, root, level, start, end)?;
+    if root_is_freed {
+        tree.root = None;
+        tree.height = 0;
         return Ok(before);
     }
     if before > tree.entries {
@@ -113,18 +115,16 @@ pub(super) fn free_tree<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
 ) -> Result<(), ReadError> {
-    if let Some(root) = tree.root {
-        let level = checked_height(store, root, tree)? - 1;
-        prune(store, tree, root, level, Bound::Unbounded, Bound::Unbounded)?;
-        if (tree.entries, tree.pages, tree.values) != (0, 0, 0) {
-            return Err(damaged(
-                store,
-                root,
-                PageDefect("the tree's counts are too high"),
-            ));
-        }
-        *tree = TreeState::empty(tree.kind);
+    let Some(root) = tree.root else {
+        return Ok(());
+    };
+    let level = checked_height(store, root, tree)? - 1;
+    prune(store, tree, root, level, Bound::Unbounded, Bound::Unbounded)?;
+    if (tree.entries, tree.pages, tree.values) != (0, 0, 0) {
+        let defect = PageDefect("the tree's counts are too high");
+        return Err(damaged(store, root, defect));
     }
+    *tree = TreeState::empty(tree.kind);
     Ok(())
 }
 
@@ -169,13 +169,18 @@ fn prune<S: PageStore + ?Sized>(
                 Bound::Unbounded
             };
             let end = if slot == last { end } else { Bound::Unbounded };
-            match prune(store, tree, child, level - 1, start, end)? {
-                true => {}
-                false if slot == first => slots.start += 1,
-                false => slots.end -= 1,
+            let is_freed = prune(store, tree, child, level - 1, start, end)?;
+            if is_freed {
+                continue;
+            }
+            if slot == first {
+                slots.start += 1;
+            } else {
+                slots.end -= 1;
             }
         }
     }
+
     if slots.len() == count {
         store.free(number, 1)?;
         subtract(store, number, &mut tree.pages, 1)?;

@@ -79,7 +79,8 @@ pub(super) fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
         if a != b {
             return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
         }
-        (left, right) = (left_rest, right_rest);
+        left = left_rest;
+        right = right_rest;
     }
     left.iter().cmp(right)
 }
@@ -93,11 +94,8 @@ pub(super) fn checked_height<S: PageSource + ?Sized>(
     if (1..=MAX_HEIGHT).contains(&usize::from(tree.height)) {
         return Ok(tree.height);
     }
-    Err(damaged(
-        source,
-        root,
-        PageDefect("a tree of impossible height"),
-    ))
+    let defect = PageDefect("a tree of impossible height");
+    Err(damaged(source, root, defect))
 }
 
 /// Returns the path to the leaf for `key`, and whether the key exists.
@@ -165,16 +163,14 @@ pub(super) fn find<'a, S: PageSource + ?Sized, T>(
         Err(_) => Ok(None),
     });
     let cell = cell.map_err(|damage| damaged(source, number, damage))?;
-    Ok(cell.map(|(cell, slot)| {
-        take(
-            Step {
-                page: number,
-                slot: slot as u16,
-            },
-            &page,
-            &cell,
-        )
-    }))
+    let Some((cell, slot)) = cell else {
+        return Ok(None);
+    };
+    let place = Step {
+        page: number,
+        slot: slot as u16,
+    };
+    Ok(Some(take(place, &page, &cell)))
 }
 
 /// The entry under `key`.
@@ -238,8 +234,11 @@ pub fn locate_at<S: PageSource + ?Sized>(
         } else {
             node.find(key)?
         };
-        let cell = found.ok().map(|slot| node.leaf_cell(slot)).transpose()?;
-        Ok(cell.map(|cell| (cell.version, location_of(put.page, &cell))))
+        let Ok(slot) = found else {
+            return Ok(None);
+        };
+        let cell = node.leaf_cell(slot)?;
+        Ok(Some((cell.version, location_of(put.page, &cell))))
     })?;
     if found.is_some() {
         Ok(found)

@@ -7,7 +7,7 @@ use calamus_disk::ids::PageNumber;
 
 use super::insert::read_holding;
 use super::multi::payload::encode_tree;
-use super::node::{self, BRANCH, Cell, CellPayload, LEAF, Node};
+use super::node::{self, BRANCH, Cell, CellPayload, LEAF};
 use super::overflow::{Holding, Owned, run_page, run_pages};
 use super::search::{Path, Step, descend};
 use super::{PageSource, PageStore, ReadError, TreeKind, TreeState, change, read_node};
@@ -72,6 +72,7 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
     if let Some(value) = &place.value {
         return settle_values(store, tree, &path, found, value, limits);
     }
+
     let mut steps = path.steps().to_vec();
     let next_leaf = next_key(store, &steps)?.map(SettlePlace::leaf);
     let mut moved = 0;
@@ -89,17 +90,18 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
         let Some(to) = move_run(store, steps[index].page, 1)? else {
             continue;
         };
-        match index.checked_sub(1).map(|above| steps[above]) {
-            Some(above) => {
-                change(store, above.page, |page| {
-                    node::set_child(page, usize::from(above.slot), to)
-                })?;
-            }
-            None => tree.root = Some(to),
+        if index == 0 {
+            tree.root = Some(to);
+        } else {
+            let above = steps[index - 1];
+            change(store, above.page, |page| {
+                node::set_child(page, usize::from(above.slot), to)
+            })?;
         }
         steps[index].page = to;
         moved += 1;
     }
+
     let leaf = steps.last().expect("a tree with a root has a leaf").page;
     if tree.kind == TreeKind::Multi {
         let next = values_from(store, leaf, 0)?.or(next_leaf);
@@ -135,32 +137,19 @@ fn settle_values<S: PageStore + ?Sized>(
         next: None,
     };
     if found {
-        if let (
-            _,
-            Holding {
-                owned: Owned::Values(mut values),
-                ..
-            },
-        ) = read_holding(store, tree.kind, leaf)?
-        {
+        let (_, holding) = read_holding(store, tree.kind, leaf)?;
+        if let Owned::Values(mut values) = holding.owned {
             let before = values.root;
-            settled = settle_leaf(
-                store,
-                &mut values,
-                &SettlePlace::leaf(value.to_vec()),
-                limits,
-            )?;
+            let place = SettlePlace::leaf(value.to_vec());
+            settled = settle_leaf(store, &mut values, &place, limits)?;
             if values.root != before {
-                replace_reference(
-                    store,
-                    leaf.page,
-                    slot,
-                    CellPayload::Inline(&encode_tree(&values)),
-                )?;
+                let reference = encode_tree(&values);
+                replace_reference(store, leaf.page, slot, CellPayload::Inline(&reference))?;
             }
         }
         slot += 1;
     }
+
     settled.next = match settled.next {
         Some(SettlePlace { key: value, .. }) => {
             let key = read_node(store, leaf.page, LEAF, |node| {
@@ -299,13 +288,14 @@ fn next_key<S: PageSource + ?Sized>(
 ) -> Result<Option<Vec<u8>>, ReadError> {
     for step in path.iter().rev().skip(1) {
         let slot = usize::from(step.slot) + 1;
-        let key = |node: Node<'_>| {
-            (slot < node.count())
-                .then(|| Ok(node.key(slot)?.to_vec()))
-                .transpose()
-        };
-        if let Some(key) = read_node(store, step.page, BRANCH, key)? {
-            return Ok(Some(key));
+        let key = read_node(store, step.page, BRANCH, |node| {
+            if slot >= node.count() {
+                return Ok(None);
+            }
+            Ok(Some(node.key(slot)?.to_vec()))
+        })?;
+        if key.is_some() {
+            return Ok(key);
         }
     }
     Ok(None)

@@ -173,33 +173,31 @@ impl<'a> Iterator for Chunks<'a> {
             return None;
         }
         self.next = number + 1;
-        Some(Ok(match &self.place {
-            ValueBytes::Borrowed(bytes) => ValueChunk(ChunkBytes::Borrowed(bytes)),
+
+        let chunk = match &self.place {
+            ValueBytes::Borrowed(bytes) => ChunkBytes::Borrowed(bytes),
             ValueBytes::Page {
                 page,
                 start,
                 length,
-            } => ValueChunk(ChunkBytes::Page(page.clone(), *start, start + length)),
+            } => ChunkBytes::Page(page.clone(), *start, start + length),
             ValueBytes::Run {
                 source,
                 first,
                 length,
             } => match run_page(*source, *first, number) {
                 Ok(page) => {
-                    let bytes = (length - number as usize * OVERFLOW_CAPACITY_BYTES)
-                        .min(OVERFLOW_CAPACITY_BYTES);
-                    ValueChunk(ChunkBytes::Page(
-                        page,
-                        PAGE_HEADER_BYTES,
-                        PAGE_HEADER_BYTES + bytes,
-                    ))
+                    let remaining = length - number as usize * OVERFLOW_CAPACITY_BYTES;
+                    let bytes = remaining.min(OVERFLOW_CAPACITY_BYTES);
+                    ChunkBytes::Page(page, PAGE_HEADER_BYTES, PAGE_HEADER_BYTES + bytes)
                 }
                 Err(error) => {
                     self.next = total;
                     return Some(Err(error));
                 }
             },
-        }))
+        };
+        Some(Ok(ValueChunk(chunk)))
     }
 }
 

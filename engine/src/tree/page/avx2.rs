@@ -56,10 +56,8 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
     let input = &page.bytes()[8..];
     let secret = secret(seed);
     let mut sums = [vector(INITIAL_SUMS[0]), vector(INITIAL_SUMS[1])];
-    let (blocks, rest) = input
-        .as_chunks::<STRIPE_BYTES>()
-        .0
-        .as_chunks::<STRIPES_PER_BLOCK>();
+    let (stripes, _) = input.as_chunks::<STRIPE_BYTES>();
+    let (blocks, rest) = stripes.as_chunks::<STRIPES_PER_BLOCK>();
     for (number, block) in blocks.iter().enumerate() {
         for (index, stripe) in block.iter().enumerate() {
             prefetch_line(next, number * STRIPES_PER_BLOCK + index);
@@ -71,11 +69,8 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
         prefetch_line(next, blocks.len() * STRIPES_PER_BLOCK + index);
         accumulate(&mut sums, stripe, &secret[index * 8..]);
     }
-    accumulate(
-        &mut sums,
-        &input[input.len() - STRIPE_BYTES..],
-        &secret[LAST_STRIPE_KEY..],
-    );
+    let last_stripe = &input[input.len() - STRIPE_BYTES..];
+    accumulate(&mut sums, last_stripe, &secret[LAST_STRIPE_KEY..]);
     merge(sums, &secret[MERGE_KEY..], input.len() as u64)
 }
 
@@ -83,9 +78,8 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
 fn secret(seed: u64) -> [u8; SECRET_BYTES] {
     let mut secret = [0; SECRET_BYTES];
     for (index, word) in secret.as_chunks_mut().0.iter_mut().enumerate() {
-        *word = DEFAULT_SECRET[index]
-            .wrapping_add([seed, seed.wrapping_neg()][index % 2])
-            .to_le_bytes();
+        let addend = [seed, seed.wrapping_neg()][index % 2];
+        *word = DEFAULT_SECRET[index].wrapping_add(addend).to_le_bytes();
     }
     secret
 }
@@ -107,15 +101,11 @@ fn accumulate(sums: &mut Sums, stripe: &[u8], key: &[u8]) {
 fn scramble(sums: &mut Sums, key: &[u8]) {
     let prime = vector([PRIME32_1; 4]);
     for (half, sum) in sums.iter_mut().enumerate() {
-        let keyed = _mm256_xor_si256(
-            _mm256_xor_si256(*sum, _mm256_srli_epi64::<47>(*sum)),
-            load(key, half),
-        );
+        let mixed = _mm256_xor_si256(*sum, _mm256_srli_epi64::<47>(*sum));
+        let keyed = _mm256_xor_si256(mixed, load(key, half));
         let high = _mm256_mul_epu32(_mm256_srli_epi64::<32>(keyed), prime);
-        *sum = _mm256_add_epi64(
-            _mm256_mul_epu32(keyed, prime),
-            _mm256_slli_epi64::<32>(high),
-        );
+        let low = _mm256_mul_epu32(keyed, prime);
+        *sum = _mm256_add_epi64(low, _mm256_slli_epi64::<32>(high));
     }
 }
 

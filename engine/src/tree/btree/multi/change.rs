@@ -27,9 +27,9 @@ fn assert_may_change(tree: &TreeState, key: &[u8], value: &[u8]) {
         tree.kind == TreeKind::Multi,
         "the operation needs a multi-value tree"
     );
-    check_value(key)
-        .and(check_value(value))
-        .unwrap_or_else(|error| panic!("{error}"));
+    if let Err(error) = check_value(key).and(check_value(value)) {
+        panic!("{error}");
+    }
 }
 
 /// Adds a value to a key. Returns `false` and changes nothing if the value exists.
@@ -45,20 +45,24 @@ pub fn add<S: PageStore + ?Sized>(
 ) -> Result<bool, ReadError> {
     assert_may_change(tree, key, value);
     store.note_mutation();
-    let path = tree
-        .root
-        .map(|root| descend(store, root, tree, key))
-        .transpose()?;
+    let path = match tree.root {
+        Some(root) => Some(descend(store, root, tree, key)?),
+        None => None,
+    };
     let Some((path, true)) = path else {
-        let payload = store_list(store, tree, key, encode_list([value].into_iter()), version)?;
+        let list = encode_list([value].into_iter());
+        let payload = store_list(store, tree, key, list, version)?;
         let cell = Cell::leaf(key, version, CellPayload::Inline(&payload));
         put_new_cell(store, tree, path.as_ref().map(|(path, _)| path), &cell)?;
         tree.values += 1;
         return Ok(true);
     };
-    let payload = match values_at(store, path.leaf(), |list| {
-        list.find(value).err().map(|slot| list.with(slot, value))
-    })? {
+
+    let longer = |list: List<'_>| match list.find(value) {
+        Ok(_) => None,
+        Err(slot) => Some(list.with(slot, value)),
+    };
+    let payload = match values_at(store, path.leaf(), longer)? {
         ListOrTree::List(None) => return Ok(false),
         ListOrTree::List(Some(list)) => store_list(store, tree, key, list, version)?,
         ListOrTree::Tree(mut values) => {
@@ -71,12 +75,8 @@ pub fn add<S: PageStore + ?Sized>(
             encode_tree(&values).to_vec()
         }
     };
-    replace_cell(
-        store,
-        tree,
-        &path,
-        &Cell::leaf(key, version, CellPayload::Inline(&payload)),
-    )?;
+    let cell = Cell::leaf(key, version, CellPayload::Inline(&payload));
+    replace_cell(store, tree, &path, &cell)?;
     tree.values += 1;
     Ok(true)
 }
@@ -100,10 +100,11 @@ pub fn remove_value<S: PageStore + ?Sized>(
     let (path, true) = descend(store, root, tree, key)? else {
         return Ok(false);
     };
+
     let shorter = |list: List<'_>| {
-        list.find(value)
-            .ok()
-            .map(|slot| (list.count() > 1).then(|| list.without(slot)))
+        let slot = list.find(value).ok()?;
+        let rest = (list.count() > 1).then(|| list.without(slot));
+        Some(rest)
     };
     let rest = match values_at(store, path.leaf(), shorter)? {
         ListOrTree::List(None) => return Ok(false),
@@ -118,16 +119,24 @@ pub fn remove_value<S: PageStore + ?Sized>(
         }
     };
     subtract(store, path.leaf().page, &mut tree.values, 1)?;
-    match rest {
-        Some(payload) => replace_cell(
-            store,
-            tree,
-            &path,
-            &Cell::leaf(key, version, CellPayload::Inline(&payload)),
-        )?,
-        None => remove_cell(store, tree, &path)?,
-    }
+    keep_rest(store, tree, &path, key, rest, version)?;
     Ok(true)
+}
+
+/// Stores the payload that remains after a removal, or removes the key if no value remains.
+fn keep_rest<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    path: &Path,
+    key: &[u8],
+    rest: Option<Vec<u8>>,
+    version: TxnId,
+) -> Result<(), ReadError> {
+    let Some(payload) = rest else {
+        return remove_cell(store, tree, path);
+    };
+    let cell = Cell::leaf(key, version, CellPayload::Inline(&payload));
+    replace_cell(store, tree, path, &cell)
 }
 
 /// The result of [`values_at`].
@@ -135,6 +144,7 @@ enum ListOrTree<T> {
     List(T),
     Tree(TreeState),
 }
+
 /// Applies `of_list` to the list of an entry, or returns its tree of values.
 fn values_at<S: PageStore + ?Sized, T>(
     store: &S,
@@ -178,9 +188,13 @@ fn shrink<S: PageStore + ?Sized>(
     key: &[u8],
     mut values: TreeState,
 ) -> Result<Option<Vec<u8>>, ReadError> {
-    let (Some(root), 1) = (values.root, values.height) else {
-        return Ok(values.root.map(|_| encode_tree(&values).to_vec()));
+    let Some(root) = values.root else {
+        return Ok(None);
     };
+    if values.height != 1 {
+        return Ok(Some(encode_tree(&values).to_vec()));
+    }
+
     let list = read_node(store, root, LEAF, |node| {
         let bytes = (0..node.count())
             .map(|slot| node.key(slot).map(<[u8]>::len))
@@ -247,10 +261,10 @@ pub fn remove_values<S: PageStore + ?Sized>(
             .filter(|value| !RangeBounds::<[u8]>::contains(&(start, end), *value))
             .collect();
         let removed = (list.count() - rest.len()) as u64;
-        (
-            removed,
-            (!rest.is_empty()).then(|| encode_list(rest.into_iter())),
-        )
+        if rest.is_empty() {
+            return (removed, None);
+        }
+        (removed, Some(encode_list(rest.into_iter())))
     };
     let (removed, rest) = match values_at(store, path.leaf(), outside)? {
         ListOrTree::List(list) => list,
@@ -258,29 +272,18 @@ pub fn remove_values<S: PageStore + ?Sized>(
             let before = values.pages;
             let removed = remove_entries(store, &mut values, start, end)?;
             recount(store, tree, path.leaf(), before, values.pages)?;
-            (
-                removed,
-                if removed > 0 {
-                    shrink(store, tree, &path, key, values)?
-                } else {
-                    None
-                },
-            )
+            if removed == 0 {
+                return Ok(0);
+            }
+            let rest = shrink(store, tree, &path, key, values)?;
+            (removed, rest)
         }
     };
     if removed == 0 {
         return Ok(0);
     }
     subtract(store, path.leaf().page, &mut tree.values, removed)?;
-    match rest {
-        Some(payload) => replace_cell(
-            store,
-            tree,
-            &path,
-            &Cell::leaf(key, version, CellPayload::Inline(&payload)),
-        )?,
-        None => remove_cell(store, tree, &path)?,
-    }
+    keep_rest(store, tree, &path, key, rest, version)?;
     Ok(removed)
 }
 

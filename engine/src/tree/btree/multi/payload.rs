@@ -92,7 +92,9 @@ impl<'p> List<'p> {
         if payload[1] != 0 || list.count() == 0 {
             return Err(PageDefect("a list of values with an impossible header"));
         }
-        let (mut start, mut previous): (usize, &[u8]) = (0, &[]);
+
+        let mut start = 0;
+        let mut previous: &[u8] = &[];
         for slot in 0..list.count() {
             let end = list.end(slot);
             let value = list
@@ -105,7 +107,8 @@ impl<'p> List<'p> {
             if previous >= value {
                 return Err(PageDefect("values out of order"));
             }
-            (start, previous) = (end, value);
+            start = end;
+            previous = value;
         }
         if start != list.values.len() {
             return Err(PageDefect("a list of values with trailing bytes"));
@@ -155,12 +158,9 @@ impl<'p> List<'p> {
 
     /// Encodes the list with `value` inserted at `slot`.
     pub(crate) fn with(self, slot: usize, value: &[u8]) -> Vec<u8> {
-        encode_list(
-            self.iter()
-                .take(slot)
-                .chain([value])
-                .chain(self.iter().skip(slot)),
-        )
+        let before = self.iter().take(slot);
+        let after = self.iter().skip(slot);
+        encode_list(before.chain([value]).chain(after))
     }
 
     /// Encodes the list without the value at `slot`.
@@ -177,11 +177,8 @@ pub(crate) fn encode_list<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8>
     for value in values {
         joined.extend_from_slice(value);
         count += 1;
-        payload.extend_from_slice(
-            &u16::try_from(joined.len())
-                .expect("at most a cell and one value")
-                .to_le_bytes(),
-        );
+        let end = u16::try_from(joined.len()).expect("at most a cell and one value");
+        payload.extend_from_slice(&end.to_le_bytes());
     }
     assert!(count > 0, "a key has at least one value");
     payload[2..4].copy_from_slice(&count.to_le_bytes());
@@ -193,7 +190,8 @@ pub(crate) fn encode_list<'v>(values: impl Iterator<Item = &'v [u8]>) -> Vec<u8>
 pub(crate) fn encode_tree(tree: &TreeState) -> [u8; SUB_TREE_BYTES] {
     let root = tree.root.expect("a key has at least one value");
     let mut payload = [0; SUB_TREE_BYTES];
-    (payload[0], payload[1]) = (TREE, tree.height);
+    payload[0] = TREE;
+    payload[1] = tree.height;
     payload[4..8].copy_from_slice(&root.0.to_le_bytes());
     payload[8..16].copy_from_slice(&tree.entries.to_le_bytes());
     payload[16..24].copy_from_slice(&tree.pages.to_le_bytes());

@@ -83,7 +83,11 @@ pub fn contains<S: PageSource + ?Sized>(
             let found = find(source, &values, value, |place, _, cell| {
                 check_bare(cell).map_err(|damage| damaged(source, place.page, damage))
             });
-            Ok(found?.transpose()?.is_some())
+            let Some(checked) = found? else {
+                return Ok(false);
+            };
+            checked?;
+            Ok(true)
         }
     }
 }
@@ -94,7 +98,11 @@ pub fn count_values<S: PageSource + ?Sized>(
     tree: &TreeState,
     key: &[u8],
 ) -> Result<u64, ReadError> {
-    place_of(source, tree, key)?.map_or(Ok(0), |place| Ok(place.values(source)?.count()))
+    let Some(place) = place_of(source, tree, key)? else {
+        return Ok(0);
+    };
+    let values = place.values(source)?;
+    Ok(values.count())
 }
 
 /// A cursor over the keys of a tree of either kind. It moves like a [`Cursor`]. In a multi-value
@@ -110,13 +118,11 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     #[doc(hidden)]
     #[must_use]
     pub fn new(source: &'a S, tree: TreeState) -> Self {
-        let cursor = Cursor::new(
-            source,
-            TreeState {
-                kind: TreeKind::Plain,
-                ..tree
-            },
-        );
+        let as_plain = TreeState {
+            kind: TreeKind::Plain,
+            ..tree
+        };
+        let cursor = Cursor::new(source, as_plain);
         Self {
             source,
             cursor,
@@ -186,14 +192,12 @@ impl<'a, S: PageSource + ?Sized> Keys<'a, S> {
     pub fn values(&self) -> Result<ValuesCursor<'a, S>, ReadError> {
         self.kind.require(TreeKind::Multi)?;
         let (leaf, page, payload) = self.cursor.place_in_leaf()?;
-        ValuesCursor::at(
-            self.source,
-            PayloadRef {
-                leaf,
-                page,
-                payload,
-            },
-        )
+        let place = PayloadRef {
+            leaf,
+            page,
+            payload,
+        };
+        ValuesCursor::at(self.source, place)
     }
 }
 
@@ -228,8 +232,10 @@ impl<'a, S: PageSource + ?Sized> ValuesCursor<'a, S> {
     /// The values of a key of a multi-value tree.
     #[doc(hidden)]
     pub fn new(source: &'a S, tree: &TreeState, key: &[u8]) -> Result<Self, ReadError> {
-        place_of(source, tree, key)?
-            .map_or_else(|| Ok(Self::nothing()), |place| Self::at(source, place))
+        match place_of(source, tree, key)? {
+            Some(place) => Self::at(source, place),
+            None => Ok(Self::nothing()),
+        }
     }
 
     /// A cursor without values.
