@@ -65,7 +65,9 @@ impl LeaseClock {
             *times = Times::new(self.now, times.changed_by);
         }
         self.checks = self.leases.keys().map(|id| (self.now, *id)).collect();
-        stored.into_iter().for_each(|id| self.renew(reading, id));
+        for id in stored {
+            self.renew(reading, id);
+        }
     }
 
     /// Directly after [`Self::restart`]: shortens the time of leases that were idle under earlier
@@ -143,13 +145,12 @@ impl LeaseClock {
         let mut due = Vec::new();
         let soon = now + Duration::from_millis(1);
         for _ in 0..LOOKED_AT {
-            let Some(&(at, id)) = self
-                .checks
-                .first()
-                .filter(|(at, _)| *at <= now && due.len() < RETURNED)
-            else {
+            let Some(&(at, id)) = self.checks.first() else {
                 break;
             };
+            if at > now || due.len() >= RETURNED {
+                break;
+            }
             let times = self.leases[&id];
             let is_settled = times.changed_by <= applied;
             match ttl_of(id)?.map(|ttl| times.deadline(ttl)) {
@@ -165,7 +166,9 @@ impl LeaseClock {
                     },
                 ),
                 deadline => {
-                    due.extend(deadline.filter(|deadline| *deadline <= now).map(|_| id));
+                    if deadline.is_some_and(|deadline| deadline <= now) {
+                        due.push(id);
+                    }
                     self.set(
                         id,
                         Times {

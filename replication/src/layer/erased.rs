@@ -35,7 +35,8 @@ impl<L: Layer> Erased for L {
                 format!("the layer {} cannot read the request: {error}", L::NAME),
             )
         })?;
-        Ok(Layer::run(self, txn, request)?.encode_to_vec().into())
+        let response = Layer::run(self, txn, request)?;
+        Ok(response.encode_to_vec().into())
     }
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
@@ -134,10 +135,8 @@ impl<L: Erased + ?Sized> Slot<L> {
         let name = self.name;
         let mut has_written = self.has_written;
         let result = self.guarded(|layer| {
-            call(
-                layer,
-                &mut LayerTxn::new(batch, name, setting, &mut has_written),
-            )
+            let mut txn = LayerTxn::new(batch, name, setting, &mut has_written);
+            call(layer, &mut txn)
         });
         self.has_written = has_written;
         result

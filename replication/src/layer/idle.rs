@@ -173,9 +173,8 @@ impl IdleTimes {
         self.unmarked.clear();
         let note = self.decode_note(state.get(self.tree, NOTE_KEY)?)?;
         let timeline = state.view().superblock.timeline;
-        if self
-            .previous_term
-            .is_some_and(|previous| note.is_from(previous, timeline))
+        if let Some(previous) = self.previous_term
+            && note.is_from(previous, timeline)
         {
             for &id in ids {
                 if let Some(mark) = state.get(self.tree, &id.to_be_bytes())? {
@@ -193,7 +192,8 @@ impl IdleTimes {
     /// Ends the idle time of a lease that `txn` renews or ends. This writes only if the lease has a
     /// mark.
     pub fn clear(&mut self, txn: &mut LayerTxn<'_>, id: u64) -> Result<(), LayerError> {
-        if self.wake(txn, id)? {
+        let has_mark = self.wake(txn, id)?;
+        if has_mark {
             txn.frees_space();
             txn.delete(self.tree, &id.to_be_bytes())?;
         }
@@ -207,7 +207,8 @@ impl IdleTimes {
         batch: &mut Batch,
         id: u64,
     ) -> Result<(), LayerError> {
-        if !self.wake(batch, id)? {
+        let has_mark = self.wake(batch, id)?;
+        if !has_mark {
             return Ok(());
         }
         batch.begin_txn();

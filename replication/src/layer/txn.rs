@@ -95,21 +95,17 @@ impl<'a> LayerTxn<'a> {
 
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
-        Ok(self.write(tree)?.tree_exists(tree)?
-            && self
-                .setting
-                .keepers
-                .delete(self.batch, tree, key)?
-                .is_some())
+        if !self.write(tree)?.tree_exists(tree)? {
+            return Ok(false);
+        }
+        let previous = self.setting.keepers.delete(self.batch, tree, key)?;
+        Ok(previous.is_some())
     }
 
     /// The bytes that a delete of this key adds to the record as its previous value.
     pub(crate) fn previous_bytes(&mut self, tree: &str, key: &[u8]) -> Result<usize, LayerError> {
-        Ok(self
-            .setting
-            .keepers
-            .kept_entry(self.batch, tree, key)?
-            .map_or(0, |entry| entry.value.len()))
+        let kept = self.setting.keepers.kept_entry(self.batch, tree, key)?;
+        Ok(kept.map_or(0, |entry| entry.value.len()))
     }
 
     /// Deletes the keys in a range, and returns their number.
@@ -120,11 +116,10 @@ impl<'a> LayerTxn<'a> {
         end: Bound<&[u8]>,
     ) -> Result<u64, LayerError> {
         let batch = self.write(tree)?;
-        Ok(if batch.tree_exists(tree)? {
-            batch.delete_range(tree, start, end)?
-        } else {
-            0
-        })
+        if !batch.tree_exists(tree)? {
+            return Ok(0);
+        }
+        Ok(batch.delete_range(tree, start, end)?)
     }
 
     /// Drops a tree, and returns whether it existed.
@@ -138,7 +133,9 @@ impl<'a> LayerTxn<'a> {
             name.strip_prefix(self.layer)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
-        if !tree.strip_prefix('$').is_none_or(is_own) {
+        if let Some(system_name) = tree.strip_prefix('$')
+            && !is_own(system_name)
+        {
             let text = format!(
                 "the layer {} may not write the tree {tree}; nothing was changed",
                 self.layer

@@ -86,7 +86,9 @@ impl Hosted {
 
     /// Clears the caches of the staged state, after a staged or open batch was dropped.
     pub(crate) fn forget(&mut self) {
-        self.all().for_each(Slot::forget);
+        for slot in self.all() {
+            slot.forget();
+        }
         self.builds_on = None;
     }
 
@@ -180,12 +182,15 @@ impl Hosted {
 
     /// Must follow every transaction. Does nothing if it is called again.
     pub(crate) fn end_txn(&mut self, is_kept: bool) {
-        if !std::mem::take(&mut self.is_involved) {
+        if !self.is_involved {
             return;
         }
-        (self.takes_long, self.setting.frees_space) = (false, false);
+        self.is_involved = false;
+        self.takes_long = false;
+        self.setting.frees_space = false;
         for slot in self.all() {
-            if std::mem::take(&mut slot.has_written) && !is_kept {
+            let has_written = std::mem::take(&mut slot.has_written);
+            if has_written && !is_kept {
                 slot.forget();
             }
         }
@@ -224,19 +229,15 @@ impl Hosted {
         mut submit: impl FnMut(LayerOperation) -> oneshot::Receiver<Result<TxnResponse, TxnError>>,
     ) {
         for slot in self.all().filter(|slot| slot.chores.is_empty()) {
-            match try_to_lead(slot, state, now)
-                .and_then(|()| slot.guarded(|layer| layer.chores(state, now)))
-            {
+            let due = try_to_lead(slot, state, now)
+                .and_then(|()| slot.guarded(|layer| layer.chores(state, now)));
+            match due {
                 Ok(requests) => {
-                    let operation = |request| LayerOperation {
-                        layer: slot.name.to_owned(),
-                        request,
-                    };
-                    slot.chores = requests
-                        .into_iter()
-                        .map(operation)
-                        .map(&mut submit)
-                        .collect();
+                    for request in requests {
+                        let layer = slot.name.to_owned();
+                        let answer = submit(LayerOperation { layer, request });
+                        slot.chores.push(answer);
+                    }
                 }
                 Err(error) => report(slot, &error),
             }
@@ -261,7 +262,13 @@ fn try_to_lead(slot: &mut Slot, state: &ReadTxn, now: Duration) -> Result<(), La
 }
 
 fn report(slot: &mut Slot, error: &LayerError) {
-    if !std::mem::replace(&mut slot.is_failing, true) {
-        tracing::warn!(layer = slot.name, %error, "a layer cannot do its own work on the leader; it tries again");
+    if slot.is_failing {
+        return;
     }
+    slot.is_failing = true;
+    tracing::warn!(
+        layer = slot.name,
+        %error,
+        "a layer cannot do its own work on the leader; it tries again"
+    );
 }

@@ -128,9 +128,12 @@ impl Layer for Leases {
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
         let now = txn.now();
         let mut response = Response::default();
-        match request.kind.ok_or_else(|| {
-            LayerError::refused("the leader does not know this request for leases")
-        })? {
+        let Some(kind) = request.kind else {
+            return Err(LayerError::refused(
+                "the leader does not know this request for leases",
+            ));
+        };
+        match kind {
             Kind::Grant(lease) => response.state = self.grant(txn, lease)?,
             Kind::Renew(id) => {
                 let lease = living(txn, id)?;
@@ -140,24 +143,12 @@ impl Layer for Leases {
             }
             Kind::Describe(id) => {
                 response.state = self.state(now, id, living(txn, id)?);
-                let held = bindings(txn, id)?
-                    .into_iter()
-                    .filter(|binding| binding.holds);
-                response.state.keys = held
-                    .map(|Binding { bound, .. }| LeasedKey {
-                        tree: bound.tree,
-                        key: bound.key,
-                    })
-                    .collect();
-                response
-                    .state
-                    .keys
-                    .sort_by(|a, b| (&a.tree, &a.key).cmp(&(&b.tree, &b.key)));
+                response.state.keys = held_keys(txn, id)?;
             }
             Kind::Revoke(id) => response.revoked = self.end(txn, id)?,
             Kind::Expire(id) => {
-                if stored(txn, id)?
-                    .is_some_and(|lease| self.clock.has_expired(now, id, lease.ttl()))
+                if let Some(lease) = stored(txn, id)?
+                    && self.clock.has_expired(now, id, lease.ttl())
                 {
                     self.end(txn, id)?;
                 }
@@ -176,12 +167,9 @@ impl Layer for Leases {
         if let Some(mut cursor) = state.cursor(TREE)? {
             let mut found = cursor.first()?;
             while found {
-                ids.push(u64::from_be_bytes(
-                    cursor
-                        .key()
-                        .try_into()
-                        .map_err(|error| LayerError::unreadable(TREE, error))?,
-                ));
+                let id = <[u8; 8]>::try_from(cursor.key())
+                    .map_err(|error| LayerError::unreadable(TREE, error))?;
+                ids.push(u64::from_be_bytes(id));
                 found = cursor.next()?;
             }
         }
@@ -215,10 +203,8 @@ impl Leases {
             );
             return Err(TxnError::invalid(reason::BAD_OPERATION, text).into());
         }
-        if txn
-            .tree_info(TREE)?
-            .is_some_and(|tree| tree.entries >= MAX_LEASES)
-        {
+        let leases = txn.tree_info(TREE)?.map_or(0, |tree| tree.entries);
+        if leases >= MAX_LEASES {
             let text = format!(
                 "there are {MAX_LEASES} leases, which is the limit; revoke some, or share one \
                  among keys"
@@ -268,21 +254,20 @@ impl Leases {
                 0
             };
             if deleted_keys > 0 && txn.record_bytes_bound() + previous_bytes > full {
-                txn.put(
-                    TREE,
-                    &id.to_be_bytes(),
-                    &Stored {
-                        ttl_millis: 0,
-                        ..lease
-                    }
-                    .encode_to_vec(),
-                )?;
+                let ending = Stored {
+                    ttl_millis: 0,
+                    ..lease
+                };
+                txn.put(TREE, &id.to_be_bytes(), &ending.encode_to_vec())?;
                 return Ok(RevokeLeaseResponse {
                     revoked: true,
                     deleted_keys,
                 });
             }
-            deleted_keys += u64::from(holds && txn.delete(&bound.tree, &bound.key)?);
+            if holds {
+                let existed = txn.delete(&bound.tree, &bound.key)?;
+                deleted_keys += u64::from(existed);
+            }
             txn.delete(KEYS, &place)?;
         }
         txn.delete(TREE, &id.to_be_bytes())?;
@@ -301,16 +286,13 @@ pub(crate) fn bind(
 ) -> Result<(), LayerError> {
     let put = put.as_ref().expect("validated");
     living(txn, *id)?;
-    let place = place(
-        *id,
-        xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())),
-    );
+    let hash = xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes()));
+    let place = place(*id, hash);
     if txn.get(KEYS, &place)?.is_none() && count(txn, *id)? >= MAX_KEYS {
-        for released in bindings(txn, *id)?
-            .into_iter()
-            .filter(|binding| !binding.holds)
-        {
-            txn.delete(KEYS, &released.place)?;
+        for binding in bindings(txn, *id)? {
+            if !binding.holds {
+                txn.delete(KEYS, &binding.place)?;
+            }
         }
         if count(txn, *id)? >= MAX_KEYS {
             let text = format!(
@@ -353,11 +335,9 @@ fn count(txn: &LayerTxn<'_>, id: u64) -> Result<u64, LayerError> {
     if !txn.tree_exists(KEYS)? {
         return Ok(0);
     }
-    Ok(txn.count_range(
-        KEYS,
-        Included(&place(id, 0)),
-        Included(&place(id, u128::MAX)),
-    )?)
+    let first = place(id, 0);
+    let last = place(id, u128::MAX);
+    Ok(txn.count_range(KEYS, Included(&first), Included(&last))?)
 }
 
 struct Binding {
@@ -365,6 +345,21 @@ struct Binding {
     bound: Bound,
     /// Whether the key still has the version that was bound.
     holds: bool,
+}
+
+/// The keys that a lease still holds, in order.
+fn held_keys(txn: &LayerTxn<'_>, id: u64) -> Result<Vec<LeasedKey>, LayerError> {
+    let mut keys = Vec::new();
+    for Binding { bound, holds, .. } in bindings(txn, id)? {
+        if holds {
+            keys.push(LeasedKey {
+                tree: bound.tree,
+                key: bound.key,
+            });
+        }
+    }
+    keys.sort_by(|a, b| (&a.tree, &a.key).cmp(&(&b.tree, &b.key)));
+    Ok(keys)
 }
 
 fn bindings(txn: &LayerTxn<'_>, id: u64) -> Result<Vec<Binding>, LayerError> {

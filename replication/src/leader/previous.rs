@@ -124,7 +124,11 @@ impl Keepers {
             Self::NoTrees => Ok(false),
             Self::Known(known) => match known.get(tree) {
                 Some(keeps) => Ok(*keeps),
-                None => read().inspect(|keeps| _ = known.insert(tree.to_owned(), *keeps)),
+                None => {
+                    let keeps = read()?;
+                    known.insert(tree.to_owned(), keeps);
+                    Ok(keeps)
+                }
             },
             Self::Unread | Self::Changing => read(),
         }
@@ -132,15 +136,17 @@ impl Keepers {
 }
 
 fn copy(entry: Option<Entry<'_>>) -> Result<Option<(u64, Vec<u8>)>, ReadError> {
-    entry
-        .map(|entry| Ok((entry.version.0, entry.value.to_vec()?)))
-        .transpose()
+    let Some(entry) = entry else {
+        return Ok(None);
+    };
+    Ok(Some((entry.version.0, entry.value.to_vec()?)))
 }
 
 fn note(batch: &mut Batch, (version, value): (u64, Vec<u8>)) -> Result<(), BatchError> {
     let key = [&b"v"[..], &version.to_be_bytes()].concat();
     batch.put(TREE, &key, &value)?;
-    batch.delete(TREE, &key).map(drop)
+    batch.delete(TREE, &key)?;
+    Ok(())
 }
 
 /// The version and value that `changes[at]` replaced, if its tree kept them. Version 0 stands for a
@@ -158,8 +164,9 @@ pub fn before<'a>(
     let ChangeKind::Put { key, value } = &noted.kind else {
         return None;
     };
-    let version = key
-        .strip_prefix(b"v")
-        .filter(|_| frame.trees()[usize::from(noted.tree)] == TREE)?;
+    let version = key.strip_prefix(b"v")?;
+    if frame.trees()[usize::from(noted.tree)] != TREE {
+        return None;
+    }
     Some((u64::from_be_bytes(version.try_into().ok()?), value))
 }

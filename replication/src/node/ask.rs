@@ -58,11 +58,13 @@ impl Answering {
             .check_name(self.name.as_ref(), envelope.as_ref())?;
         match question {
             Question::Probe => self.probe(envelope, vote).await.map(Answer::Probe),
-            Question::ReadIndex => self
-                .service
-                .answer_read_index(envelope.as_ref(), vote)
-                .await
-                .map(Answer::ReadIndex),
+            Question::ReadIndex => {
+                let response = self
+                    .service
+                    .answer_read_index(envelope.as_ref(), vote)
+                    .await?;
+                Ok(Answer::ReadIndex(response))
+            }
             Question::Unspecified => Err(Status::invalid_argument(
                 "this node does not know the question",
             )),
@@ -75,7 +77,8 @@ impl Answering {
         vote: Option<wire::Vote>,
     ) -> Result<wire::AppendResponse, Status> {
         let service = &self.service;
-        let leader = service.leader_vote(service.check(envelope.as_ref())?, vote)?;
+        let from = service.check(envelope.as_ref())?;
+        let leader = service.leader_vote(from, vote)?;
         let core_runs = self
             .core_answered
             .is_some_and(|at| at.elapsed() < service.core.config.heartbeat_interval);

@@ -133,10 +133,8 @@ impl Node {
         request: GrantLeaseRequest,
         owner: u64,
     ) -> Result<LeaseState, TxnError> {
-        Ok(self
-            .lease_call(leases::Kind::Grant(Stored::new(request.ttl_ms, owner)))
-            .await?
-            .state)
+        let grant = leases::Kind::Grant(Stored::new(request.ttl_ms, owner));
+        Ok(self.lease_call(grant).await?.state)
     }
 
     /// Restarts the time to live of a lease.
@@ -144,10 +142,8 @@ impl Node {
     /// # Errors
     /// Fails if the lease has ended, or if no quorum confirms the leader.
     pub async fn renew_lease(&self, request: LeaseRequest) -> Result<LeaseState, TxnError> {
-        Ok(self
-            .lease_call(leases::Kind::Renew(request.lease_id))
-            .await?
-            .state)
+        let renew = leases::Kind::Renew(request.lease_id);
+        Ok(self.lease_call(renew).await?.state)
     }
 
     /// The remaining time and the keys of a lease.
@@ -155,10 +151,8 @@ impl Node {
     /// # Errors
     /// Fails as [`Self::renew_lease`] does.
     pub async fn describe_lease(&self, request: LeaseRequest) -> Result<LeaseState, TxnError> {
-        Ok(self
-            .lease_call(leases::Kind::Describe(request.lease_id))
-            .await?
-            .state)
+        let describe = leases::Kind::Describe(request.lease_id);
+        Ok(self.lease_call(describe).await?.state)
     }
 
     /// Ends a lease and deletes its keys.
@@ -169,10 +163,8 @@ impl Node {
         &self,
         request: LeaseRequest,
     ) -> Result<RevokeLeaseResponse, TxnError> {
-        Ok(self
-            .lease_call(leases::Kind::Revoke(request.lease_id))
-            .await?
-            .revoked)
+        let revoke = leases::Kind::Revoke(request.lease_id);
+        Ok(self.lease_call(revoke).await?.revoked)
     }
 
     /// The owner that a lease was granted to; 0 for none. It never changes, so any copy of the
@@ -183,10 +175,10 @@ impl Node {
     pub async fn lease_owner(&self, lease_id: u64) -> Result<u64, TxnError> {
         for consistency in [Consistency::Local, Consistency::Linearizable] {
             let (txn, _) = self.read(consistency).await?;
-            if let Some(lease) = Stored::read(
-                txn.get(leases::TREE, &lease_id.to_be_bytes())
-                    .map_err(LayerError::from)?,
-            )? {
+            let entry = txn
+                .get(leases::TREE, &lease_id.to_be_bytes())
+                .map_err(LayerError::from)?;
+            if let Some(lease) = Stored::read(entry)? {
                 return Ok(lease.owner);
             }
         }
@@ -194,10 +186,8 @@ impl Node {
     }
 
     async fn lease_call(&self, kind: leases::Kind) -> Result<leases::Response, TxnError> {
-        Ok(self
-            .call::<Leases>(&leases::Request { kind: Some(kind) })
-            .await?
-            .response)
+        let request = leases::Request { kind: Some(kind) };
+        Ok(self.call::<Leases>(&request).await?.response)
     }
 }
 
@@ -246,14 +236,15 @@ pub(super) fn recover(engine: &Engine, layers: &mut Layers) -> Result<Vec<Feedin
             NodeError::Refused(format!("the layer {name} cannot start: {error}"))
         };
         let reader = slot
-            .guarded(|layer| layer.recover(&state).map(|()| layer.reader()))
+            .guarded(|layer| {
+                layer.recover(&state)?;
+                Ok(layer.reader())
+            })
             .map_err(|error| failed(&error))?;
-        feeds.extend(
-            reader
-                .map(|reader| Feeding::start(engine, name, reader))
-                .transpose()
-                .map_err(|error| failed(&error))?,
-        );
+        if let Some(reader) = reader {
+            let feed = Feeding::start(engine, name, reader).map_err(|error| failed(&error))?;
+            feeds.push(feed);
+        }
     }
     Ok(feeds)
 }

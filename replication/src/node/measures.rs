@@ -148,7 +148,10 @@ impl Node {
                     round_trips,
                     ..PeerLag::default()
                 };
-                let Some(last) = log.last.filter(|_| leads) else {
+                if !leads {
+                    return lag;
+                }
+                let Some(last) = log.last else {
                     return lag;
                 };
                 let progress = core.progress(member.raft_id);
@@ -185,11 +188,11 @@ impl Node {
                 .engine()
                 .log_id(LogIndex(middle))
                 .is_some_and(|log_id| log_id.term == last.term);
-            (low, high) = if is_of_term {
-                (low, middle)
+            if is_of_term {
+                high = middle;
             } else {
-                (middle + 1, high)
-            };
+                low = middle + 1;
+            }
         }
         LogIndex(high)
     }
@@ -212,7 +215,8 @@ impl Node {
         let mut count = 0;
         let mut at_entry = cursor.seek(&FIRST_SESSION_KEY)?;
         while at_entry && cursor.key().starts_with(&FIRST_SESSION_KEY) {
-            (count, at_entry) = (count + 1, cursor.next()?);
+            count += 1;
+            at_entry = cursor.next()?;
         }
         Ok(count)
     }

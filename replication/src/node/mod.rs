@@ -10,6 +10,7 @@
 //! 4. The engine writes a final checkpoint and closes. Nothing is appended after that checkpoint.
 
 mod ask;
+mod chain_check;
 pub mod forward;
 mod layers;
 pub mod measures;
@@ -126,17 +127,7 @@ impl Node {
         }
         core.raft.runtime_config().elect(true);
 
-        let mut tasks = JoinSet::new();
-        tasks.spawn(leadership::run(core.clone(), publisher));
-        tasks.spawn(trimming::run(engine.clone(), core.clone()));
-        tasks.spawn(membership::promote_learners(core.clone()));
-        tasks.spawn(membership::removal::watch(core.clone()));
-        tasks.spawn(watchdog::run(engine.clone(), core.clone()));
-        tasks.spawn(leadership::silence_without_quorum(core.clone()));
-        tasks.spawn(failover::run(core.clone()));
-        tasks.spawn(crate::cluster::elections::run(core.clone()));
-        tasks.spawn(discovery::run(core.clone()));
-        tasks.spawn(repair::run(engine.clone(), core.clone()));
+        let tasks = start_background_tasks(&engine, &core, publisher);
 
         let consensus: Arc<dyn Consensus> = Arc::new(core.clone());
         let merger = Arc::new(Merger::start_with_layers(
@@ -216,20 +207,17 @@ impl Node {
             address: identity.advertise,
             ..NodeInfo::default()
         };
-        let Err(error) = self
-            .core()
-            .initialize(&membership::of_one(identity.raft_id, info))
-            .await
-        else {
+        let alone = membership::of_one(identity.raft_id, info);
+        let Err(error) = self.core().initialize(&alone).await else {
             return Ok(());
         };
         // The core has responded, so its metrics reflect its log.
-        if self
+        let is_voter = self
             .core()
             .membership()
             .voter_ids()
-            .any(|voter| voter == identity.raft_id.0)
-        {
+            .any(|voter| voter == identity.raft_id.0);
+        if is_voter {
             return Ok(());
         }
         Err(NodeError::Refused(format!(
@@ -346,13 +334,8 @@ impl Node {
     ) -> Result<(ReadTxn, ReadPoint), TxnError> {
         if consistency == Consistency::Local && seen.txn_id > 0 {
             let applied = self.core().applied.subscribe();
-            Box::pin(reads::wait_for_txn(
-                self.engine(),
-                applied,
-                seen,
-                self.core().config.read_patience,
-            ))
-            .await?;
+            let patience = self.core().config.read_patience;
+            Box::pin(reads::wait_for_txn(self.engine(), applied, seen, patience)).await?;
         }
         let (txn, point) = self.snapshot(consistency).await?;
         reads::check_read_point(seen, &point)?;
@@ -361,13 +344,11 @@ impl Node {
 
     async fn snapshot(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
         let (txn, age) = match consistency {
-            Consistency::Linearizable => (
-                self.inner
-                    .reads
-                    .linearizable(self.core().config.read_patience)
-                    .await?,
-                Duration::ZERO,
-            ),
+            Consistency::Linearizable => {
+                let patience = self.core().config.read_patience;
+                let txn = self.inner.reads.linearizable(patience).await?;
+                (txn, Duration::ZERO)
+            }
             Consistency::Local => {
                 // Read the age first, so that the snapshot is never older than reported.
                 let age = self.age();
@@ -429,7 +410,8 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or there is no such member.
     pub async fn promote(&self, request: PromoteRequest) -> Result<ChangeResponse, NodeError> {
-        Ok(self.change_response(membership::promote(self.core(), &request).await?))
+        let progress = membership::promote(self.core(), &request).await?;
+        Ok(self.change_response(progress))
     }
 
     /// Demotes a member to observer. If that member is this leader, it transfers leadership
@@ -452,7 +434,8 @@ impl Node {
                 leader: core.leader(),
             });
         }
-        Ok(self.change_response(membership::observe(core, &request).await?))
+        let progress = membership::observe(core, &request).await?;
+        Ok(self.change_response(progress))
     }
 
     /// Replaces a member with another node. Returns the progress.
@@ -460,7 +443,8 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or the request is unsafe or conflicts with the membership.
     pub async fn replace(&self, request: ReplaceRequest) -> Result<ChangeResponse, NodeError> {
-        Ok(self.change_response(membership::replace(self.core(), &request).await?))
+        let progress = membership::replace(self.core(), &request).await?;
+        Ok(self.change_response(progress))
     }
 
     fn change_response(&self, progress: membership::ChangeProgress) -> ChangeResponse {
@@ -485,14 +469,13 @@ impl Node {
     pub async fn freeze(&self, frozen: bool) -> FreezeResponse {
         self.inner.merger.freeze(frozen);
         let limit = self.core().config.merger.default_timeout;
-        if frozen
-            && tokio::time::timeout(limit, self.inner.merger.drained())
-                .await
-                .is_err()
-        {
-            tracing::warn!(
-                "the node is frozen, but some transactions in flight have no outcome yet"
-            );
+        if frozen {
+            let drained = tokio::time::timeout(limit, self.inner.merger.drained()).await;
+            if drained.is_err() {
+                tracing::warn!(
+                    "the node is frozen, but some transactions in flight have no outcome yet"
+                );
+            }
         }
         FreezeResponse {
             last_log: status::position(self.engine().log_state().last),
@@ -664,6 +647,25 @@ impl Node {
     pub fn engine(&self) -> &Engine {
         &self.inner.engine
     }
+}
+
+fn start_background_tasks(
+    engine: &Engine,
+    core: &Core,
+    publisher: watch::Sender<Leadership>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(leadership::run(core.clone(), publisher));
+    tasks.spawn(trimming::run(engine.clone(), core.clone()));
+    tasks.spawn(membership::promote_learners(core.clone()));
+    tasks.spawn(membership::removal::watch(core.clone()));
+    tasks.spawn(watchdog::run(engine.clone(), core.clone()));
+    tasks.spawn(leadership::silence_without_quorum(core.clone()));
+    tasks.spawn(failover::run(core.clone()));
+    tasks.spawn(crate::cluster::elections::run(core.clone()));
+    tasks.spawn(discovery::run(core.clone()));
+    tasks.spawn(repair::run(engine.clone(), core.clone()));
+    tasks
 }
 
 /// Stops the consensus if the merger panics. A leader without a merger would reject every write,

@@ -134,8 +134,9 @@ impl Reads {
     pub fn local(&self) -> Result<ReadTxn, TxnError> {
         if !self.caught_up.load(Ordering::Acquire) {
             let applied = self.engine.applied().log_id;
-            if applied.map(|log_id| log_id.index) < self.known_committed.map(|log_id| log_id.index)
-            {
+            let applied_index = applied.map(|log_id| log_id.index);
+            let committed_index = self.known_committed.map(|log_id| log_id.index);
+            if applied_index < committed_index {
                 let text = |log_id: Option<LogId>| {
                     log_id.map_or_else(|| "none".to_owned(), |log_id| log_id.to_string())
                 };
@@ -223,7 +224,8 @@ async fn run_rounds(shared: Arc<ReadQueue>, consensus: Arc<dyn Consensus>) {
     let mut applying = FuturesUnordered::new();
     let mut limit = Box::pin(tokio::time::sleep(SLOW_ROUND));
     loop {
-        let may_begin = running.is_empty() || (running.len() < MAX_ROUNDS && limit.is_elapsed());
+        let may_overlap = running.len() < MAX_ROUNDS && limit.is_elapsed();
+        let may_begin = running.is_empty() || may_overlap;
         if may_begin {
             let waiters = std::mem::take(&mut *shared.waiters.lock());
             if !waiters.is_empty() {

@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use calamus_disk::ids::{LogId, LogIndex, PageNumber, RaftId, Term};
+use calamus_disk::ids::{LogId, PageNumber, RaftId, Term};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
@@ -36,6 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::ask;
+pub use super::chain_check::ChainCheck;
 use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
@@ -75,6 +76,13 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the consensus of this node has stopped: {error}"))
 }
 
+fn optional_vote(vote: Option<wire::Vote>) -> Result<Option<RaftVote>, Status> {
+    if vote.is_none() {
+        return Ok(None);
+    }
+    types::vote_from_wire(vote).map(Some)
+}
+
 fn vote_response(response: VoteResponse<TypeConfig>) -> Response<wire::VoteResponse> {
     Response::new(wire::VoteResponse {
         vote: Some(types::vote_to_wire(&response.vote)),
@@ -105,6 +113,37 @@ impl RaftService {
             "the certificate of the node {name:?} does not speak for the node {other:?}; give \
              each node its own files"
         )))
+    }
+
+    /// As [`Self::check_name`], with the certificate of this request.
+    fn check_caller<T>(
+        &self,
+        request: &Request<T>,
+        envelope: Option<&wire::Envelope>,
+    ) -> Result<(), Status> {
+        self.check_name(request.extensions().get(), envelope)
+    }
+
+    /// Says how a starting peer's vote and log fall short of what it has promised to this node.
+    fn contradiction(
+        &self,
+        from: RaftId,
+        vote: Option<RaftVote>,
+        last: Option<LogId>,
+    ) -> Option<String> {
+        let vote = vote.as_ref().map(types::to_vote);
+        // A candidate persists its own vote before it requests votes.
+        if let Some(own) = self.engine.vote()
+            && own.node == Some(from)
+            && vote.is_none_or(|vote| vote.term < own.term)
+        {
+            let term = own.term;
+            return Some(format!(
+                "it was a candidate in term {term}, and its directory has a vote of an earlier term"
+            ));
+        }
+        let peers = &self.core.peers;
+        peers.promises.contradiction(peers.this(), from, vote, last)
     }
 
     /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting
@@ -210,13 +249,13 @@ impl RaftService {
         }
         removal::check_member(&self.core, from)?;
         // A transfer overrides the leader's lease, so only a voter may claim one.
-        if message.leader_transfer
-            && !self
-                .core
+        let is_voter = || {
+            self.core
                 .membership()
                 .voter_ids()
                 .any(|voter| voter == from.0)
-        {
+        };
+        if message.leader_transfer && !is_voter() {
             return Err(Status::failed_precondition(format!(
                 "raft id {:016x} is not a voter, so it cannot receive leadership",
                 from.0
@@ -245,11 +284,14 @@ impl RaftService {
             return None;
         }
         let mut bytes = in_flight as u64;
-        let fits = request.entries.iter().take_while(|entry| {
+        let mut fits = 0;
+        for entry in &request.entries {
             bytes += record_bytes(entry);
-            record_bytes(entry) == 0 || self.engine.has_room_for(bytes)
-        });
-        let fits = fits.count();
+            if record_bytes(entry) > 0 && !self.engine.has_room_for(bytes) {
+                break;
+            }
+            fits += 1;
+        }
         request.entries.truncate(fits);
         let last = request
             .entries
@@ -322,9 +364,7 @@ impl RaftService {
     ) -> Result<wire::ReadIndexResponse, Status> {
         let from = self.check(envelope)?;
         removal::check_member(&self.core, from)?;
-        let vote = vote
-            .map(|vote| types::vote_from_wire(Some(vote)))
-            .transpose()?;
+        let vote = optional_vote(vote)?;
         let witness = vote.map(|vote| Witness { id: from, vote });
         let read = self
             .core
@@ -364,7 +404,9 @@ impl RaftService {
                 tokio::time::sleep(ROOM_POLL).await;
             }
             let refusal = self.fit(&mut request, budget.in_flight());
-            if let Some(refusal) = refusal.as_ref().filter(|_| request.entries.is_empty()) {
+            if request.entries.is_empty()
+                && let Some(refusal) = &refusal
+            {
                 return Err(refusal.clone());
             }
             budget.take(bytes).await;
@@ -378,6 +420,7 @@ impl RaftService {
         Ok(())
     }
 }
+
 type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -429,20 +472,14 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::AppendRequest>,
     ) -> RpcResult<wire::AppendResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         self.answer_heartbeat(request.into_inner())
             .await
             .map(Response::new)
     }
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let request = self.vote_request(request.get_ref())?;
         self.core
             .raft
@@ -453,10 +490,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let request = self.vote_request(request.get_ref())?;
         self.core
             .raft
@@ -470,10 +504,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> RpcResult<wire::TransferLeaderResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
@@ -505,10 +536,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::LeaderLostRequest>,
     ) -> RpcResult<wire::LeaderLostResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let vote = types::vote_from_wire(message.vote)?;
@@ -520,40 +548,18 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::IntroduceRequest>,
     ) -> RpcResult<wire::IntroduceResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
-        let vote = message
-            .vote
-            .map(|vote| types::vote_from_wire(Some(vote)))
-            .transpose()?;
-        let vote = vote.as_ref().map(types::to_vote);
+        let vote = optional_vote(message.vote)?;
         let last = message.last_log.map(types::plain_log_id_from_wire);
-        // A candidate persists its own vote before it requests votes.
-        let candidacy = self
-            .engine
-            .vote()
-            .filter(|own| own.node == Some(from))
-            .map(|own| own.term);
-        let forgot = candidacy
-            .filter(|term| vote.is_none_or(|vote| vote.term < *term))
-            .map(|term| {
-                format!(
-                    "it was a candidate in term {term}, and its directory has a vote of an earlier \
-                 term"
-                )
-            });
-        let contradiction = forgot.or_else(|| {
-            self.core
-                .peers
-                .promises
-                .contradiction(self.core.peers.this(), from, vote, last)
-        });
+        let contradiction = self.contradiction(from, vote, last);
         if let Some(why) = &contradiction {
-            tracing::error!(peer = %from, why, "a node starts on a directory that was put back to an earlier state");
+            tracing::error!(
+                peer = %from,
+                why,
+                "a node starts on a directory that was put back to an earlier state"
+            );
         }
         Ok(Response::new(wire::IntroduceResponse {
             contradiction: contradiction.unwrap_or_default(),
@@ -561,10 +567,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn meet(&self, request: Request<wire::MeetRequest>) -> RpcResult<wire::MeetResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         discovery::answer(&self.core, request.into_inner()).map(Response::new)
     }
 
@@ -572,10 +575,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::ReadIndexRequest>,
     ) -> RpcResult<wire::ReadIndexResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         self.answer_read_index(request.get_ref().envelope.as_ref(), None)
             .await
             .map(Response::new)
@@ -589,10 +589,7 @@ impl wire::raft_server::Raft for RaftService {
     }
 
     async fn forward(&self, request: Request<wire::ForwardRequest>) -> RpcResult<TxnResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         self.core.peers.links.received(from, &message);
@@ -605,44 +602,36 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::InstallSnapshotRequest>,
     ) -> RpcResult<Self::InstallSnapshotStream> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
-        Ok(Response::new(install::start(
+        let progress = install::start(
             &self.engine,
             &self.core,
             &self.seeding,
             from,
             vote,
             &message,
-        )?))
+        )?;
+        Ok(Response::new(progress))
     }
 
     async fn seed(&self, request: Request<wire::SeedRequest>) -> RpcResult<Self::SeedStream> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         self.check(message.envelope.as_ref())?;
         let pace = Arc::clone(&self.seed_pace);
-        Ok(Response::new(
-            seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?,
-        ))
+        let chunks =
+            seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?;
+        Ok(Response::new(chunks))
     }
 
     async fn fetch_page(
         &self,
         request: Request<wire::FetchPageRequest>,
     ) -> RpcResult<wire::FetchPageResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
@@ -654,10 +643,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<wire::FetchFrameRequest>,
     ) -> RpcResult<wire::FetchFrameResponse> {
-        self.check_name(
-            request.extensions().get(),
-            request.get_ref().envelope.as_ref(),
-        )?;
+        self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.check(message.envelope.as_ref())?;
         removal::check_member(&self.core, from)?;
@@ -667,116 +653,5 @@ impl wire::raft_server::Raft for RaftService {
         let frame =
             repair::frame(self.engine.clone(), types::plain_log_id_from_wire(log_id)).await?;
         Ok(Response::new(wire::FetchFrameResponse { frame }))
-    }
-}
-
-/// The next index. `index` comes from a peer, so it may overflow.
-fn after(index: LogIndex) -> Result<LogIndex, Status> {
-    let next = index.0.checked_add(1).map(LogIndex);
-    next.ok_or_else(|| Status::data_loss(format!("no entry can follow index {index}")))
-}
-
-/// Verifies the frames of one append stream.
-///
-/// Each frame must match its checksums and continue the previous index and chain value. It must
-/// also equal any local frame with the same log id. Raft guarantees that, so a mismatch is logged
-/// as an error and the request is rejected.
-///
-/// Requests are pipelined, so the journal may not have the previous request yet. The check
-/// therefore tracks the position of the stream itself.
-pub struct ChainCheck {
-    engine: Engine,
-    at: Option<(LogId, u64)>,
-}
-
-impl ChainCheck {
-    /// Creates the check for a new stream.
-    #[must_use]
-    pub fn new(engine: Engine) -> Self {
-        Self { engine, at: None }
-    }
-
-    /// Decodes and verifies the frames of one request.
-    ///
-    /// # Errors
-    /// `DATA_LOSS` for a malformed or out-of-sequence frame. `FAILED_PRECONDITION` for a frame that
-    /// differs from the local frame with the same log id.
-    pub fn take(
-        &mut self,
-        previous: Option<LogId>,
-        previous_chain: Option<u64>,
-        frames: Vec<wire::RawFrame>,
-    ) -> Result<Vec<Frame>, Status> {
-        let mut chain = self.chain_of(previous, previous_chain)?;
-        let mut next = previous.map_or(Ok(LogIndex(0)), |log_id| after(log_id.index))?;
-        let mut term = previous.map(|log_id| log_id.term);
-        let mut checked = Vec::with_capacity(frames.len());
-        for raw in frames {
-            let frame = types::frame_from_wire(raw).map_err(|error| {
-                Status::data_loss(format!("frame {next} as it arrived: {error}"))
-            })?;
-            let log_id = frame.log_id();
-            if log_id.index != next || term.is_some_and(|term| log_id.term < term) {
-                return Err(Status::data_loss(format!(
-                    "frame {log_id} where index {next} must follow {previous:?}"
-                )));
-            }
-            if let Some(before) = chain
-                && !frame.follows(before)
-            {
-                return Err(Status::data_loss(format!(
-                    "frame {log_id} does not follow the chain value {before:016x}"
-                )));
-            }
-            self.compare(log_id, frame.chain())?;
-            chain = Some(frame.chain());
-            term = Some(log_id.term);
-            next = after(next)?;
-            checked.push(frame);
-        }
-        self.at = match checked.last() {
-            Some(last) => Some((last.log_id(), last.chain())),
-            None => previous.zip(chain),
-        };
-        Ok(checked)
-    }
-
-    /// The chain value of `previous`, taken from this stream, the journal or the sender, in that
-    /// order.
-    fn chain_of(&self, previous: Option<LogId>, said: Option<u64>) -> Result<Option<u64>, Status> {
-        let Some(log_id) = previous else {
-            return Ok(Some(calamus_engine::journal::CHAIN_START));
-        };
-        if let Some((at, chain)) = self.at
-            && at == log_id
-        {
-            return Ok(Some(chain));
-        }
-        if let Some(said) = said {
-            self.compare(log_id, said)?;
-        }
-        Ok(self.own_chain(log_id).or(said))
-    }
-
-    fn own_chain(&self, log_id: LogId) -> Option<u64> {
-        let same = || self.engine.log_id(log_id.index) == Some(log_id);
-        // Check before and after, because a concurrent truncation could replace the frame.
-        let chain = same()
-            .then(|| self.engine.chain_at(log_id.index))
-            .flatten()?;
-        same().then_some(chain)
-    }
-
-    fn compare(&self, log_id: LogId, chain: u64) -> Result<(), Status> {
-        match self.own_chain(log_id) {
-            Some(own) if own != chain => {
-                tracing::error!(%log_id, own, theirs = chain, "two replicas differ in a frame of the same log id");
-                Err(Status::failed_precondition(format!(
-                    "frame {log_id} has chain value {chain:016x} at the sender and {own:016x} \
-                     here: the histories differ"
-                )))
-            }
-            _ => Ok(()),
-        }
     }
 }

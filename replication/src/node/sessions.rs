@@ -80,18 +80,13 @@ impl Node {
         let operations = vec![Operation {
             kind: Some(operation),
         }];
-        let answer = self
-            .system_txn(TxnRequest {
-                operations,
-                ..TxnRequest::default()
-            })
-            .await?;
-        match answer
-            .results
-            .into_iter()
-            .next()
-            .and_then(|result| result.kind)
-        {
+        let request = TxnRequest {
+            operations,
+            ..TxnRequest::default()
+        };
+        let answer = self.system_txn(request).await?;
+        let first = answer.results.into_iter().next();
+        match first.and_then(|result| result.kind) {
             Some(ResultKind::Session(SessionResult { kind: Some(result) })) => Ok(result),
             _ => Err(not_understood()),
         }

@@ -35,14 +35,15 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
     let hangs = counters
         .pending_sync_age
         .is_some_and(|age| age > core.config.election_timeout.end * 2);
-    let waits_for = counters
-        .waits_for
-        .map(Shortage::words)
-        .or(hangs.then_some("its disk: a sync hangs"));
+    let waits_for = match counters.waits_for {
+        Some(shortage) => Some(Shortage::words(shortage)),
+        None if hangs => Some("its disk: a sync hangs"),
+        None => None,
+    };
     // A core that is blocked on the disk still reports itself as elected after another node has
     // taken over.
     let deposed = waits_for.is_some() && core.is_elected() && !core.leads_a_quorum();
-    let leader = node.core().leader().filter(|_| !deposed);
+    let leader = if deposed { None } else { core.leader() };
     let role = match (membership.get_node(&id), core.role(), metrics.state) {
         _ if deposed => Role::Follower,
         (_, RaftRole::Elected { .. }, _) => Role::Leader,
@@ -52,6 +53,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         (_, _, ServerState::Candidate) => Role::Candidate,
         _ => Role::Follower,
     };
+
     let damaged = engine.damaged();
     let (page_count, free_pages) = count_pages(engine, &counters);
     let stopped = counters.failed.is_some() || matches!(core.role(), RaftRole::Stopped { .. });
@@ -59,6 +61,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         && waits_for.is_none()
         && !core.was_removed()
         && node.seeding().progress().is_none();
+
     NodeStatus {
         name: identity.name,
         raft_id: id,
@@ -119,14 +122,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
             .scrub
             .last
             .and_then(|last| seconds(last.finished_at?)),
-        seeding: node
-            .seeding()
-            .progress()
-            .map(|(received_bytes, total_bytes)| Seeding {
-                from: node.seeding().source().unwrap_or_default(),
-                received_bytes,
-                total_bytes,
-            }),
+        seeding: seeding_progress(node),
         seedings_begun: node.seeding().begun(),
         seedings_resumed: node.seeding().resumed(),
         seedings_served: node.inner.seed_pace.streams(),
@@ -137,6 +133,16 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         working: Some(working),
         clock_micros: Some(crate::leader::merger::WallClock::system().micros()),
     }
+}
+
+fn seeding_progress(node: &Node) -> Option<Seeding> {
+    let (received_bytes, total_bytes) = node.seeding().progress()?;
+    let from = node.seeding().source().unwrap_or_default();
+    Some(Seeding {
+        from,
+        received_bytes,
+        total_bytes,
+    })
 }
 
 /// The pages of the data file, and the free ones among them.

@@ -55,10 +55,8 @@ impl Node {
     /// forwards to the next leader.
     pub async fn resign(&self, hand_over: bool) {
         self.inner.merger.freeze(true);
-        if tokio::time::timeout(DRAIN, self.inner.merger.drained())
-            .await
-            .is_err()
-        {
+        let drained = tokio::time::timeout(DRAIN, self.inner.merger.drained()).await;
+        if drained.is_err() {
             tracing::warn!("transactions are in flight without an outcome");
         }
         if hand_over {

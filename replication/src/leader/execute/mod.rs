@@ -78,18 +78,13 @@ pub fn is_short(request: &TxnRequest) -> bool {
                     | Kind::Add(_)
                     | Kind::Layer(_)
                     | Kind::PutLeased(_)
+                    | Kind::AddValue(_)
+                    | Kind::RemoveValue(_)
             )
-        ) || matches!(
-            operation.kind,
-            Some(Kind::AddValue(_) | Kind::RemoveValue(_))
         )
     };
-    steps(request) <= MOST
-        && request
-            .operations
-            .iter()
-            .chain(&request.otherwise)
-            .all(touches_one_key)
+    let mut operations = request.operations.iter().chain(&request.otherwise);
+    steps(request) <= MOST && operations.all(touches_one_key)
 }
 
 /// Why a transaction was rolled back.
@@ -130,10 +125,13 @@ pub(super) fn run_with(
     layers: Option<&mut Hosted>,
 ) -> Result<Executed, RunError> {
     batch.begin_txn();
-    run_open(batch, request, limits, layers).map_err(|fault| {
-        batch.rollback_txn();
-        fault.into_run_error()
-    })
+    match run_open(batch, request, limits, layers) {
+        Ok(executed) => Ok(executed),
+        Err(fault) => {
+            batch.rollback_txn();
+            Err(fault.into_run_error())
+        }
+    }
 }
 
 fn run_open(
@@ -323,17 +321,17 @@ fn run_operation(
         Kind::RemoveValue(operation) => values::remove(batch, operation),
         Kind::RemoveValues(operation) => values::remove_range(batch, operation),
         Kind::GetValues(operation) => values::get(batch, operation, budget),
-        Kind::KeepPrevious(operation) => Ok(tree_result(keepers.set(
-            batch,
-            &operation.tree,
-            operation.keep,
-        )?)),
+        Kind::KeepPrevious(operation) => {
+            let changed = keepers.set(batch, &operation.tree, operation.keep)?;
+            Ok(tree_result(changed))
+        }
         Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
         Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
         Kind::RenameTree(operation) => rename_tree(batch, operation),
-        Kind::Session(operation) => Ok(ResultKind::Session(
-            hosted(layers)?.run_session(batch, operation)?,
-        )),
+        Kind::Session(operation) => {
+            let result = hosted(layers)?.run_session(batch, operation)?;
+            Ok(ResultKind::Session(result))
+        }
         Kind::Layer(operation) => {
             let response = hosted(layers)?.run(batch, operation)?;
             budget.take(response.len())?;
@@ -425,17 +423,22 @@ fn get(batch: &Batch, get: &GetOperation, budget: &mut ResultBudget) -> Result<R
     Ok(ResultKind::Get(GetResult { entry: Some(entry) }))
 }
 
+/// The most entries or values that an operation with this limit returns.
+fn entry_limit(requested: u32) -> usize {
+    if requested == 0 {
+        MAX_SCAN_ENTRIES as usize
+    } else {
+        requested as usize
+    }
+}
+
 fn scan(
     batch: &Batch,
     scan: &ScanOperation,
     budget: &mut ResultBudget,
 ) -> Result<ResultKind, Fault> {
     let range = KeyRange::from_message(scan.range.as_ref()).expect("validated");
-    let limit = if scan.limit == 0 {
-        MAX_SCAN_ENTRIES
-    } else {
-        scan.limit
-    } as usize;
+    let limit = entry_limit(scan.limit);
     let mut cursor = batch
         .cursor(&scan.tree)?
         .ok_or_else(|| no_such_tree(&scan.tree))?;
@@ -467,10 +470,10 @@ fn scan(
             version: cursor.version().0,
         });
         at_entry = if scan.reverse {
-            cursor.previous()
+            cursor.previous()?
         } else {
-            cursor.next()
-        }?;
+            cursor.next()?
+        };
     }
     Ok(ResultKind::Scan(ScanResult { entries, more }))
 }

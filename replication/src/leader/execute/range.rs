@@ -51,8 +51,8 @@ impl KeyRange {
         }
         if !range.prefix.is_empty() {
             if !range.start.is_empty() || !range.end.is_empty() {
-                let text = "it has a prefix and a start or end too; give either a prefix, or start and \
-                     end";
+                let text = "it has a prefix and a start or end too; give either a prefix, or start \
+                            and end";
                 return Err((reason::BAD_RANGE, text.to_owned()));
             }
             return Ok(Self {

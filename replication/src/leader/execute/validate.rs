@@ -88,8 +88,8 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
     if limits.system_trees && !sessions::is_session_operation(request) {
         let mut all = request.operations.iter().chain(&request.otherwise);
         if all.any(|operation| matches!(operation.kind, Some(Kind::Session(_)))) {
-            let text = "a session operation must be the only operation in its transaction; nothing was \
-                 changed";
+            let text = "a session operation must be the only operation in its transaction; \
+                        nothing was changed";
             return Err(TxnError::invalid(reason::BAD_OPERATION, text));
         }
     }
@@ -285,6 +285,7 @@ fn check_prefix(prefix: &[u8], limits: &Limits) -> Result<usize, Rejection> {
     }
     Ok(prefix.len() + NUMBER_BYTES)
 }
+
 fn too_long(what: &str, bytes: &[u8], max: usize, context: &str) -> String {
     format!(
         "the {what} {} has {} bytes, at most {max} are allowed{context}; shorten it",
@@ -316,14 +317,12 @@ fn check_member(value: &[u8], limits: &Limits) -> Result<usize, Rejection> {
         value.len(),
         limits.key_bytes
     );
-    Err((
-        if value.is_empty() {
-            reason::BAD_OPERATION
-        } else {
-            reason::VALUE_TOO_LARGE
-        },
-        text,
-    ))
+    let word = if value.is_empty() {
+        reason::BAD_OPERATION
+    } else {
+        reason::VALUE_TOO_LARGE
+    };
+    Err((word, text))
 }
 
 fn check_range(range: Option<&Range>) -> Result<usize, Rejection> {

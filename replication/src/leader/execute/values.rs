@@ -11,8 +11,7 @@ use calamus_proto::v1::{
 
 use super::fault::Fault;
 use super::range::KeyRange;
-use super::validate::MAX_SCAN_ENTRIES;
-use super::{ResultBudget, need_tree};
+use super::{ResultBudget, entry_limit, need_tree};
 
 fn changed(count: impl Into<u64>) -> ResultKind {
     ResultKind::ValuesChanged(ValuesChanged {
@@ -27,23 +26,16 @@ pub(super) fn add(batch: &mut Batch, add: &AddValue) -> Result<ResultKind, Fault
 
 pub(super) fn remove(batch: &mut Batch, remove: &RemoveValue) -> Result<ResultKind, Fault> {
     need_tree(batch, &remove.tree)?;
-    Ok(changed(batch.remove_value(
-        &remove.tree,
-        &remove.key,
-        &remove.value,
-    )?))
+    let removed = batch.remove_value(&remove.tree, &remove.key, &remove.value)?;
+    Ok(changed(removed))
 }
 
 pub(super) fn remove_range(batch: &mut Batch, remove: &RemoveValues) -> Result<ResultKind, Fault> {
     need_tree(batch, &remove.tree)?;
     let range = KeyRange::from_message(remove.range.as_ref()).expect("validated");
     let (start, end) = range.bounds();
-    Ok(changed(batch.remove_values(
-        &remove.tree,
-        &remove.key,
-        start,
-        end,
-    )?))
+    let removed = batch.remove_values(&remove.tree, &remove.key, start, end)?;
+    Ok(changed(removed))
 }
 
 pub(super) fn get(
@@ -54,22 +46,20 @@ pub(super) fn get(
     need_tree(batch, &get.tree)?;
     budget.take_entry(get.key.len())?;
     let range = KeyRange::from_message(get.range.as_ref()).expect("validated");
-    let limit = if get.limit == 0 {
-        MAX_SCAN_ENTRIES
-    } else {
-        get.limit
-    } as usize;
+    let limit = entry_limit(get.limit);
     let mut cursor = batch.values(&get.tree, &get.key)?;
     let mut values = Vec::new();
-    let mut at_value = seek(&mut cursor, &range, get.reverse)? && range.contains(cursor.value());
+    let has_first = seek(&mut cursor, &range, get.reverse)?;
+    let mut at_value = has_first && range.contains(cursor.value());
     while at_value && values.len() < limit {
         budget.take_entry(cursor.value().len())?;
         values.push(Bytes::copy_from_slice(cursor.value()));
-        at_value = if get.reverse {
-            cursor.previous()
+        let has_next = if get.reverse {
+            cursor.previous()?
         } else {
-            cursor.next()
-        }? && range.contains(cursor.value());
+            cursor.next()?
+        };
+        at_value = has_next && range.contains(cursor.value());
     }
     let version = version(batch, &get.tree, &get.key)?;
     let found = KeyValues {
@@ -110,9 +100,9 @@ pub(super) fn version(batch: &Batch, tree: &str, key: &[u8]) -> Result<u64, Batc
     let Some(mut keys) = batch.keys(tree)? else {
         return Ok(0);
     };
-    Ok(if keys.seek(key)? && keys.key() == key {
-        keys.version().0
-    } else {
-        0
-    })
+    let found = keys.seek(key)?;
+    if !found || keys.key() != key {
+        return Ok(0);
+    }
+    Ok(keys.version().0)
 }

@@ -79,9 +79,12 @@ impl Chain {
     /// bytes in flight.
     pub(super) fn has_capacity(&self, term: Term, batches: usize, bytes: usize) -> bool {
         let batches = if self.on_probation { 1 } else { batches.max(1) };
-        let (count, sum) = self
-            .of(term)
-            .fold((0, 0), |(count, sum), batch| (count + 1, sum + batch.bytes));
+        let mut count = 0;
+        let mut sum = 0;
+        for batch in self.of(term) {
+            count += 1;
+            sum += batch.bytes;
+        }
         count < batches && sum < bytes
     }
 
@@ -238,8 +241,8 @@ impl HeldAnswers {
     /// Fails the answers that saw a batch which may not have been applied. Returns the session
     /// answers to forget.
     pub(super) fn not_applied(&mut self, number: BatchNumber) -> Vec<SessionTxn> {
-        let text = "the transaction read a write that was not committed; nothing was changed, send it \
-             again";
+        let text = "the transaction read a write that was not committed; nothing was changed, \
+                    send it again";
         self.fail_where(
             |group| group.saw == Some(number),
             &TxnError::not_committed(reason::REFUSED, text),
@@ -253,19 +256,20 @@ impl HeldAnswers {
     }
 
     fn fail_where(&mut self, which: impl Fn(&Group) -> bool, error: &TxnError) -> Vec<SessionTxn> {
-        let held_bytes = &mut self.held_bytes;
         let mut unsent = Vec::new();
-        self.groups.retain_mut(|group| {
-            let fails = which(group);
-            if fails {
-                *held_bytes -= group.held_bytes;
-                for held in group.answers.drain(..) {
-                    unsent.extend(held.copy.filter(|_| !held.repeated));
-                    held.fail(error);
+        for group in self.groups.iter_mut().filter(|group| which(group)) {
+            self.held_bytes -= group.held_bytes;
+            for held in group.answers.drain(..) {
+                if !held.repeated
+                    && let Some(copy) = held.copy
+                {
+                    unsent.push(copy);
                 }
+                held.fail(error);
             }
-            !fails
-        });
+        }
+        self.groups.retain(|group| !which(group));
+
         if !unsent.is_empty() {
             for group in &mut self.groups {
                 let with_it = |held: &mut Held| {
@@ -281,12 +285,11 @@ impl HeldAnswers {
 
     /// Begins a round if an answer needs one and none is running. Returns whether it did.
     pub(super) fn begin_round(&mut self, consensus: &dyn Consensus, term: Term) -> bool {
-        if self.running.is_some()
-            || self
-                .groups
-                .back()
-                .is_none_or(|group| group.round <= self.begun)
-        {
+        let is_needed = self
+            .groups
+            .back()
+            .is_some_and(|group| group.round > self.begun);
+        if self.running.is_some() || !is_needed {
             return false;
         }
         self.begun += 1;
@@ -317,16 +320,15 @@ impl HeldAnswers {
     pub(super) fn send_ready(&mut self) -> usize {
         let mut sent = 0;
         let succeeded = self.succeeded;
-        let held_bytes = &mut self.held_bytes;
-        self.groups.retain_mut(|group| {
-            let ready = group.saw.is_none() && group.round <= succeeded;
-            if ready {
-                sent += group.answers.len();
-                *held_bytes -= group.held_bytes;
-                group.answers.drain(..).for_each(Held::send);
+        let is_ready = |group: &Group| group.saw.is_none() && group.round <= succeeded;
+        for group in self.groups.iter_mut().filter(|group| is_ready(group)) {
+            sent += group.answers.len();
+            self.held_bytes -= group.held_bytes;
+            for held in group.answers.drain(..) {
+                held.send();
             }
-            !ready
-        });
+        }
+        self.groups.retain(|group| !is_ready(group));
         sent
     }
 }

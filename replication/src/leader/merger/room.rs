@@ -15,8 +15,8 @@ impl Worker {
     pub(super) fn limit_record(&mut self, batch: &mut Batch) {
         batch.limit_record(self.options.record_bytes);
         let own = self.engine.frame_limit(self.chain.bytes() as u64);
-        let room =
-            usize::try_from(own.min(self.consensus.quorum_frame_limit())).unwrap_or(usize::MAX);
+        let quorum = self.consensus.quorum_frame_limit();
+        let room = usize::try_from(own.min(quorum)).unwrap_or(usize::MAX);
         self.largest_record_bytes = batch.record_limit();
         batch.lower_record_limit(room);
     }

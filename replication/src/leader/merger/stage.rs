@@ -21,7 +21,7 @@ use super::worker::Worker;
 use super::{Answer, Reply, Waiting, other_term};
 use crate::consensus::MANY_PAGES;
 use crate::error::{TxnError, reason};
-use crate::leader::execute::{self, RunError, batch_fault, batch_run_error};
+use crate::leader::execute::{self, Limits, RunError, batch_fault, batch_run_error};
 use crate::leader::sessions::{self, Permit, SessionTxn, Verdict};
 
 /// Requests of this total size execute in about a quarter of a millisecond.
@@ -120,30 +120,45 @@ impl BatchAnswers {
 impl Worker {
     /// Stages and proposes the next batch if it is short and may begin. Returns whether it did.
     pub(super) fn stage(&mut self) -> bool {
-        let Some(term) = self.may_stage().filter(|_| self.next_is_short()) else {
+        let Some(term) = self.may_stage() else {
             return false;
         };
+        if !self.next_is_short() {
+            return false;
+        }
         self.stage_batch(term, RunsOn::Runtime);
         true
     }
 
     /// Returns the term if the next batch may begin but needs a blocking thread.
     pub(super) fn long_batch(&self) -> Option<Term> {
-        self.may_stage().filter(|_| !self.next_is_short())
+        let term = self.may_stage()?;
+        if self.next_is_short() {
+            return None;
+        }
+        Some(term)
     }
 
     /// Returns the term if there is work and the pipeline has capacity.
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
-        let may = !self.queue.is_empty()
-            && self.chain.has_capacity(
-                term,
-                self.options.pipeline_batches,
-                self.options.pipeline_bytes,
-            )
-            && self.confirm.held_bytes() < self.options.held_result_bytes
-            && self.has_room_to_pipeline();
-        may.then_some(term)
+        if self.queue.is_empty() {
+            return None;
+        }
+        let options = &self.options;
+        if !self
+            .chain
+            .has_capacity(term, options.pipeline_batches, options.pipeline_bytes)
+        {
+            return None;
+        }
+        if self.confirm.held_bytes() >= options.held_result_bytes {
+            return None;
+        }
+        if !self.has_room_to_pipeline() {
+            return None;
+        }
+        Some(term)
     }
 
     /// Whether the queued transactions are expected to run in well under a millisecond.
@@ -153,13 +168,15 @@ impl Worker {
         }
         let mut bytes = 0;
         let mut steps = 0;
-        self.queue.iter().all(|waiting| {
+        for waiting in &self.queue {
             bytes += waiting.bytes;
             steps += execute::steps(&waiting.request);
-            bytes <= SHORT_BATCH_BYTES
-                && steps <= SHORT_BATCH_STEPS
-                && execute::is_short(&waiting.request)
-        })
+            let is_too_much = bytes > SHORT_BATCH_BYTES || steps > SHORT_BATCH_STEPS;
+            if is_too_much || !execute::is_short(&waiting.request) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Stages and proposes one batch.
@@ -172,6 +189,7 @@ impl Worker {
             Ok(None) => return self.wait_for_memory(),
             Err(error) => return self.refuse_queue(&batch_fault(error)),
         };
+
         self.limit_record(&mut batch);
         self.layers.begin_batch(&batch);
         let now = Duration::from_micros(self.uptime_micros());
@@ -185,10 +203,10 @@ impl Worker {
             ..BatchAnswers::default()
         };
         self.layers.sessions().store_late(&mut batch);
+
         while let Some(waiting) = self.queue.pop_front() {
-            if waiting.term.is_some_and(|named| named != term)
-                && !fail_points.is_set("forwarded_copy_in_later_term")
-            {
+            let names_other_term = waiting.term.is_some_and(|named| named != term);
+            if names_other_term && !fail_points.is_set("forwarded_copy_in_later_term") {
                 answers.done_bytes += waiting.bytes;
                 let _ = waiting.reply.send(Err(other_term(waiting.term, term)));
                 continue;
@@ -207,10 +225,11 @@ impl Worker {
     /// Whether the batch is large enough, or so close to the record limit that the next transaction
     /// is unlikely to fit.
     fn is_full(&self, batch: &Batch, answers: &BatchAnswers) -> bool {
+        let must_run_alone = self.one_by_one > 0 && !answers.ran.is_empty();
         answers.bytes() >= self.options.batch_bytes
             || answers.result_bytes >= self.options.limits.result_bytes
             || batch.record_bytes_bound() >= self.options.record_bytes / 4 * 3
-            || (self.one_by_one > 0 && !answers.ran.is_empty())
+            || must_run_alone
     }
 
     /// Executes a transaction in the batch. Returns it if it must wait for the next batch.
@@ -237,15 +256,13 @@ impl Worker {
         {
             return Some(waiting);
         }
-        let now = waiting.request.session.map_or(0, |_| self.uptime_micros());
+
         let permit = match waiting.request.session {
             None => None,
             Some(session) => {
-                match self
-                    .layers
-                    .sessions()
-                    .decide(batch, &waiting.request, session, now)
-                {
+                let now = self.uptime_micros();
+                let sessions = self.layers.sessions();
+                match sessions.decide(batch, &waiting.request, session, now) {
                     Ok(Verdict::Run(permit)) => Some(permit),
                     Ok(Verdict::Answer(answer)) => {
                         let copy = SessionTxn::from(session);
@@ -287,26 +304,23 @@ impl Worker {
         if runs_on == RunsOn::Runtime {
             limits.result_bytes = limits.result_bytes.min(SHORT_RESULT_BYTES);
         }
-        let executed =
-            match execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers)) {
-                Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
-                    batch.rollback_txn();
-                    self.found_long = true;
-                    return Some(waiting);
-                }
-                Ok(executed) => executed,
-                Err(RunError::Failed(error))
-                    if self.layers.takes_long()
-                        || error.reason == reason::RESULT_TOO_LARGE
-                            && limits.result_bytes < self.options.limits.result_bytes =>
-                {
-                    self.found_long = true;
-                    return Some(waiting);
-                }
-                Err(error) => {
-                    return self.txn_failed(batch, waiting, permit.as_ref(), error, answers);
-                }
-            };
+        let ran = execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers));
+        let executed = match ran {
+            Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
+                batch.rollback_txn();
+                self.found_long = true;
+                return Some(waiting);
+            }
+            Ok(executed) => executed,
+            Err(RunError::Failed(error)) if self.needs_blocking_thread(&error, &limits) => {
+                self.found_long = true;
+                return Some(waiting);
+            }
+            Err(error) => {
+                return self.txn_failed(batch, waiting, permit.as_ref(), error, answers);
+            }
+        };
+
         // Check before storing the outcome, so that a delete in a session still counts as a delete.
         let footprint = batch.footprint();
         let changes = footprint != Footprint::Nothing;
@@ -315,14 +329,13 @@ impl Worker {
         } else {
             footprint
         };
-        if let Some(Err(error)) = self
-            .shortage
-            .as_ref()
-            .map(|shortage| shortage.admit(footprint))
+        if let Some(shortage) = &self.shortage
+            && let Err(error) = shortage.admit(footprint)
         {
             batch.rollback_txn();
             return self.refuse_for_space(waiting, permit.as_ref(), error, answers);
         }
+
         let response = TxnResponse {
             outcome: Outcome::Committed.into(),
             guards_held: executed.guards_held,
@@ -335,16 +348,19 @@ impl Worker {
             timeline: batch.timeline().0,
             results_dropped: false,
         };
-        if let Some(permit) = permit.as_ref().filter(|_| changes)
+        if changes
+            && let Some(permit) = &permit
             && let Err(error) = self.store_outcome(batch, permit, &response)
         {
             batch.rollback_txn();
             self.layers.sessions().not_stored(permit);
             return self.txn_failed(batch, waiting, Some(permit), error, answers);
         }
+
         let txn_id = batch.commit_txn();
         self.layers.end_txn(true);
-        if let expired @ 1.. = std::mem::take(&mut self.layers.sessions().just_expired) {
+        let expired = std::mem::take(&mut self.layers.sessions().just_expired);
+        if expired > 0 {
             self.counters.expired_sessions.add(expired);
         }
         assert_eq!(
@@ -352,6 +368,7 @@ impl Worker {
             response.txn_id,
             "the response has the assigned txn id"
         );
+
         let answer = Ok(response);
         let result_bytes = executed.result_bytes;
         if !changes {
@@ -370,6 +387,13 @@ impl Worker {
         None
     }
 
+    /// Whether a transaction that ran with `limits` failed only because its batch must be short.
+    fn needs_blocking_thread(&self, error: &TxnError, limits: &Limits) -> bool {
+        let limit_was_lowered = limits.result_bytes < self.options.limits.result_bytes;
+        let hit_lowered_limit = limit_was_lowered && error.reason == reason::RESULT_TOO_LARGE;
+        self.layers.takes_long() || hit_lowered_limit
+    }
+
     /// Stores the outcome of a session transaction, as part of that transaction.
     fn store_outcome(
         &mut self,
@@ -382,16 +406,14 @@ impl Worker {
             .options
             .fail_points()
             .is_set("session_result_not_in_batch");
-        let stored = self.layers.sessions().store(batch, permit, answer, !late);
-        stored
-            .and_then(|()| {
-                if alone {
-                    Ok(())
-                } else {
-                    batch.check_record_bound()
-                }
-            })
-            .map_err(batch_run_error)
+        let sessions = self.layers.sessions();
+        sessions
+            .store(batch, permit, answer, !late)
+            .map_err(batch_run_error)?;
+        if !alone {
+            batch.check_record_bound().map_err(batch_run_error)?;
+        }
+        Ok(())
     }
 
     /// Records the error of a transaction that was rolled back. Returns the transaction instead if
@@ -446,8 +468,8 @@ impl Worker {
 
     /// Seals the batch and proposes its record, unless it changed nothing.
     pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
-        self.layers
-            .staged(TxnId(batch.builds_on().0 + batch.txns()));
+        let last_txn = TxnId(batch.builds_on().0 + batch.txns());
+        self.layers.staged(last_txn);
         let staged = match batch.seal(answers.wall_micros) {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {
                 self.forget_batch(&answers);
@@ -533,7 +555,9 @@ impl Worker {
         {
             match answer {
                 Ok(response) if has_changed => changed.push((waiting.reply, response)),
-                answer if skip_confirmation => drop(waiting.reply.send(answer)),
+                answer if skip_confirmation => {
+                    let _ = waiting.reply.send(answer);
+                }
                 answer => {
                     held_bytes += result_bytes;
                     unchanged.push(Held {

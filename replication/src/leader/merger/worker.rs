@@ -14,7 +14,7 @@ use calamus_disk::ids::{LogIndex, Term};
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Operation, TxnRequest, TxnResponse};
+use calamus_proto::v1::{LayerOperation, Operation, TxnRequest, TxnResponse};
 use futures::Stream;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -25,7 +25,7 @@ use super::chain::{Chain, HeldAnswers, InFlight};
 use super::options::MergerOptions;
 use super::stage::{RunsOn, Shortage};
 use super::times::BatchTimes;
-use super::{Inbox, Reply, Waiting, consensus_stopped, stopping};
+use super::{Answer, Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
 use crate::error::{TxnError, reason};
 use crate::layer::Layers;
@@ -188,22 +188,23 @@ impl Worker {
             self.counters.confirm_rounds.add(1);
             happened = true;
         }
-        self.counters
-            .answered_without_entry
-            .add(self.confirm.send_ready());
+        let sent = self.confirm.send_ready();
+
+        self.counters.answered_without_entry.add(sent);
         self.counters.in_flight.set(self.chain.len());
         self.counters.queued.set(self.queue.len());
         self.counters.held.set(self.confirm.held());
-        self.counters
-            .remembered
-            .set(self.layers.sessions().remembered());
+        let remembered = self.layers.sessions().remembered();
+        self.counters.remembered.set(remembered);
         happened
     }
 
     /// The term in which batches may be staged now.
     pub(super) fn staging_term(&self) -> Option<Term> {
-        let may = matches!(self.mode, Mode::Staging) && self.memory.is_none();
-        may.then(|| self.leadership.leading()).flatten()
+        if !matches!(self.mode, Mode::Staging) || self.memory.is_some() {
+            return None;
+        }
+        self.leadership.leading()
     }
 
     /// Pauses staging until page versions have been evicted from memory.
@@ -217,8 +218,10 @@ impl Worker {
     }
 
     fn poll_memory(&mut self, cx: &mut Context<'_>) -> bool {
-        let Some(Poll::Ready(waited)) = self.memory.as_mut().map(|memory| memory.as_mut().poll(cx))
-        else {
+        let Some(memory) = &mut self.memory else {
+            return false;
+        };
+        let Poll::Ready(waited) = memory.as_mut().poll(cx) else {
             return false;
         };
         self.memory = None;
@@ -238,8 +241,11 @@ impl Worker {
         let timer = self
             .chore_timer
             .get_or_insert_with(|| Box::pin(sleep(interval)));
-        if timer.as_mut().poll(cx).is_pending() && !self.layers.poll_chores(cx) {
-            return false;
+        if timer.as_mut().poll(cx).is_pending() {
+            let may_have_more = self.layers.poll_chores(cx);
+            if !may_have_more {
+                return false;
+            }
         }
         self.chore_timer = None;
         self.layers.poll_chores(cx);
@@ -249,26 +255,9 @@ impl Worker {
         }
         let now = Duration::from_micros(self.uptime_micros());
         let inbox = &self.inbox;
+        let state = self.engine.read();
         self.layers
-            .start_chores(&self.engine.read(), now, |operation| {
-                let operations = vec![Operation {
-                    kind: Some(Kind::Layer(operation)),
-                }];
-                let request = TxnRequest {
-                    operations,
-                    ..TxnRequest::default()
-                };
-                let (reply, answer) = oneshot::channel();
-                // A refusal drops the reply, and the layer is asked again later.
-                let _ = inbox.push(Waiting {
-                    request,
-                    term: None,
-                    bytes: 0,
-                    arrived: Instant::now(),
-                    reply,
-                });
-                answer
-            });
+            .start_chores(&state, now, |operation| submit_chore(inbox, operation));
         true
     }
 
@@ -317,9 +306,9 @@ impl Worker {
         self.mode = Mode::Following;
         let unsent = self.confirm.fail_all(&not_leading(now));
         self.layers.sessions().forget_answers(unsent);
-        self.counters
-            .broken_chains
-            .add(usize::from(!self.chain.is_empty()));
+        if !self.chain.is_empty() {
+            self.counters.broken_chains.add(1);
+        }
     }
 
     fn drop_staged(&mut self) {
@@ -334,12 +323,9 @@ impl Worker {
     fn enter_term(&mut self, term: Term) {
         self.drop_staged();
         let now = Duration::from_micros(self.uptime_micros());
-        self.layers.lead(
-            term,
-            term_before(&self.engine, term),
-            &self.engine.read(),
-            now,
-        );
+        let previous_term = term_before(&self.engine, term);
+        self.layers
+            .lead(term, previous_term, &self.engine.read(), now);
         // The first chores do not wait, so that even a short term passes on what the layers have
         // counted.
         self.chore_timer = Some(Box::pin(sleep(Duration::ZERO)));
@@ -359,15 +345,13 @@ impl Worker {
 
     /// Handles the outcome of a batch and answers its clients.
     fn decided(&mut self, batch: InFlight, outcome: Proposed) {
-        self.counters.times.record(
-            batch.moments,
-            batch.answers.len(),
-            batch.bytes,
-            || match outcome {
-                Proposed::Applied { log_id, .. } => self.consensus.sync_time(log_id),
-                _ => None,
-            },
-        );
+        let sync_time = || match outcome {
+            Proposed::Applied { log_id, .. } => self.consensus.sync_time(log_id),
+            _ => None,
+        };
+        let times = &self.counters.times;
+        times.record(batch.moments, batch.answers.len(), batch.bytes, sync_time);
+
         let error = match outcome {
             Proposed::Applied { void: false, .. } => {
                 self.chain.end_probation();
@@ -421,12 +405,8 @@ impl Worker {
 
     /// Drops the staged state after a batch was not applied, because all later batches build on it.
     fn break_chain(&mut self) {
-        if !matches!(self.mode, Mode::Staging)
-            || self
-                .options
-                .fail_points()
-                .is_set("staged_kept_after_refusal")
-        {
+        let fail_points = self.options.fail_points();
+        if !matches!(self.mode, Mode::Staging) || fail_points.is_set("staged_kept_after_refusal") {
             return;
         }
         self.drop_staged();
@@ -435,9 +415,10 @@ impl Worker {
     }
 
     fn poll_settling(&mut self, cx: &mut Context<'_>) -> bool {
-        let (Mode::Settling { confirmed }, Some(term)) =
-            (&mut self.mode, self.leadership.leading())
-        else {
+        let Mode::Settling { confirmed } = &mut self.mode else {
+            return false;
+        };
+        let Some(term) = self.leadership.leading() else {
             return false;
         };
         if self.chain.newest(term).is_some() {
@@ -484,6 +465,26 @@ impl Worker {
     }
 }
 
+/// Queues a layer's own request. A refusal drops the reply, and the layer is asked again later.
+fn submit_chore(inbox: &Inbox, operation: LayerOperation) -> oneshot::Receiver<Answer> {
+    let operations = vec![Operation {
+        kind: Some(Kind::Layer(operation)),
+    }];
+    let request = TxnRequest {
+        operations,
+        ..TxnRequest::default()
+    };
+    let (reply, answer) = oneshot::channel();
+    let _ = inbox.push(Waiting {
+        request,
+        term: None,
+        bytes: 0,
+        arrived: Instant::now(),
+        reply,
+    });
+    answer
+}
+
 /// The term of the last applied entry before those of `term`; `None` if no such entry exists, or if
 /// it was purged.
 fn term_before(engine: &Engine, term: Term) -> Option<Term> {
@@ -493,10 +494,8 @@ fn term_before(engine: &Engine, term: Term) -> Option<Term> {
     let mut end = applied.index.0 + 1;
     while begins < end {
         let middle = begins.midpoint(end);
-        if engine
-            .log_id(LogIndex(middle))
-            .is_some_and(|entry| entry.term >= term)
-        {
+        let entry = engine.log_id(LogIndex(middle));
+        if entry.is_some_and(|entry| entry.term >= term) {
             end = middle;
         } else {
             begins = middle + 1;

@@ -58,7 +58,10 @@ impl Layer for Sessions {
                 let committed = self.resolve(txn, resolve.transaction.unwrap_or_default())?;
                 SessionResultKind::Resolve(ResolveResponse { committed })
             }
-            None => return self.expire(txn).map(|()| SessionResult::default()),
+            None => {
+                self.expire(txn)?;
+                return Ok(SessionResult::default());
+            }
         };
         Ok(SessionResult { kind: Some(kind) })
     }
@@ -83,7 +86,8 @@ impl Layer for Sessions {
     ) -> Result<Vec<SessionOperation>, LayerError> {
         let must_store = self.idle.is_due(applied, now)?;
         let is_time = self.next_expiry.is_none_or(|next| Instant::now() >= next);
-        if !(must_store || is_time) || applied.tree_info(TREE)?.is_none() {
+        let should_look = must_store || is_time;
+        if !should_look || applied.tree_info(TREE)?.is_none() {
             return Ok(Vec::new());
         }
         self.next_expiry = Some(Instant::now() + self.expiry_interval);
@@ -94,7 +98,10 @@ impl Layer for Sessions {
                 .map_or(true, |found| found.is_some())
         });
         let is_due = must_store || !self.listed || self.expired(micros(now)).next().is_some();
-        Ok(is_due.then(SessionOperation::default).into_iter().collect())
+        if !is_due {
+            return Ok(Vec::new());
+        }
+        Ok(vec![SessionOperation::default()])
     }
 }
 
@@ -107,10 +114,12 @@ fn opened(batch: &Batch) -> Result<u64, LayerError> {
     let Some(entry) = batch.get(TREE, &COUNTER_KEY)? else {
         return Ok(0);
     };
-    let bytes: Result<[u8; 8], _> = entry.value.to_vec()?.try_into();
-    Ok(u64::from_le_bytes(bytes.map_err(|_| {
-        unreadable("the session counter is not 8 bytes long".to_owned())
-    })?))
+    let Ok(bytes) = <[u8; 8]>::try_from(entry.value.to_vec()?) else {
+        return Err(unreadable(
+            "the session counter is not 8 bytes long".to_owned(),
+        ));
+    };
+    Ok(u64::from_le_bytes(bytes))
 }
 
 impl Sessions {
@@ -302,7 +311,9 @@ impl Sessions {
         let mut expired: Vec<SessionId> = self.expired(micros(txn.now())).collect();
         expired.sort_unstable();
         expired.truncate(EXPIRED_AT_ONCE);
-        expired.iter().try_for_each(|id| self.remove(txn, *id))?;
+        for id in &expired {
+            self.remove(txn, *id)?;
+        }
         self.idle.store_if_due(txn)?;
         self.just_expired = expired.len();
         Ok(())

@@ -126,11 +126,8 @@ impl Sessions {
         if let Some(stored) = self.stored_outcome(batch, copy)? {
             return Ok(Verdict::Answer(repeat(stored, fingerprint, sequence)));
         }
-        if let Some(earlier) = self
-            .memory
-            .get(&copy.session)
-            .and_then(|memory| memory.answers.get(&sequence))
-        {
+        let memory = self.memory.get(&copy.session);
+        if let Some(earlier) = memory.and_then(|memory| memory.answers.get(&sequence)) {
             let same = earlier.fingerprint == fingerprint;
             let answer = if same {
                 earlier.answer.clone()
@@ -139,27 +136,8 @@ impl Sessions {
             };
             return Ok(Verdict::Answer(answer));
         }
-        let limits = self.limits;
-        let held = self.stored(copy.session).held_bytes(floor);
-        // The lowest sequence always runs: only its answer lets the client release the others.
-        if held >= limits.stored_bytes && sequence > floor {
-            let text = format!(
-                "the session has {held} bytes of answers that its client has not acknowledged, \
-                 and {} is the limit; nothing was changed; answer lower sequences first",
-                limits.stored_bytes
-            );
-            return Ok(Verdict::Answer(Err(TxnError::not_committed(
-                reason::SESSION_FULL,
-                text,
-            ))));
-        }
-        if !self.can_remember() {
-            let text = "the leader remembers as many answers of sessions as it can; nothing was changed, \
-                 send it again later";
-            return Ok(Verdict::Answer(Err(TxnError::not_committed(
-                reason::OVERLOADED,
-                text,
-            ))));
+        if let Err(error) = self.check_capacity(copy, floor) {
+            return Ok(Verdict::Answer(Err(error)));
         }
         Ok(Verdict::Run(Permit {
             copy,
@@ -168,25 +146,42 @@ impl Sessions {
         }))
     }
 
+    /// Checks that the answer to a new copy could be stored or remembered.
+    fn check_capacity(&mut self, copy: SessionTxn, floor: u64) -> Result<(), TxnError> {
+        let limits = self.limits;
+        let held = self.stored(copy.session).held_bytes(floor);
+        // The lowest sequence always runs: only its answer lets the client release the others.
+        if held >= limits.stored_bytes && copy.sequence > floor {
+            let text = format!(
+                "the session has {held} bytes of answers that its client has not acknowledged, \
+                 and {} is the limit; nothing was changed; answer lower sequences first",
+                limits.stored_bytes
+            );
+            return Err(TxnError::not_committed(reason::SESSION_FULL, text));
+        }
+        if !self.can_remember() {
+            let text = "the leader remembers as many answers of sessions as it can; nothing was \
+                        changed, send it again later";
+            return Err(TxnError::not_committed(reason::OVERLOADED, text));
+        }
+        Ok(())
+    }
+
     /// The outcome of a transaction in the staged state.
     pub(super) fn stored_outcome(
         &mut self,
         batch: &Batch,
         copy: SessionTxn,
     ) -> Result<Option<StoredOutcome>, LayerError> {
-        if !self
-            .stored(copy.session)
-            .outcomes
-            .contains_key(&copy.sequence)
-        {
+        let outcomes = &self.stored(copy.session).outcomes;
+        if !outcomes.contains_key(&copy.sequence) {
             return Ok(None);
         }
         let Some(entry) = batch.get(TREE, &copy.session.outcome_key(copy.sequence))? else {
             return Ok(None);
         };
-        Ok(Some(
-            StoredOutcome::decode(&entry.value.to_vec()?).map_err(unreadable)?,
-        ))
+        let outcome = StoredOutcome::decode(&entry.value.to_vec()?).map_err(unreadable)?;
+        Ok(Some(outcome))
     }
 }
 

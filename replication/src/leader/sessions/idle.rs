@@ -60,8 +60,8 @@ impl IdleSessions {
             }
         }
         self.times.set_least_step(step);
-        self.inherited
-            .extend(self.times.lead(term, state, now, &ids)?);
+        let idle_times = self.times.lead(term, state, now, &ids)?;
+        self.inherited.extend(idle_times);
         Ok(())
     }
 

@@ -75,9 +75,13 @@ pub(super) struct Stored {
 impl Stored {
     /// The number and total size of the outcomes below `floor`.
     pub(super) fn below(&self, floor: u64) -> (usize, usize) {
-        self.outcomes
-            .range(..floor)
-            .fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes))
+        let mut count = 0;
+        let mut total_bytes = 0;
+        for (_, bytes) in self.outcomes.range(..floor) {
+            count += 1;
+            total_bytes += bytes;
+        }
+        (count, total_bytes)
     }
 
     /// The total size of the unacknowledged outcomes.
@@ -227,7 +231,8 @@ impl Sessions {
         memory.last_used_micros = memory.last_used_micros.max(now_micros);
         memory.floor = memory.floor.max(stored).max(lowest);
         let kept = memory.answers.split_off(&memory.floor);
-        self.remembered -= std::mem::replace(&mut memory.answers, kept).len();
+        self.remembered -= memory.answers.len();
+        memory.answers = kept;
         memory.floor
     }
 
@@ -249,22 +254,22 @@ impl Sessions {
             answer,
         };
         let memory = self.memory.entry(permit.copy.session).or_default();
-        self.remembered += usize::from(
-            memory
-                .answers
-                .insert(permit.copy.sequence, remembered)
-                .is_none(),
-        );
+        let replaced = memory.answers.insert(permit.copy.sequence, remembered);
+        if replaced.is_none() {
+            self.remembered += 1;
+        }
     }
 
     /// Forgets remembered answers that will not be sent after all.
     pub(crate) fn forget_answers(&mut self, copies: impl IntoIterator<Item = SessionTxn>) {
         for copy in copies {
-            let removed = self
-                .memory
-                .get_mut(&copy.session)
-                .and_then(|memory| memory.answers.remove(&copy.sequence));
-            self.remembered -= usize::from(removed.is_some());
+            let Some(memory) = self.memory.get_mut(&copy.session) else {
+                continue;
+            };
+            let removed = memory.answers.remove(&copy.sequence);
+            if removed.is_some() {
+                self.remembered -= 1;
+            }
         }
     }
 
@@ -280,12 +285,12 @@ impl Sessions {
             return;
         }
         let known = &self.known;
-        let remembered = &mut self.remembered;
-        self.memory.retain(|id, memory| {
-            let stays = known.contains_key(id) || is_applied(*id);
-            *remembered -= if stays { 0 } else { memory.answers.len() };
-            stays
-        });
+        let gone = self
+            .memory
+            .extract_if(|id, _| !known.contains_key(id) && !is_applied(*id));
+        for (_, memory) in gone {
+            self.remembered -= memory.answers.len();
+        }
     }
 
     /// The sessions that have been idle for their time to live.
@@ -298,8 +303,8 @@ impl Sessions {
         known.iter().filter_map(move |(id, known)| {
             let used = memory.get(id).map_or(0, |memory| memory.last_used_micros);
             let left = idle.time_left(*id, Duration::from_millis(known.ttl_millis));
-            let is_over = left.is_zero()
-                || Duration::from_micros(now_micros.saturating_sub(used.max(began))) > left;
+            let idle_time = Duration::from_micros(now_micros.saturating_sub(used.max(began)));
+            let is_over = left.is_zero() || idle_time > left;
             // A session from before a restore is unusable and must not count towards the limit.
             let elsewhere = timeline.is_some_and(|timeline| !id.is_of(timeline));
             (elsewhere || is_over).then_some(*id)
@@ -315,9 +320,8 @@ fn load(batch: &Batch, id: SessionId) -> Result<Stored, LayerError> {
     let mut there = cursor.seek(&id.outcome_key(0))?;
     while there && let Some(sequence) = id.sequence_of(cursor.key()) {
         let value = cursor.value().to_vec()?;
-        stored.floor = stored
-            .floor
-            .max(StoredOutcome::lowest_unanswered(&value).map_err(unreadable)?);
+        let floor = StoredOutcome::lowest_unanswered(&value).map_err(unreadable)?;
+        stored.floor = stored.floor.max(floor);
         stored.outcomes.insert(sequence, value.len());
         there = cursor.next()?;
     }
