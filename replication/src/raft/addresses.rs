@@ -11,13 +11,10 @@ use parking_lot::Mutex;
 /// reach the same node.
 pub async fn resolve_all(address: &str, limit: Duration) -> Vec<String> {
     let found = tokio::time::timeout(limit, tokio::net::lookup_host(address)).await;
-    let found: BTreeSet<String> = found
-        .ok()
-        .and_then(Result::ok)
-        .into_iter()
-        .flatten()
-        .map(|place| place.to_string())
-        .collect();
+    let found: BTreeSet<String> = match found {
+        Ok(Ok(places)) => places.map(|place| place.to_string()).collect(),
+        _ => BTreeSet::new(),
+    };
     if found.len() > 1 {
         found.into_iter().collect()
     } else {
@@ -109,12 +106,13 @@ pub(crate) fn check_address(address: &str) -> Result<(), String> {
     if host.is_empty() || address.len() > crate::types::codec::MAX_TEXT_BYTES {
         return wrong("the host is empty, or too long");
     }
-    if host.contains(|c: char| {
-        matches!(c, '/' | '@' | '?' | '#') || c.is_whitespace() || c.is_control()
-    }) {
+    let is_invalid =
+        |c: char| matches!(c, '/' | '@' | '?' | '#') || c.is_whitespace() || c.is_control();
+    if host.contains(is_invalid) {
         return wrong("the host contains an invalid character");
     }
-    if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
+    let has_brackets = host.starts_with('[') && host.ends_with(']');
+    if host.contains(':') && !has_brackets {
         return wrong("an IPv6 address goes in [brackets]");
     }
     match port.parse::<u16>() {

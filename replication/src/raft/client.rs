@@ -246,12 +246,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         self.check_silence()?;
         let mut client = self.client(Lane::Control)?;
         let request = self.append_request(&rpc);
+        let call = client.heartbeat(request);
         let response = self
-            .limited(
-                RPCTypes::AppendEntries,
-                option.hard_ttl(),
-                client.heartbeat(request),
-            )
+            .limited(RPCTypes::AppendEntries, option.hard_ttl(), call)
             .await?;
         self.shared.note_response(self.target, &response);
         self.shared.check_denial(self.target, &response)?;
@@ -275,28 +272,23 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         }
         Box::pin(async move {
             let mut input = input.fuse();
-            let first = match self.search {
-                Search::Over => None,
-                // openraft issues search steps without delay, so a timeout means that it is not
-                // searching.
-                Search::Begins | Search::Has { .. } => {
-                    match tokio::time::timeout(self.shared.config.heartbeat_interval, input.next())
-                        .await
-                    {
-                        Ok(Some(first)) => Some(first),
-                        Ok(None) => return Ok(futures::stream::empty().boxed()),
-                        Err(_) => {
-                            self.search = Search::Over;
-                            None
-                        }
-                    }
+            let mut first = None;
+            if self.search != Search::Over {
+                let patience = self.shared.config.heartbeat_interval;
+                match tokio::time::timeout(patience, input.next()).await {
+                    Ok(Some(request)) => first = Some(request),
+                    Ok(None) => return Ok(futures::stream::empty().boxed()),
+                    // openraft issues search steps without delay, so a timeout means that it is not
+                    // searching.
+                    Err(_) => self.search = Search::Over,
                 }
-            };
+            }
             if let Some(request) = &first
                 && let Some(matching) = self.has_all_of(request).await
             {
                 return Ok(futures::stream::iter([Ok(Ok(Some(matching)))]).boxed());
             }
+
             let input = futures::stream::iter(first).chain(input);
             let pause =
                 reopen_pause(self.failed_opens).max(self.shared.peers.spaces.pause(self.target.0));
@@ -311,17 +303,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             };
             let answers = opened?;
             let timeout = self.timeout(RPCTypes::AppendEntries, self.shared.config.answer_limit);
-            let stream =
-                futures::stream::unfold((answers, timeout), |(mut answers, timeout)| async move {
-                    if answers.ended {
-                        return None;
-                    }
-                    let answer = answers.next(&timeout).await?;
-                    // Responses after a failure are meaningless.
-                    answers.ended = !matches!(answer, Ok(Ok(_)));
-                    Some((answer, (answers, timeout)))
-                });
-            Ok(stream.boxed())
+            Ok(answers.into_stream(timeout))
         })
     }
 
@@ -375,13 +357,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             last_log: req.last_log_id().map(types::log_id_to_wire),
         };
         let limit = option.soft_ttl();
-        let response = self
-            .limited(
-                RPCTypes::TransferLeader,
-                limit,
-                client.transfer_leader(request),
-            )
-            .await?;
+        let call = client.transfer_leader(request);
+        let response = self.limited(RPCTypes::TransferLeader, limit, call).await?;
         if response.accepted {
             return Ok(Ok(()));
         }
@@ -437,24 +414,17 @@ fn append_to_wire(
     target: RaftId,
     request: &AppendEntriesRequest<TypeConfig>,
 ) -> wire::AppendRequest {
+    let frame_of = |entry: &types::Entry| {
+        let frame = entry.frame.as_ref();
+        types::frame_to_wire(frame.expect("entries are read from the journal"))
+    };
     let previous = request.prev_log_id.as_ref().map(types::to_log_id);
     let message = wire::AppendRequest {
         envelope: shared.peers.envelope(target),
         vote: Some(types::vote_to_wire(&request.vote)),
         previous: previous.map(types::plain_log_id_to_wire),
         previous_chain: previous.and_then(|log_id| shared.engine.chain_at(log_id.index)),
-        frames: request
-            .entries
-            .iter()
-            .map(|entry| {
-                types::frame_to_wire(
-                    entry
-                        .frame
-                        .as_ref()
-                        .expect("entries are read from the journal"),
-                )
-            })
-            .collect(),
+        frames: request.entries.iter().map(frame_of).collect(),
         committed: request.leader_commit.as_ref().map(types::log_id_to_wire),
     };
     shared.peers.links.sent(target, &message);
@@ -502,18 +472,30 @@ struct AppendResponses {
 }
 
 impl AppendResponses {
+    /// The responses up to and including the first failure.
+    fn into_stream(self, timeout: RpcError) -> BoxStream<'static, AppendResult> {
+        let stream =
+            futures::stream::unfold((self, timeout), |(mut answers, timeout)| async move {
+                if answers.ended {
+                    return None;
+                }
+                let answer = answers.next(&timeout).await?;
+                // Responses after a failure are meaningless.
+                answers.ended = !matches!(answer, Ok(Ok(_)));
+                Some((answer, (answers, timeout)))
+            });
+        stream.boxed()
+    }
+
     async fn next(&mut self, timeout: &RpcError) -> Option<AppendResult> {
         let limit = self.shared.config.answer_limit;
         loop {
             let next = tokio::time::timeout(limit, self.responses.message()).await;
             let Ok(next) = next else {
                 let silent = self.shared.peers.silence.is_active();
-                if silent
-                    || self
-                        .budget
-                        .oldest()
-                        .is_some_and(|sent| sent.elapsed() >= limit)
-                {
+                let oldest = self.budget.oldest();
+                let is_overdue = oldest.is_some_and(|sent| sent.elapsed() >= limit);
+                if silent || is_overdue {
                     return Some(Err(timeout.clone()));
                 }
                 continue;
@@ -521,7 +503,12 @@ impl AppendResponses {
             let sent = self.budget.oldest_with_frames();
             return match next {
                 Ok(None) => None,
-                Ok(Some(response)) if self.budget.answered() => {
+                Ok(Some(response)) => {
+                    let was_asked = self.budget.answered();
+                    if !was_asked {
+                        let status = Status::data_loss("a response without a request");
+                        return Some(Err(rpc_error(&status)));
+                    }
                     self.shared.note_response(self.target, &response);
                     self.shared.note_promise(self.target, &response);
                     if let Err(denial) = self.shared.check_denial(self.target, &response) {
@@ -537,12 +524,14 @@ impl AppendResponses {
                     }
                     Some(answer)
                 }
-                Ok(Some(_)) => Some(Err(rpc_error(&Status::data_loss(
-                    "a response without a request",
-                )))),
+
                 Err(status) => {
                     if status.code() == Code::ResourceExhausted {
-                        tracing::warn!(peer = %self.target, why = status.message(), "a peer has no space for frames");
+                        tracing::warn!(
+                            peer = %self.target,
+                            why = status.message(),
+                            "a peer has no space for frames"
+                        );
                         self.shared.peers.spaces.refused(self.target.0);
                     }
                     Some(Err(rpc_error(&status)))
@@ -560,9 +549,10 @@ pub(super) fn append_from_wire(response: wire::AppendResponse) -> AppendResult {
         Some(append_response::Result::Conflict(log_id)) => {
             Err(StreamAppendError::Conflict(types::log_id_from_wire(log_id)))
         }
-        Some(append_response::Result::HigherVote(vote)) => Err(StreamAppendError::HigherVote(
-            types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?,
-        )),
+        Some(append_response::Result::HigherVote(vote)) => {
+            let vote = types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?;
+            Err(StreamAppendError::HigherVote(vote))
+        }
         None => return Err(rpc_error(&Status::data_loss("an answer without a result"))),
     })
 }

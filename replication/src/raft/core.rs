@@ -167,7 +167,9 @@ impl Core {
         let mut log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
         let vote_saves = log_store.vote_saves.clone();
         let mut machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
-        (log_store.timings, machine.timings) = (peers.timings.clone(), peers.timings.clone());
+        log_store.timings = peers.timings.clone();
+        machine.timings = peers.timings.clone();
+
         let raft = Raft::new(
             identity.raft_id.0,
             Arc::new(options),
@@ -268,14 +270,9 @@ impl Core {
 
     /// The term of this node's vote.
     pub(crate) fn term(&self) -> Term {
-        Term(
-            self.raft
-                .server_metrics()
-                .borrow_watched()
-                .vote
-                .leader_id
-                .term,
-        )
+        let server = self.raft.server_metrics();
+        let server = server.borrow_watched();
+        Term(server.vote.leader_id.term)
     }
 
     /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut
@@ -328,13 +325,9 @@ impl Core {
 
     /// The newest membership, which may be uncommitted.
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(
-            &self
-                .raft
-                .server_metrics()
-                .borrow_watched()
-                .membership_config,
-        )
+        let server = self.raft.server_metrics();
+        let server = server.borrow_watched();
+        Arc::clone(&server.membership_config)
     }
 
     /// Like [`Self::membership`], but read from openraft's state, because the metrics may lag.
@@ -352,7 +345,10 @@ impl Core {
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
         let as_of = committed.log_id().as_ref().map(to_log_id)?;
-        committed.get_node(&id).is_none().then_some(as_of)
+        if committed.get_node(&id).is_some() {
+            return None;
+        }
+        Some(as_of)
     }
 
     /// Whether the committed membership contains this node.
@@ -446,12 +442,8 @@ impl Core {
         let is_confirmed = witness
             .is_some_and(|witness| witness.completes_quorum(vote, &voter_sets))
             && self.rounds.confirmed_within(self.config.heartbeat_interval);
-        if !is_confirmed
-            && !self
-                .config
-                .fail_points()
-                .is_set("read_index_without_quorum")
-        {
+        let fail_points = self.config.fail_points();
+        if !is_confirmed && !fail_points.is_set("read_index_without_quorum") {
             self.rounds
                 .confirm(vote, &voter_sets, deadline)
                 .await
@@ -479,19 +471,19 @@ impl Core {
         log_id: LogId,
         limit: Duration,
     ) -> Result<(), ReadIndexError> {
-        if self
-            .applied
-            .borrow()
-            .is_some_and(|applied| applied.index >= log_id.index)
-        {
+        let is_reached =
+            |applied: &Option<LogId>| applied.is_some_and(|applied| applied.index >= log_id.index);
+        if is_reached(&self.applied.borrow()) {
             return Ok(());
         }
         let mut applied = self.applied.subscribe();
-        let reached = applied
-            .wait_for(|applied| applied.is_some_and(|applied| applied.index >= log_id.index));
+        let reached = applied.wait_for(is_reached);
         tokio::select! {
             biased;
-            reached = reached => reached.map(|_| ()).map_err(|_| ReadIndexError::Stopped { why: "shut down".to_owned() }),
+            reached = reached => match reached {
+                Ok(_) => Ok(()),
+                Err(_) => Err(ReadIndexError::Stopped { why: "shut down".to_owned() }),
+            },
             () = self.stopped() => {
                 let why = self.stop.get().unwrap_or_else(|| "the consensus ended".to_owned());
                 Err(ReadIndexError::Stopped { why })
@@ -632,13 +624,12 @@ impl Core {
     pub(crate) fn successor_with_space(&self) -> Option<u64> {
         let last = self.last_log_index()?.0;
         self.best_voter(|id, progress| {
-            last.saturating_sub(progress.matched.map_or(0, |matched| matched.0))
-                <= self.config.promotion_lag_entries
-                && self
-                    .peers
-                    .spaces
-                    .level(id, self.config.heartbeat_interval * 3)
-                    == Some(SpaceLevel::Normal)
+            let matched = progress.matched.map_or(0, |matched| matched.0);
+            if last.saturating_sub(matched) > self.config.promotion_lag_entries {
+                return false;
+            }
+            let fresh = self.config.heartbeat_interval * 3;
+            self.peers.spaces.level(id, fresh) == Some(SpaceLevel::Normal)
         })
     }
 
@@ -658,8 +649,8 @@ impl Core {
             .engine
             .vote()
             .map(|vote| types::vote_to_wire(&types::to_raft_vote(vote)));
-        match tokio::time::timeout(limit, questions.read_index(self.peers.envelope(to), vote)).await
-        {
+        let asking = questions.read_index(self.peers.envelope(to), vote);
+        match tokio::time::timeout(limit, asking).await {
             Ok(Ok(response)) => {
                 let read = response.read_log_id.map(types::plain_log_id_from_wire);
                 read.ok_or_else(|| unreachable("its response has no log id"))
@@ -761,7 +752,7 @@ impl Consensus for Core {
     ) -> BoxFuture<'static, Result<Option<LogId>, ReadIndexError>> {
         let core = self.clone();
         Box::pin(async move {
-            Ok(Some(match core.role() {
+            let log_id = match core.role() {
                 RaftRole::Elected { .. } => core.leader_read_index(term).await?,
                 RaftRole::Stopped { why } => return Err(ReadIndexError::Stopped { why }),
                 RaftRole::Following { .. } if term.is_some() => {
@@ -770,10 +761,11 @@ impl Consensus for Core {
                     });
                 }
                 RaftRole::Following { .. } => {
-                    core.ask_leader(core.leader().ok_or(ReadIndexError::NoLeader)?)
-                        .await?
+                    let leader = core.leader().ok_or(ReadIndexError::NoLeader)?;
+                    core.ask_leader(leader).await?
                 }
-            }))
+            };
+            Ok(Some(log_id))
         })
     }
 
@@ -867,6 +859,7 @@ impl LeaderContact {
     pub(crate) fn seen_since(&self, moment: Instant) -> bool {
         *self.last_seen.lock() > moment
     }
+
     /// Waits until a leader's stream closes.
     pub(crate) async fn disconnected(&self) {
         self.closed.notified().await;

@@ -139,5 +139,8 @@ async fn ping(peers: &Peers, peer: RaftId, client: &mut RaftClient<Channel>) -> 
         addresses: Vec::new(),
     };
     let answer = client.meet(request).await.ok()?;
-    (answer.get_ref().raft_id == peer.0).then_some(())
+    if answer.get_ref().raft_id != peer.0 {
+        return None;
+    }
+    Some(())
 }

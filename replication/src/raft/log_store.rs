@@ -226,11 +226,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let timings = self.timings.clone();
         let last = frames[frames.len() - 1].log_id();
         let done: Done = Box::new(move |result| {
-            callback.io_completed(
-                result
-                    .inspect(|()| timings.synced(last))
-                    .map_err(storage_error),
-            );
+            if result.is_ok() {
+                timings.synced(last);
+            }
+            callback.io_completed(result.map_err(storage_error));
         });
         self.engine.append(frames, done).map_err(storage_error)
     }
@@ -302,14 +301,9 @@ impl LogReader {
         if start >= end {
             return Ok(Vec::new());
         }
+        let is_start = |frame: &Frame| frame.log_id().index == start;
         let frames = match self.engine.read_frames(start, end, READ_BYTES) {
-            Ok(frames)
-                if frames
-                    .first()
-                    .is_some_and(|first| first.log_id().index == start) =>
-            {
-                frames
-            }
+            Ok(frames) if frames.first().is_some_and(is_start) => frames,
             _ if !self.holds(start) => return Ok(Vec::new()),
             Ok(frames) => {
                 let found = frames.first().map(|frame| frame.log_id().to_string());
@@ -397,10 +391,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
         let (start, end) = self.clamp(&range);
         let chunks = stream::try_unfold((self.clone(), start), move |(reader, start)| async move {
             let chunk = reader.read_repaired(start, end).await?;
+            if chunk.is_empty() {
+                return Ok(None);
+            }
             let next = LogIndex(start.0 + chunk.len() as u64);
-            io::Result::Ok(
-                (next > start).then(|| (stream::iter(chunk.into_iter().map(Ok)), (reader, next))),
-            )
+            let entries = stream::iter(chunk.into_iter().map(Ok));
+            io::Result::Ok(Some((entries, (reader, next))))
         });
         chunks.try_flatten()
     }

@@ -49,7 +49,8 @@ pub(crate) fn check(
     else {
         return Ok(());
     };
-    if engine.vote().is_some_and(|vote| vote.term > term) || term < applied.term {
+    let has_later_vote = engine.vote().is_some_and(|vote| vote.term > term);
+    if has_later_vote || term < applied.term {
         return Ok(());
     }
     let why = format!(

@@ -251,16 +251,13 @@ impl Peers {
         let channel =
             connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
         let questions = Arc::new(Questions::new(client_on(channel.clone())));
-        Ok(take(
-            connections
-                .entry((id, lane))
-                .insert_entry(Connection {
-                    address,
-                    channel,
-                    questions,
-                })
-                .get(),
-        ))
+        let connection = Connection {
+            address,
+            channel,
+            questions,
+        };
+        let entry = connections.entry((id, lane)).insert_entry(connection);
+        Ok(take(entry.get()))
     }
 
     /// Returns a client with a new connection to `address`, such as that of a seed source.
@@ -327,12 +324,9 @@ impl Probe for Peers {
         if self.silence.is_active() {
             return None;
         }
-        let answer = self
-            .questions(id)
-            .ok()?
-            .probe(self.envelope(id), types::vote_to_wire(&vote))
-            .await
-            .ok()?;
+        let questions = self.questions(id).ok()?;
+        let probe = questions.probe(self.envelope(id), types::vote_to_wire(&vote));
+        let answer = probe.await.ok()?;
         self.spaces.record(id.0, level_of(answer.space_level));
         match answer.result? {
             append_response::Result::Matching(_) => Some(true),

@@ -56,14 +56,12 @@ impl Questions {
         envelope: Option<wire::Envelope>,
         vote: wire::Vote,
     ) -> Result<wire::AppendResponse, Status> {
-        match self
-            .ask(wire::AskRequest {
-                envelope,
-                vote: Some(vote),
-                question: Question::Probe.into(),
-            })
-            .await?
-        {
+        let request = wire::AskRequest {
+            envelope,
+            vote: Some(vote),
+            question: Question::Probe.into(),
+        };
+        match self.ask(request).await? {
             Answer::Probe(response) => Ok(response),
             Answer::ReadIndex(_) => Err(no_answer()),
         }
@@ -75,14 +73,12 @@ impl Questions {
         envelope: Option<wire::Envelope>,
         vote: Option<wire::Vote>,
     ) -> Result<wire::ReadIndexResponse, Status> {
-        match self
-            .ask(wire::AskRequest {
-                envelope,
-                vote,
-                question: Question::ReadIndex.into(),
-            })
-            .await?
-        {
+        let request = wire::AskRequest {
+            envelope,
+            vote,
+            question: Question::ReadIndex.into(),
+        };
+        match self.ask(request).await? {
             Answer::ReadIndex(response) => Ok(response),
             Answer::Probe(_) => Err(no_answer()),
         }
@@ -101,11 +97,8 @@ impl Questions {
 
     async fn ask_in_new_call(&self, request: wire::AskRequest) -> Result<Answer, Status> {
         let mut client = self.client.clone();
-        if self
-            .single_calls_until
-            .lock()
-            .is_none_or(|until| until <= Instant::now())
-        {
+        let single_calls_until = *self.single_calls_until.lock();
+        if single_calls_until.is_none_or(|until| until <= Instant::now()) {
             let (questions, outgoing) = mpsc::channel(1);
             questions
                 .try_send(request.clone())
@@ -115,40 +108,32 @@ impl Questions {
                     *self.single_calls_until.lock() = Some(Instant::now() + SINGLE_CALLS);
                 }
                 answers => {
-                    return self
-                        .receive(AskStream {
-                            questions,
-                            answers: answers?.into_inner(),
-                        })
-                        .await;
+                    let answers = answers?.into_inner();
+                    return self.receive(AskStream { questions, answers }).await;
                 }
             }
         }
         let question = request.question();
         let wire::AskRequest { envelope, vote, .. } = request;
-        Ok(if question == Question::Probe {
+        if question == Question::Probe {
             let heartbeat = wire::AppendRequest {
                 envelope,
                 vote,
                 ..Default::default()
             };
-            Answer::Probe(client.heartbeat(heartbeat).await?.into_inner())
-        } else {
-            Answer::ReadIndex(
-                client
-                    .read_index(wire::ReadIndexRequest { envelope })
-                    .await?
-                    .into_inner(),
-            )
-        })
+            let response = client.heartbeat(heartbeat).await?;
+            return Ok(Answer::Probe(response.into_inner()));
+        }
+        let response = client
+            .read_index(wire::ReadIndexRequest { envelope })
+            .await?;
+        Ok(Answer::ReadIndex(response.into_inner()))
     }
 
     /// Waits for the answer, and then puts the stream back.
     async fn receive(&self, mut stream: AskStream) -> Result<Answer, Status> {
-        let answer = stream
-            .answers
-            .message()
-            .await?
+        let response = stream.answers.message().await?;
+        let answer = response
             .and_then(|response| response.answer)
             .ok_or_else(no_answer)?;
         self.idle.lock().push(stream);

@@ -158,10 +158,10 @@ impl Peer {
             return None;
         }
         let frames = engine.read_frames(index, index.next(), 0).ok()?;
-        let frame = frames
-            .into_iter()
-            .next()
-            .filter(|frame| frame.kind() == FrameKind::Blank)?;
+        let frame = frames.into_iter().next()?;
+        if frame.kind() != FrameKind::Blank {
+            return None;
+        }
         let ours = self.shared.own_vote().is_some_and(|vote| vote.term == term);
         if ours && frame.log_id() == wanted {
             Entry::from_frame(frame).ok()

@@ -225,10 +225,12 @@ impl Drop for SeedHold {
             holds.0.lock().held.remove(&key);
         };
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(async move {
-                tokio::time::sleep(HOLD_AFTER_SEEDING).await;
-                release();
-            })),
+            Ok(runtime) => {
+                runtime.spawn(async move {
+                    tokio::time::sleep(HOLD_AFTER_SEEDING).await;
+                    release();
+                });
+            }
             Err(_) => release(),
         }
     }

@@ -84,9 +84,8 @@ impl Spaces {
     pub(crate) fn record_available(&self, id: u64, level: SpaceLevel, bytes: u64) {
         // An older node reports 0 if its file system does not count its space.
         let is_unknown = bytes == 0 && level == SpaceLevel::Normal;
-        self.available
-            .lock()
-            .insert(id, if is_unknown { u64::MAX } else { bytes });
+        let available = if is_unknown { u64::MAX } else { bytes };
+        self.available.lock().insert(id, available);
     }
 
     /// The size of the largest frame that the best quorum of each of `voter_sets` has space for, in

@@ -280,7 +280,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .clone()
             .filter(|meta| meta.last_log_id > checkpointed.last_log_id);
         let meta = installed.unwrap_or(checkpointed);
-        Ok(meta.last_log_id.is_some().then_some(Snapshot {
+        if meta.last_log_id.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Snapshot {
             meta,
             snapshot: Ticket::Declared,
         }))
