@@ -95,16 +95,13 @@ impl ReadArgs {
     /// Returns a handle that reads with these options. Warns concurrently if `--at-least-txn` does
     /// not exist yet.
     pub(super) fn tree(&self, client: &Client, name: &str) -> Tree {
-        let at_least = self.at_least_txn.map(|txn_id| {
-            tokio::spawn(say_if_not_there_yet(
-                client.clone(),
-                txn_id,
-                "the read waits for it; check --at-least-txn",
-            ));
-            Position {
-                timeline: self.timeline.unwrap_or(0),
-                ..Position::after_txn(txn_id)
-            }
+        if let Some(txn_id) = self.at_least_txn {
+            let advice = "the read waits for it; check --at-least-txn";
+            tokio::spawn(say_if_not_there_yet(client.clone(), txn_id, advice));
+        }
+        let at_least = self.at_least_txn.map(|txn_id| Position {
+            timeline: self.timeline.unwrap_or(0),
+            ..Position::after_txn(txn_id)
         });
         if self.local {
             client.tree(name).local(at_least)

@@ -30,7 +30,10 @@ pub struct DelArgs {
     /// The tree.
     tree: String,
     /// The key.
-    #[arg(required_unless_present_any = ["prefix", "from", "to", "all"], conflicts_with_all = ["prefix", "from", "to", "all"])]
+    #[arg(
+        required_unless_present_any = ["prefix", "from", "to", "all"],
+        conflicts_with_all = ["prefix", "from", "to", "all"]
+    )]
     key: Option<String>,
     #[command(flatten)]
     range: RangeArgs,
@@ -59,15 +62,8 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
             );
             let range = args.range.range_to_delete(args.hex)?;
             if !args.atomic && !args.session.is_given() {
-                return in_parts(
-                    &args,
-                    args.data
-                        .connect()
-                        .await?
-                        .tree(&args.tree)
-                        .delete_range(range),
-                )
-                .await;
+                let tree = args.data.connect().await?.tree(&args.tree);
+                return in_parts(&args, tree.delete_range(range)).await;
             }
             Op::delete_range(&args.tree, range)
         }
@@ -97,7 +93,8 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
             break part.map_err(Some);
         }
         if reported.elapsed() >= PROGRESS_EVERY {
-            (reported, line_is_open) = (Instant::now(), stderr().is_terminal());
+            reported = Instant::now();
+            line_is_open = stderr().is_terminal();
             let (before, after) = if line_is_open {
                 ("\r", "")
             } else {
@@ -125,7 +122,9 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
 /// deleted.
 fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Failure {
     let deleted = delete.deleted();
-    if let Some(error) = error.filter(|_| deleted == 0) {
+    if let Some(error) = error
+        && deleted == 0
+    {
         return args.data.txn_failed("del", error);
     }
     let (reason, message, attempts) = match error {
@@ -137,7 +136,11 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
         None => ("interrupted", "it was interrupted".to_owned(), 0),
     };
     let mut document = json!({
-        "outcome": "unknown", "error": reason, "message": message, "attempts": attempts, "deleted": deleted,
+        "outcome": "unknown",
+        "error": reason,
+        "message": message,
+        "attempts": attempts,
+        "deleted": deleted,
         "txn_id": delete.txn_id().unwrap_or(0),
     });
     if let Some(key) = delete.next_key() {
@@ -177,16 +180,9 @@ fn report(args: &DelArgs, done: &Committed) -> (String, Exit) {
     } else {
         Exit::Done
     };
-    (
-        summary(
-            args,
-            done.txn_id,
-            deleted,
-            (done.attempts, done.unknown_attempts),
-            None,
-        ),
-        exit,
-    )
+    let attempts = (done.attempts, done.unknown_attempts);
+    let line = summary(args, done.txn_id, deleted, attempts, None);
+    (line, exit)
 }
 
 fn summary(

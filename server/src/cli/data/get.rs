@@ -46,7 +46,9 @@ pub(super) async fn run(args: GetArgs) -> Result<Exit, Failure> {
         object["tree"] = args.tree.into();
         object["found"] = entry.is_some().into();
         object["read_point"] = json!({
-            "txn_id": info.position.txn_id, "timeline": info.position.timeline, "age_micros": info.age.as_micros() as u64,
+            "txn_id": info.position.txn_id,
+            "timeline": info.position.timeline,
+            "age_micros": info.age.as_micros() as u64,
             "node": info.node,
         });
         return print(format!("{object}\n"), exit);

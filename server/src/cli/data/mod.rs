@@ -163,7 +163,12 @@ fn next_step(reason: &str) -> &'static str {
 
 /// The JSON fields that all committed writes share.
 fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Value {
-    json!({ "outcome": "committed", "txn_id": txn_id, "attempts": attempts, "unknown_attempts": unknown_attempts })
+    json!({
+        "outcome": "committed",
+        "txn_id": txn_id,
+        "attempts": attempts,
+        "unknown_attempts": unknown_attempts,
+    })
 }
 
 /// Replaces a JSON file atomically and durably.

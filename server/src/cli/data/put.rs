@@ -55,13 +55,12 @@ pub(super) async fn run(args: PutArgs) -> Result<Exit, Failure> {
     };
     let txn = Txn::new().then(put(&args.tree, key, value));
     session::run(&args.data, &args.session, "put", txn, |done| {
-        match args.data.json() {
-            true => (
-                committed_json(done.txn_id, (done.attempts, done.unknown_attempts)).to_string(),
-                Exit::Done,
-            ),
-            false => (format!("committed as txn {}", done.txn_id), Exit::Done),
-        }
+        let line = if args.data.json() {
+            committed_json(done.txn_id, (done.attempts, done.unknown_attempts)).to_string()
+        } else {
+            format!("committed as txn {}", done.txn_id)
+        };
+        (line, Exit::Done)
     })
     .await
 }

@@ -65,12 +65,16 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     let mut count = 0;
     let mut others = 0;
     let mut first_other = None;
-    // If the scan breaks, the entries so far are printed before the error.
-    while let Some(entry) = entries
-        .next_entry()
-        .await
-        .or_else(|error| flush(out).and_then(|()| Err(failed(error))))?
-    {
+    loop {
+        let entry = match entries.next_entry().await {
+            Ok(Some(entry)) => entry,
+            Ok(None) => break,
+            Err(error) => {
+                // The entries so far are printed before the error.
+                flush(out)?;
+                return Err(failed(error));
+            }
+        };
         let line = if args.jsonl {
             document(&entry.value)
         } else {
@@ -107,7 +111,12 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
 pub(super) fn document(value: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(value).ok()?.trim_ascii().as_bytes();
     let is_whole = json::object(text, "", true).is_ok_and(|object| object.end == text.len());
-    is_whole.then(|| [&json::on_one_line(text.to_vec())[..], b"\n"].concat())
+    if !is_whole {
+        return None;
+    }
+    let mut line = json::on_one_line(text.to_vec());
+    line.push(b'\n');
+    Some(line)
 }
 
 fn line(args: &ScanArgs, entry: &KeyValue) -> String {
@@ -119,8 +128,9 @@ fn line(args: &ScanArgs, entry: &KeyValue) -> String {
     } else {
         bytes::escape
     };
-    match args.keys {
-        true => format!("{}\n", show(&entry.key)),
-        false => format!("{}\t{}\n", show(&entry.key), show(&entry.value)),
+    if args.keys {
+        format!("{}\n", show(&entry.key))
+    } else {
+        format!("{}\t{}\n", show(&entry.key), show(&entry.value))
     }
 }

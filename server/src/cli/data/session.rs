@@ -86,6 +86,7 @@ pub(super) async fn run(
         let (line, exit) = report(&done);
         return print_done(&(line + "\n"), done.txn_id, exit);
     };
+
     let file = SessionFile { path, data, what };
     let _lock = file.lock()?;
     let (saved, saved_answer) = file.load(&client)?.unzip();
@@ -163,12 +164,10 @@ impl SessionFile<'_> {
                 content.format
             )));
         }
-        Ok(Some((
-            client
-                .resume(&content.session)
-                .map_err(|error| self.unusable(error))?,
-            content.answer,
-        )))
+        let session = client
+            .resume(&content.session)
+            .map_err(|error| self.unusable(error))?;
+        Ok(Some((session, content.answer)))
     }
 
     /// Replaces the file durably.
@@ -332,6 +331,7 @@ pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
             next,
         ));
     }
+
     let id = session.id();
     let closed = session
         .close()

@@ -40,20 +40,30 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
             .is_none_or(|rights| rights.range(Action::Read, tree, None).is_ok())
     };
     if args.data.json() {
-        let line = |(
-            TreeDescription {
+        let line = |(tree, depth): &Described| {
+            let TreeDescription {
                 name,
                 entries,
                 bytes,
                 ..
-            },
-            depth,
-        ): &Described| {
+            } = tree;
             let pages = bytes / PAGE_BYTES as u64;
             let document = if is_told(name) {
-                json!({ "tree": name, "entries": entries, "pages": pages, "bytes": bytes, "depth": depth })
+                json!({
+                    "tree": name,
+                    "entries": entries,
+                    "pages": pages,
+                    "bytes": bytes,
+                    "depth": depth,
+                })
             } else {
-                json!({ "tree": name, "entries": null, "pages": null, "bytes": null, "depth": null })
+                json!({
+                    "tree": name,
+                    "entries": null,
+                    "pages": null,
+                    "bytes": null,
+                    "depth": null,
+                })
             };
             format!("{document}\n")
         };
@@ -89,9 +99,9 @@ pub(crate) async fn run(args: TreesArgs) -> Result<Exit, Failure> {
 /// The user's rights, if they may be why a tree looks empty: the node sends 0 for the sizes that it
 /// withholds.
 async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<Rights>, ReadError> {
-    if !crate::peer::credentials().dialer().is_secure()
-        || trees.iter().all(|(tree, _)| tree.entries > 0)
-    {
+    let is_secure = crate::peer::credentials().dialer().is_secure();
+    let all_have_entries = trees.iter().all(|(tree, _)| tree.entries > 0);
+    if !is_secure || all_have_entries {
         return Ok(None);
     }
     let who = match client.cluster().who_am_i().await {
@@ -110,38 +120,29 @@ async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<R
 type Described = (TreeDescription, Option<u32>);
 
 async fn describe(client: &Client, args: &TreesArgs) -> Result<Vec<Described>, ReadError> {
-    match client
-        .describe_trees(args.read.read_as(), args.system)
-        .await
-    {
-        Err(error) if error.0.code == Code::Unimplemented => {
-            let without_depth = |TreeInfo {
-                                     name,
-                                     entries,
-                                     pages,
-                                 }| {
-                (
-                    TreeDescription {
-                        name,
-                        entries,
-                        bytes: pages * PAGE_BYTES as u64,
-                        depth: 0,
-                    },
-                    None,
-                )
+    let read_as = || args.read.read_as();
+    match client.describe_trees(read_as(), args.system).await {
+        Ok(described) => {
+            let with_depth = |tree: TreeDescription| {
+                let depth = tree.depth;
+                (tree, Some(depth))
             };
-            Ok(client
-                .trees(args.read.read_as(), args.system)
-                .await?
-                .trees
-                .into_iter()
-                .map(without_depth)
-                .collect())
+            Ok(described.trees.into_iter().map(with_depth).collect())
         }
-        described => Ok(described?
-            .trees
-            .into_iter()
-            .map(|tree| (tree.clone(), Some(tree.depth)))
-            .collect()),
+        Err(error) if error.0.code == Code::Unimplemented => {
+            let listed = client.trees(read_as(), args.system).await?;
+            Ok(listed.trees.into_iter().map(without_depth).collect())
+        }
+        Err(error) => Err(error),
     }
+}
+
+fn without_depth(tree: TreeInfo) -> Described {
+    let description = TreeDescription {
+        name: tree.name,
+        entries: tree.entries,
+        bytes: tree.pages * PAGE_BYTES as u64,
+        depth: 0,
+    };
+    (description, None)
 }

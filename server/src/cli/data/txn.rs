@@ -12,6 +12,8 @@ use super::txn_json::Description;
 use super::{DataArgs, txn_json};
 use crate::cli::{Exit, Failure};
 
+const FORM: &str = "`calamus txn --help` shows the format";
+
 /// Options of `txn`.
 #[derive(Clone, Debug, Args)]
 pub struct TxnArgs {
@@ -48,21 +50,18 @@ pub(super) async fn run(args: TxnArgs) -> Result<Exit, Failure> {
             serde_json::to_string_pretty(&document)
         };
         let text = text.expect("all keys are strings");
-        (
-            text,
-            if done.guards_held {
-                Exit::Done
-            } else {
-                Exit::No
-            },
-        )
+        let exit = if done.guards_held {
+            Exit::Done
+        } else {
+            Exit::No
+        };
+        (text, exit)
     })
     .await
 }
 
 /// Parses a transaction from a text that holds exactly one JSON object.
 pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
-    const FORM: &str = "`calamus txn --help` shows the format";
     let malformed = |what: String, next: &str| {
         Failure::new(
             what,
@@ -97,29 +96,39 @@ pub(super) fn parse(name: &str, text: &[u8]) -> Result<Txn, Failure> {
     let description: Description = serde_json::from_slice(&quoted).map_err(|error| {
         // serde_json counts lines from the start of the document.
         let line = first_line + error.line().max(1) as u64 - 1;
-        let text = error.to_string();
-        let what = text
-            .rsplit_once(" at line ")
-            .map_or(text.as_str(), |(what, _)| what);
-        // The syntax is already checked, so these serde_json messages would mislead.
-        let what = match what {
-            "expected value" => {
-                "an operation or version with several names, or none; each needs a { } of its own"
-            }
-            _ if what.ends_with("expected i64") => {
-                "`amount` must be an integer from -9223372036854775808 to 9223372036854775807"
-            }
-            _ => what,
-        };
-        let is_bare = what.starts_with("invalid type") && what.ends_with("expected a string");
-        let add_quotes =
-            "keys and values are strings: put it in quotes, and write inner quotes as \\\"";
-        at(line, what, if is_bare { add_quotes } else { FORM })
+        let (what, next) = reword(&error);
+        at(line, &what, next)
     })?;
     drop(quoted);
     description
         .into_txn()
         .map_err(|why| malformed(format!("{name}: {why}"), FORM))
+}
+
+/// Says what is wrong with a description, and what to do. Only the text of serde_json's errors
+/// tells them apart.
+fn reword(error: &serde_json::Error) -> (String, &'static str) {
+    let text = error.to_string();
+    let what = text
+        .rsplit_once(" at line ")
+        .map_or(text.as_str(), |(what, _)| what);
+    // The syntax is already checked, so these serde_json messages would mislead.
+    let what = match what {
+        "expected value" => {
+            "an operation or version with several names, or none; each needs a { } of its own"
+        }
+        _ if what.ends_with("expected i64") => {
+            "`amount` must be an integer from -9223372036854775808 to 9223372036854775807"
+        }
+        _ => what,
+    };
+    let is_bare = what.starts_with("invalid type") && what.ends_with("expected a string");
+    let next = if is_bare {
+        "keys and values are strings: put it in quotes, and write inner quotes as \\\""
+    } else {
+        FORM
+    };
+    (what.to_owned(), next)
 }
 
 /// Quotes the integers that serve as keys or values, so that they keep every digit. `json` must be
@@ -134,12 +143,11 @@ fn quote_integers(mut json: &[u8]) -> Vec<u8> {
             matches!(first, b'"' | b'-' | b'0'..=b'9') && matches!(values.next(), Some(Ok(_)));
         let (token, rest) = json.split_at(if is_value { values.byte_offset() } else { 1 });
         let is_integer = token.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9'));
-        if is_integer
-            && matches!(
-                name,
-                b"key" | b"value" | b"has_value" | b"lacks_value" | b"prefix" | b"start" | b"end"
-            )
-        {
+        let holds_bytes = matches!(
+            name,
+            b"key" | b"value" | b"has_value" | b"lacks_value" | b"prefix" | b"start" | b"end"
+        );
+        if is_integer && holds_bytes {
             quoted.extend([b"\"", token, b"\""].concat());
         } else {
             quoted.extend(token);

@@ -230,12 +230,16 @@ impl Form for GuardForm {
                 .map(|value| Guard::lacks_value(&tree, &key, value)),
         ];
         let mut given = given.into_iter().flatten();
-        let only = given.next().filter(|_| given.next().is_none());
-        only.ok_or_else(|| {
-            "a guard needs exactly one of `exists`, `value`, `version`, `has_value` and \
-             `lacks_value`"
-                .to_owned()
-        })
+        let first = given.next();
+        let second = given.next();
+        match (first, second) {
+            (Some(only), None) => Ok(only),
+            _ => Err(
+                "a guard needs exactly one of `exists`, `value`, `version`, `has_value` and \
+                 `lacks_value`"
+                    .to_owned(),
+            ),
+        }
     }
 }
 
@@ -322,12 +326,9 @@ impl Form for OperationForm {
                 f,
             ),
         };
-        match json!(unused)
-            .as_object()
-            .into_iter()
-            .flatten()
-            .find(|(_, value)| !value.is_null())
-        {
+        let unused = json!(unused);
+        let mut fields = unused.as_object().into_iter().flatten();
+        match fields.find(|(_, value)| !value.is_null()) {
             Some((field, _)) => Err(format!("`{name}` takes no `{field}`")),
             None => Ok(op),
         }
@@ -446,7 +447,8 @@ fn result(result: OpResult, hex: bool) -> Value {
         OpResult::DeleteRange { deleted } => json!({ "delete_range": { "deleted": deleted } }),
         OpResult::Get(found) => json!({ "get": found.map(entry) }),
         OpResult::Scan { entries, more } => {
-            json!({ "scan": { "entries": entries.into_iter().map(entry).collect::<Value>(), "more": more } })
+            let entries: Value = entries.into_iter().map(entry).collect();
+            json!({ "scan": { "entries": entries, "more": more } })
         }
         OpResult::Add { value } => json!({ "add": { "value": value } }),
         OpResult::PutNext { key, number } => {
@@ -460,7 +462,14 @@ fn result(result: OpResult, hex: bool) -> Value {
                 .iter()
                 .map(|value| with_bytes(json!({}), "value", value, hex))
                 .collect();
-            json!({ "get_values": { "values": values, "more": more, "count": found.count, "version": found.version } })
+            json!({
+                "get_values": {
+                    "values": values,
+                    "more": more,
+                    "count": found.count,
+                    "version": found.version,
+                },
+            })
         }
         _ => Value::Null,
     }

@@ -90,11 +90,8 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
         } else {
             Op::remove_value
         };
-        txn = txn.then(op(
-            &args.tree,
-            &key,
-            bytes::parse(value, args.hex, "value")?,
-        ));
+        let value = bytes::parse(value, args.hex, "value")?;
+        txn = txn.then(op(&args.tree, &key, value));
     }
     session::run(&args.data, &args.session, what, txn, |done| {
         let changed = |at: &usize| done.result(*at) == Some(OpResult::ValuesChanged { count: 1 });
@@ -116,13 +113,11 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<Exit, Failure> {
 }
 
 async fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let range = match args
-        .key
-        .as_deref()
-        .map(|key| bytes::parse(key, args.hex, "key"))
-        .transpose()?
-    {
-        Some(key) => KeyRange::from(&key..=&key),
+    let range = match &args.key {
+        Some(key) => {
+            let key = bytes::parse(key, args.hex, "key")?;
+            KeyRange::from(&key..=&key)
+        }
         None => args.range.range(args.hex)?,
     };
     let pages = args
@@ -171,13 +166,11 @@ fn lines(args: &ListArgs, listed: &KeyValues) -> String {
     }
     let mut text = String::new();
     for value in &listed.values {
-        let written = match args.data.json() {
-            true => writeln!(
-                text,
-                "{}",
-                bytes::with_bytes(object.clone(), "value", value, args.hex)
-            ),
-            false => writeln!(text, "{key}\t{}", show(value)),
+        let written = if args.data.json() {
+            let object = bytes::with_bytes(object.clone(), "value", value, args.hex);
+            writeln!(text, "{object}")
+        } else {
+            writeln!(text, "{key}\t{}", show(value))
         };
         written.expect("writing to a string cannot fail");
     }

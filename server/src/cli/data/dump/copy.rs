@@ -174,7 +174,9 @@ impl Dump<'_> {
 
     /// Writes the position file, if there is one.
     pub fn save(&self) -> io::Result<()> {
-        self.position_file
-            .map_or(Ok(()), |path| self.progress.save(path))
+        match self.position_file {
+            Some(path) => self.progress.save(path),
+            None => Ok(()),
+        }
     }
 }

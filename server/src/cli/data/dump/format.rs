@@ -58,11 +58,8 @@ impl Format {
                 for_spreadsheet,
             } => {
                 // Without the byte-order mark, Excel assumes a legacy encoding.
-                format!(
-                    "{}key{}{column}\r\n",
-                    if for_spreadsheet { "\u{feff}" } else { "" },
-                    char::from(separator)
-                )
+                let mark = if for_spreadsheet { "\u{feff}" } else { "" };
+                format!("{mark}key{}{column}\r\n", char::from(separator))
             }
         };
         out.extend_from_slice(text.as_bytes());
@@ -108,7 +105,11 @@ impl Format {
     /// Appends what follows the entries.
     pub fn end(self, out: &mut Vec<u8>, entries: u64, snapshot: &Position) {
         if self == Format::Entries {
-            let end = json!({ "entries": entries, "timeline": snapshot.timeline, "txn_id": snapshot.txn_id });
+            let end = json!({
+                "entries": entries,
+                "timeline": snapshot.timeline,
+                "txn_id": snapshot.txn_id,
+            });
             out.extend_from_slice(format!("{}\n", json!({ "calamus_dump_end": end })).as_bytes());
         }
     }
@@ -131,18 +132,21 @@ fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
 /// spreadsheet may assume any.
 fn needs_quotes(cell: &[u8]) -> bool {
     let [comma, semicolon, tab, bar] = spreadsheet::SEPARATORS;
-    [cell.first(), cell.last()]
-        .into_iter()
-        .flatten()
-        .any(|edge| *edge <= b' ')
+    let edges = [cell.first(), cell.last()];
+    let has_blank_edge = edges.into_iter().flatten().any(|edge| *edge <= b' ');
+    has_blank_edge
         || memchr3(comma, semicolon, tab, cell).is_some()
         || memchr3(b'"', b'\n', b'\r', cell).is_some()
         || memchr(bar, cell).is_some()
 }
 
 fn push_cell(out: &mut Vec<u8>, cell: &[u8], for_spreadsheet: bool, is_quoted: bool) {
-    out.extend(is_quoted.then_some(b'"'));
-    out.extend((for_spreadsheet && spreadsheet::needs_guard(cell)).then_some(b'\''));
+    if is_quoted {
+        out.push(b'"');
+    }
+    if for_spreadsheet && spreadsheet::needs_guard(cell) {
+        out.push(b'\'');
+    }
     let mut start = 0;
     for quote in memchr_iter(b'"', cell) {
         // The quote ends this piece and begins the next, so it is written twice.
@@ -150,5 +154,7 @@ fn push_cell(out: &mut Vec<u8>, cell: &[u8], for_spreadsheet: bool, is_quoted: b
         start = quote;
     }
     out.extend_from_slice(&cell[start..]);
-    out.extend(is_quoted.then_some(b'"'));
+    if is_quoted {
+        out.push(b'"');
+    }
 }

@@ -93,8 +93,8 @@ impl DumpArgs {
         let has_csv_flags = self.for_spreadsheet || self.separator.is_some();
         let usual = match extension.as_str() {
             "gz" | "zst" | "xz" | "bz2" | "zip" | "xlsx" | "xls" | "ods" => {
-                let next = "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus dump \
-                     TREE | gzip > FILE";
+                let next = "name a .csv, .jsonl or .dump file; to compress, use a pipe: calamus \
+                            dump TREE | gzip > FILE";
                 return Err(usage(
                     &format!("cannot write a .{extension} file"),
                     "a dump is plain text",
@@ -158,30 +158,10 @@ fn usage(what: &str, why: &str, next: &str) -> Failure {
 pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     let format = args.format()?;
     let (start, end) = bounds(&args.range.bounds(args.hex)?)?;
-    if args
-        .position
-        .as_ref()
-        .is_some_and(|position| *position == args.file)
-    {
-        return Err(usage(
-            "--position names the dump itself",
-            "it needs a file of its own",
-            "name another file",
-        ));
-    }
-    let is_stream = is_stdout(&args.file)
-        || args
-            .file
-            .metadata()
-            .is_ok_and(|metadata| !metadata.is_file());
-    if args.position.is_some() && is_stream {
-        let why = "a resumed dump may have to take back what it wrote";
-        return Err(usage(
-            "--position needs a regular file",
-            why,
-            "name one after the tree, or leave --position out",
-        ));
-    }
+    let is_special_file = || args.file.metadata().is_ok_and(|found| !found.is_file());
+    let is_stream = is_stdout(&args.file) || is_special_file();
+    check_position(&args, is_stream)?;
+
     let client = &args.data.connect().await?;
     let job = Job {
         cluster_id: client.topology().cluster_id,
@@ -190,21 +170,15 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
         end,
         output: format,
     };
-    let progress = match &args.position {
-        None => Progress::new(job),
-        Some(path) => Progress::resume(path, job).map_err(|why| {
-            let what = format!("cannot resume from position file {}", path.display());
-            Failure::new(
-                what,
-                why,
-                "remove that file to dump everything from the first key",
-            )
-        })?,
-    };
+    let progress = first_progress(&args, job)?;
     let is_resumed = !progress.marks.is_empty();
     let begun = Instant::now();
     let output = Output::open(&args.file).map_err(|error| args.unwritable(&error))?;
-    let _interrupt = args.position.is_none().then(|| output.discard_on_signal());
+    let _interrupt = if args.position.is_none() {
+        output.discard_on_signal()
+    } else {
+        None
+    };
     let bar = progress_bar(client, &args).await;
     let mut dump = Dump {
         client,
@@ -213,19 +187,18 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
         position_file: args.position.as_deref(),
         bar,
     };
+
     let ended = dump.run().await;
     dump.bar.finish_and_clear();
     match ended {
         Ok(dumped) => {
             // A position file that stays is harmless: its marks match no partial file.
-            let _ = args.position.as_ref().map(std::fs::remove_file);
-            args.report(&summary(
-                &args,
-                &dump.progress,
-                &dumped,
-                is_resumed,
-                begun.elapsed().as_secs_f64(),
-            ))
+            if let Some(path) = &args.position {
+                let _ = std::fs::remove_file(path);
+            }
+            let seconds = begun.elapsed().as_secs_f64();
+            let text = summary(&args, &dump.progress, &dumped, is_resumed, seconds);
+            args.report(&text)
         }
         // The reader has closed the pipe, as `head` does.
         Err(DumpError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
@@ -242,6 +215,40 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
             Err(failure(&args, error, is_stream, can_resume))
         }
     }
+}
+
+/// Checks that `--position`, if it is given, fits the destination.
+fn check_position(args: &DumpArgs, is_stream: bool) -> Result<(), Failure> {
+    let Some(position) = &args.position else {
+        return Ok(());
+    };
+    if *position == args.file {
+        return Err(usage(
+            "--position names the dump itself",
+            "it needs a file of its own",
+            "name another file",
+        ));
+    }
+    if is_stream {
+        return Err(usage(
+            "--position needs a regular file",
+            "a resumed dump may have to take back what it wrote",
+            "name one after the tree, or leave --position out",
+        ));
+    }
+    Ok(())
+}
+
+/// The progress from which the dump starts.
+fn first_progress(args: &DumpArgs, job: Job) -> Result<Progress, Failure> {
+    let Some(path) = &args.position else {
+        return Ok(Progress::new(job));
+    };
+    Progress::resume(path, job).map_err(|why| {
+        let what = format!("cannot resume from position file {}", path.display());
+        let next = "remove that file to dump everything from the first key";
+        Failure::new(what, why, next)
+    })
 }
 
 /// Returns the inclusive start and the exclusive end of a range. An empty end means that the range
@@ -263,10 +270,8 @@ fn bounds(range: &Range) -> Result<(Vec<u8>, Vec<u8>), Failure> {
 
 /// A bar on stderr, if that is a terminal which does not show the dump itself.
 async fn progress_bar(client: &Client, args: &DumpArgs) -> ProgressBar {
-    if args.data.json()
-        || !io::stderr().is_terminal()
-        || (is_stdout(&args.file) && io::stdout().is_terminal())
-    {
+    let terminal_shows_dump = is_stdout(&args.file) && io::stdout().is_terminal();
+    if args.data.json() || !io::stderr().is_terminal() || terminal_shows_dump {
         return ProgressBar::hidden();
     }
     let listed = if args.range.is_given() {
@@ -274,9 +279,9 @@ async fn progress_bar(client: &Client, args: &DumpArgs) -> ProgressBar {
     } else {
         client.trees(ReadAs::default(), true).await.ok()
     };
-    let (bar, style) = match listed
-        .and_then(|listed| listed.trees.into_iter().find(|tree| tree.name == args.tree))
-    {
+    let tree =
+        listed.and_then(|listed| listed.trees.into_iter().find(|tree| tree.name == args.tree));
+    let (bar, style) = match tree {
         Some(tree) => (
             ProgressBar::new(tree.entries),
             "{bar:32} {pos}/{len} entries  {msg}  {elapsed} elapsed, {eta} left",
@@ -302,8 +307,14 @@ fn summary(
     } = progress;
     if args.data.json() {
         let summary = json!({
-            "entries": end.entries, "bytes": end.bytes, "output_bytes": end.offset, "seconds": seconds,
-            "txn_id": txn_id, "timeline": timeline, "resumed_after_entries": kept, "rescans": rescans,
+            "entries": end.entries,
+            "bytes": end.bytes,
+            "output_bytes": end.offset,
+            "seconds": seconds,
+            "txn_id": txn_id,
+            "timeline": timeline,
+            "resumed_after_entries": kept,
+            "rescans": rescans,
         });
         return format!("{summary}\n");
     }
@@ -322,8 +333,9 @@ fn summary(
     let entries = end.entries;
     let megabytes = end.offset as f64 / 1e6;
     format!(
-        "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} \
-         s)\nsnapshot           txn {txn_id}\n{last}"
+        "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} s)\n\
+         snapshot           txn {txn_id}\n\
+         {last}"
     )
 }
 
@@ -354,8 +366,8 @@ fn failure(args: &DumpArgs, error: DumpError, is_stream: bool, can_resume: bool)
                     "dump to a file, which survives a broken scan",
                 )
             } else {
-                let next = "check `calamus cluster status`; if writes expire the snapshot, dump when \
-                     there are fewer";
+                let next = "check `calamus cluster status`; if writes expire the snapshot, dump \
+                            when there are fewer";
                 Failure::new(
                     format!("the dump gave up after {} broken scans", MAX_RESCANS + 1),
                     why,
@@ -384,19 +396,15 @@ fn failure(args: &DumpArgs, error: DumpError, is_stream: bool, can_resume: bool)
         ),
     };
     if can_resume {
-        failure.next += if failure.next.is_empty() {
-            ""
-        } else {
-            "\n        then "
-        };
+        if !failure.next.is_empty() {
+            failure.next += "\n        then ";
+        }
         failure.next += "run the same command to resume";
     }
     if args.data.json() {
+        let document = json!({ "error": word, "message": failure.to_string() });
         // The failure matters more than an error on stdout.
-        let _ = args.report(&format!(
-            "{}\n",
-            json!({ "error": word, "message": failure.to_string() })
-        ));
+        let _ = args.report(&format!("{document}\n"));
     }
     failure
 }

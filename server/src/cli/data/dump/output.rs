@@ -42,23 +42,21 @@ impl Output {
     pub fn open(path: &Path) -> io::Result<Output> {
         let existing = fs::metadata(path).ok();
         if is_stdout(path) {
-            return Ok(Output::new(
-                io::stdout().as_fd().try_clone_to_owned()?.into(),
-                None,
-            ));
+            let stdout = io::stdout().as_fd().try_clone_to_owned()?;
+            return Ok(Output::new(stdout.into(), None));
         }
-        if existing
-            .as_ref()
-            .is_some_and(|metadata| !metadata.is_file())
+        if let Some(metadata) = &existing
+            && !metadata.is_file()
         {
             return Ok(Output::new(File::options().write(true).open(path)?, None));
         }
+
         // Replace the target of a symbolic link, not the link.
         let complete = if existing.is_some() {
-            fs::canonicalize(path)
+            fs::canonicalize(path)?
         } else {
-            std::path::absolute(path)
-        }?;
+            std::path::absolute(path)?
+        };
         let partial = complete.with_added_extension("partial");
         let file = private::options()
             .read(true)
@@ -94,7 +92,8 @@ impl Output {
     /// Counts the leading marks whose bytes the file still has, and continues after the last of
     /// them.
     pub fn verify(&mut self, marks: &[Mark]) -> io::Result<usize> {
-        (self.offset, self.hasher) = (0, Xxh3::new());
+        self.offset = 0;
+        self.hasher = Xxh3::new();
         if !self.is_file() {
             return Ok(0);
         }
@@ -103,12 +102,12 @@ impl Output {
         let mut hasher = Hashing(Xxh3::new());
         for (valid, mark) in marks.iter().enumerate() {
             let length = mark.offset.saturating_sub(self.offset);
-            if io::copy(&mut reader.by_ref().take(length), &mut hasher)? < length
-                || hasher.0.digest() != mark.hash
-            {
+            let hashed = io::copy(&mut reader.by_ref().take(length), &mut hasher)?;
+            if hashed < length || hasher.0.digest() != mark.hash {
                 return Ok(valid);
             }
-            (self.offset, self.hasher) = (mark.offset, hasher.0.clone());
+            self.offset = mark.offset;
+            self.hasher = hasher.0.clone();
         }
         Ok(marks.len())
     }
@@ -116,10 +115,12 @@ impl Output {
     /// Cuts the file off after the last of `marks`, which must have been verified.
     pub fn rewind(&mut self, marks: &[Mark]) -> io::Result<()> {
         // The hash has to be computed again if the file is cut before the verified point.
-        if marks.last().map_or(0, |mark| mark.offset) != self.offset
-            && self.verify(marks)? < marks.len()
-        {
-            return Err(io::Error::other("another program has changed it"));
+        let end = marks.last().map_or(0, |mark| mark.offset);
+        if end != self.offset {
+            let valid = self.verify(marks)?;
+            if valid < marks.len() {
+                return Err(io::Error::other("another program has changed it"));
+            }
         }
         if self.is_file() {
             self.file.set_len(self.offset)?;
@@ -138,18 +139,17 @@ impl Output {
         if is_due && self.syncing.as_ref().is_none_or(JoinHandle::is_finished) {
             self.wait_for_sync()?;
             let file = self.file.try_clone()?;
-            (self.syncing, self.unsynced_bytes) = (
-                Some(thread::Builder::new().spawn(move || file.sync_data())?),
-                0,
-            );
+            self.syncing = Some(thread::Builder::new().spawn(move || file.sync_data())?);
+            self.unsynced_bytes = 0;
         }
         Ok((self.offset, self.hasher.digest()))
     }
 
     fn wait_for_sync(&mut self) -> io::Result<()> {
-        self.syncing.take().map_or(Ok(()), |thread| {
-            thread.join().expect("a sync does not panic")
-        })
+        match self.syncing.take() {
+            Some(thread) => thread.join().expect("a sync does not panic"),
+            None => Ok(()),
+        }
     }
 
     /// Makes a file durable under its name.
@@ -164,26 +164,26 @@ impl Output {
         }
         self.file.sync_all()?;
         fs::rename(partial, complete)?;
-        File::open(
-            complete
-                .parent()
-                .expect("an absolute path of a file has a parent"),
-        )?
-        .sync_all()
+        let folder = complete
+            .parent()
+            .expect("an absolute path of a file has a parent");
+        File::open(folder)?.sync_all()
     }
 
     /// Makes a signal remove the partial file, for as long as the guard lives.
     pub fn discard_on_signal(&self) -> Option<interrupt::Guard> {
         let partial = self.paths.as_ref()?.partial.clone();
         Some(interrupt::guard(Duration::ZERO, move || {
-            drop(fs::remove_file(partial))
+            let _ = fs::remove_file(partial);
         }))
     }
 
     /// Removes the partial file.
     pub fn discard(self) {
         // If this fails, the name still shows that the file is incomplete.
-        let _ = self.paths.map(|paths| fs::remove_file(paths.partial));
+        if let Some(paths) = self.paths {
+            let _ = fs::remove_file(paths.partial);
+        }
     }
 }
 

@@ -76,23 +76,20 @@ impl Progress {
         let found: Progress = serde_json::from_slice(&bytes)
             .map_err(|error| format!("it is damaged, or not from a dump: {error}"))?;
         let then = &found.job;
-        let differences = [
-            (found.dump_format != FORMAT, "version of calamus".to_owned()),
-            (
-                then.cluster_id != job.cluster_id,
-                format!("cluster, {}", then.cluster_id),
-            ),
-            (then.tree != job.tree, format!("tree, {}", then.tree)),
-            (
-                (&then.start, &then.end) != (&job.start, &job.end),
-                "range of keys".to_owned(),
-            ),
-            (then.output != job.output, "format".to_owned()),
-        ];
-        match differences.into_iter().find(|(differs, _)| *differs) {
-            Some((_, what)) => Err(format!("it is from a dump with another {what}")),
-            None => Ok(found),
-        }
+        let other = if found.dump_format != FORMAT {
+            "version of calamus".to_owned()
+        } else if then.cluster_id != job.cluster_id {
+            format!("cluster, {}", then.cluster_id)
+        } else if then.tree != job.tree {
+            format!("tree, {}", then.tree)
+        } else if then.start != job.start || then.end != job.end {
+            "range of keys".to_owned()
+        } else if then.output != job.output {
+            "format".to_owned()
+        } else {
+            return Ok(found);
+        };
+        Err(format!("it is from a dump with another {other}"))
     }
 
     /// Adds a mark. It replaces the last one if that is close to the one before.

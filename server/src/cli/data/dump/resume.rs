@@ -55,7 +55,8 @@ pub(super) async fn scan_rest(
         } else {
             0
         };
-        (progress.timeline, progress.txn_id) = (timeline, txn_id);
+        progress.timeline = timeline;
+        progress.txn_id = txn_id;
         if valid == progress.marks.len() {
             return Ok((scan, kind));
         }
@@ -91,9 +92,13 @@ async fn unchanged_marks(
         txn_id,
         ..
     } = progress;
-    let Some(last) = marks.last().filter(|_| until > *txn_id) else {
+    if until <= *txn_id {
         return Ok(marks.len());
+    }
+    let Some(last) = marks.last() else {
+        return Ok(0);
     };
+
     let from = WatchFrom::After(Position {
         timeline: *timeline,
         ..Position::after_txn(*txn_id)
@@ -109,7 +114,8 @@ async fn unchanged_marks(
             .position()
             .is_none_or(|position| position.txn_id < until)
     {
-        if let WatchEvent::Txn(txn) = watch.next_event().await?
+        let event = watch.next_event().await?;
+        if let WatchEvent::Txn(txn) = event
             && txn.txn_id <= until
         {
             for (_, change) in txn.changes() {

@@ -50,15 +50,14 @@ pub struct Buffer {
 impl Buffer {
     /// `input` must be at its start. With `plain`, skipping seeks in that file.
     pub fn new(input: Text, plain: Option<File>) -> Buffer {
-        let (bytes, at, ended, place, after_return) = Default::default();
         Buffer {
             input,
             plain,
-            bytes,
-            at,
-            ended,
-            place,
-            after_return,
+            bytes: Vec::new(),
+            at: 0,
+            ended: false,
+            place: TextOffset::default(),
+            after_return: false,
         }
     }
 
@@ -108,9 +107,9 @@ impl Buffer {
     pub fn consume(&mut self, bytes: usize) {
         let passed = &self.bytes[self.at..self.at + bytes];
         self.place.lines += line_ends(passed, self.after_return);
-        self.after_return = passed
-            .last()
-            .map_or(self.after_return, |last| *last == b'\r');
+        if let Some(last) = passed.last() {
+            self.after_return = *last == b'\r';
+        }
         self.place.offset += bytes as u64;
         self.at += bytes;
     }
@@ -132,7 +131,9 @@ impl Buffer {
             };
         }
         while self.place.offset < place.offset && !self.peek(1)?.is_empty() {
-            self.consume((place.offset - self.place.offset).min(self.rest().len() as u64) as usize);
+            let missing = place.offset - self.place.offset;
+            let buffered = self.rest().len() as u64;
+            self.consume(missing.min(buffered) as usize);
         }
         self.place = place;
         Ok(())

@@ -143,10 +143,10 @@ pub(super) fn unexpected(rest: &[u8], wanted: Expected) -> Diagnosis {
         rest.strip_prefix(begin)
             .is_some_and(|after| !(is_word && after.starts_with(char::is_alphanumeric)))
     };
-    KNOWN.iter().find(known).map_or_else(
-        || unknown(rest, wanted),
-        |&(_, what, next)| Diagnosis::new(what, next),
-    )
+    match KNOWN.iter().find(known) {
+        Some(&(_, what, next)) => Diagnosis::new(what, next),
+        None => unknown(rest, wanted),
+    }
 }
 
 /// Escapes control characters.
@@ -207,13 +207,8 @@ fn unknown(rest: &str, wanted: Expected) -> Diagnosis {
 /// that gives control characters.
 fn word(text: &[u8], at: usize) -> String {
     let is_word = |byte: &u8| *byte >= 0x80 || byte.is_ascii_alphanumeric();
-    let begin = at
-        - text[..at]
-            .iter()
-            .rev()
-            .take(20)
-            .take_while(|byte| is_word(byte))
-            .count();
+    let before = text[..at].iter().rev().take(20);
+    let begin = at - before.take_while(|byte| is_word(byte)).count();
     let word: String = text[begin..]
         .iter()
         .take(24)
@@ -243,8 +238,8 @@ pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
     }
     let what = format!("the byte {byte:02x} is not UTF-8: the file is in another encoding");
     if word.is_empty() {
-        let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): iconv -f \
-             NAME -t UTF-8 FILE";
+        let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): \
+                    iconv -f NAME -t UTF-8 FILE";
         return Diagnosis {
             what,
             next: next.to_owned(),

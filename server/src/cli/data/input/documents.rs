@@ -171,7 +171,9 @@ impl Documents {
                 {
                     return Err(self.unterminated());
                 }
-                Err(ScanError::Incomplete) => drop(self.text.read_more()?),
+                Err(ScanError::Incomplete) => {
+                    self.text.read_more()?;
+                }
             }
         };
         let text = self.text.rest()[..object.end].to_vec();
@@ -185,11 +187,10 @@ impl Documents {
         self.text.consume(object.end);
         self.last_line = self.text.line_at(0);
         self.has_document = true;
-        self.state = if self.state == ArrayState::Outside {
-            ArrayState::Outside
-        } else {
-            ArrayState::AfterElement
-        };
+        if self.state != ArrayState::Outside {
+            self.state = ArrayState::AfterElement;
+        }
+
         // Consume the line break too, if it is already buffered.
         let rest = self.text.rest();
         let blanks = rest
@@ -246,7 +247,6 @@ impl Documents {
 
     /// Diagnoses unexpected text between documents.
     fn unexpected(&mut self) -> Result<InputError, InputError> {
-        const NESTED: &str = "an array within an array, where a document belongs";
         let has_document = self.has_document;
         let state = self.state;
         let beginning = self.text.peek(BEGINNING_BYTES)?.to_vec();
@@ -277,7 +277,7 @@ impl Documents {
         if let Some(at @ 0..4) = invalid_utf8(&beginning) {
             return Ok(self.not_utf8(at));
         }
-        let cause = Diagnosis::new;
+
         // These errors belong to the previous token, which may be on an earlier line.
         let earlier = match (beginning[0], state) {
             (b']', ArrayState::AfterComma) => Some(("a comma before `]`", "remove the comma")),
@@ -294,53 +294,7 @@ impl Documents {
                 next: next.to_owned(),
             });
         }
-        let first_line = beginning
-            .split(|byte| *byte == b'\n')
-            .next()
-            .unwrap_or_default();
-        let cause = match (beginning[0], state) {
-            (b',', ArrayState::Outside) => cause(
-                "a comma after a document",
-                "remove the comma, or put all documents into [ ]",
-            ),
-            (b';', ArrayState::Outside) => cause("a `;` after a document", "remove it"),
-            (b'}', _) => cause("a `}` without its `{`", "remove it, or add the `{`"),
-            (b']', ArrayState::Outside) => cause(
-                "a `]` without its `[`",
-                "remove it, or add the `[` at the beginning",
-            ),
-            (b'"', _) if beginning.starts_with(b"\"{\"\"") => cause(
-                "a cell of a spreadsheet that holds JSON, with its quotes doubled",
-                r#"sed -E 's/^[^{]*//; s/[^}]*$//; s/""/"/g' FILE"#,
-            ),
-            (b'"', _) if beginning.starts_with(b"\"{") => cause(
-                "a string that holds JSON, where a document belongs",
-                "unquote it first: jq -r . FILE",
-            ),
-            (b'"', _) => cause(
-                "a string where a document belongs",
-                "a document is an object: { ... }",
-            ),
-            (b'[', _) if beginning[1..].trim_ascii_start().starts_with(b"{") => {
-                cause(NESTED, "flatten the arrays: jq -c '.[][]' FILE")
-            }
-            (b'[', _) => cause(
-                NESTED,
-                "name the elements: jq -c '.[] | {id: .[0], name: .[1]}' FILE",
-            ),
-            (b'0'..=b'9', _)
-                if first_line
-                    .iter()
-                    .all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) =>
-            {
-                cause(
-                    "a number where a document belongs",
-                    "a document is an object: { ... }",
-                )
-            }
-            _ => diagnosis::unexpected(&beginning, Expected::Document),
-        };
-        Ok(self.bad_at(0, cause))
+        Ok(self.bad_at(0, diagnose_stray(&beginning, state)))
     }
 
     /// The error for a document that is unterminated or too large.
@@ -356,18 +310,24 @@ impl Documents {
                 "split it; if it holds the documents in a list: jq -c '.NAME[]' FILE",
             )
         } else {
-            let what = "the document that begins here has no end: the file was cut off, or a bracket is \
-                 missing";
+            let what = "the document that begins here has no end: the file was cut off, or a \
+                        bracket is missing";
             Diagnosis::new(what, "write or copy the file again, or add the bracket")
         };
-        invalid_utf8(text).map_or_else(|| self.bad_at(0, cause), |at| self.not_utf8(at))
+        match invalid_utf8(text) {
+            Some(invalid) => self.not_utf8(invalid),
+            None => self.bad_at(0, cause),
+        }
     }
 
     /// The error for a syntax problem within a document. Invalid UTF-8 before it takes precedence.
     fn bad(&self, at: usize, cause: Diagnosis) -> InputError {
         let text = self.text.rest();
-        invalid_utf8(&text[..(at + 4).min(text.len())])
-            .map_or_else(|| self.bad_at(at, cause), |at| self.not_utf8(at))
+        let end = (at + 4).min(text.len());
+        match invalid_utf8(&text[..end]) {
+            Some(invalid) => self.not_utf8(invalid),
+            None => self.bad_at(at, cause),
+        }
     }
 
     fn not_utf8(&self, at: usize) -> InputError {
@@ -376,6 +336,58 @@ impl Documents {
 
     fn bad_at(&self, at: usize, cause: Diagnosis) -> InputError {
         self.source.bad_line(&self.text, at, cause)
+    }
+}
+
+/// Diagnoses the text that stands where a document belongs.
+fn diagnose_stray(beginning: &[u8], state: ArrayState) -> Diagnosis {
+    const NESTED: &str = "an array within an array, where a document belongs";
+    let cause = Diagnosis::new;
+    let first_line = beginning
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
+    match (beginning[0], state) {
+        (b',', ArrayState::Outside) => cause(
+            "a comma after a document",
+            "remove the comma, or put all documents into [ ]",
+        ),
+        (b';', ArrayState::Outside) => cause("a `;` after a document", "remove it"),
+        (b'}', _) => cause("a `}` without its `{`", "remove it, or add the `{`"),
+        (b']', ArrayState::Outside) => cause(
+            "a `]` without its `[`",
+            "remove it, or add the `[` at the beginning",
+        ),
+        (b'"', _) if beginning.starts_with(b"\"{\"\"") => cause(
+            "a cell of a spreadsheet that holds JSON, with its quotes doubled",
+            r#"sed -E 's/^[^{]*//; s/[^}]*$//; s/""/"/g' FILE"#,
+        ),
+        (b'"', _) if beginning.starts_with(b"\"{") => cause(
+            "a string that holds JSON, where a document belongs",
+            "unquote it first: jq -r . FILE",
+        ),
+        (b'"', _) => cause(
+            "a string where a document belongs",
+            "a document is an object: { ... }",
+        ),
+        (b'[', _) if beginning[1..].trim_ascii_start().starts_with(b"{") => {
+            cause(NESTED, "flatten the arrays: jq -c '.[][]' FILE")
+        }
+        (b'[', _) => cause(
+            NESTED,
+            "name the elements: jq -c '.[] | {id: .[0], name: .[1]}' FILE",
+        ),
+        (b'0'..=b'9', _)
+            if first_line
+                .iter()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'\r' | b' ')) =>
+        {
+            cause(
+                "a number where a document belongs",
+                "a document is an object: { ... }",
+            )
+        }
+        _ => diagnosis::unexpected(beginning, Expected::Document),
     }
 }
 

@@ -100,20 +100,20 @@ const SQL: &[&str] = &[
 pub(super) fn binary(head: &[u8]) -> Option<Diagnosis> {
     let has = |part: &[u8]| head.windows(part.len()).any(|window| window == part);
     if head.starts_with(b"PK\x03\x04") {
-        return Some(match () {
-            () if has(b"xl/") => Diagnosis::new("an Excel workbook", SAVE_AS_CSV),
-            () if has(b"opendocument.spreadsheet") => {
-                Diagnosis::new("a LibreOffice spreadsheet", SAVE_AS_CSV)
-            }
-            () if has(b"word/") || has(b"ppt/") || has(b"opendocument") => {
-                Diagnosis::new("an Office document", NO_DATA)
-            }
+        let is_office = has(b"word/") || has(b"ppt/") || has(b"opendocument");
+        let (what, advice) = if has(b"xl/") {
+            ("an Excel workbook", SAVE_AS_CSV)
+        } else if has(b"opendocument.spreadsheet") {
+            ("a LibreOffice spreadsheet", SAVE_AS_CSV)
+        } else if is_office {
+            ("an Office document", NO_DATA)
+        } else if has(b"[Content_Types].xml") {
             // Office writes its table of contents first. The part names may lie beyond `head`.
-            () if has(b"[Content_Types].xml") => {
-                Diagnosis::new("an Excel workbook or another Office file", SAVE_AS_CSV)
-            }
-            () => Diagnosis::new("a zip archive", "unzip -p FILE"),
-        });
+            ("an Excel workbook or another Office file", SAVE_AS_CSV)
+        } else {
+            ("a zip archive", "unzip -p FILE")
+        };
+        return Some(Diagnosis::new(what, advice));
     }
     // A table may begin like a format: `ORCID,name`.
     let is_text = !head
@@ -169,9 +169,9 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
         let advice = "check it: an error or login page may have been saved instead of the data";
         return Some(Diagnosis::new("a web page (HTML)", advice));
     }
-    if begins(&["<?xml"])
-        || (first.starts_with('<') && !first.starts_with("<!--") && text.contains('>'))
-    {
+    let begins_with_tag =
+        first.starts_with('<') && !first.starts_with("<!--") && text.contains('>');
+    if begins(&["<?xml"]) || begins_with_tag {
         return Some(Diagnosis::new("XML", "xq -c '.ROOT.ELEMENT[]' FILE"));
     }
     if begins(&["http/1.", "http/2"]) {
@@ -187,7 +187,8 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
         SQL.iter()
             .any(|word| line.to_ascii_lowercase().starts_with(word))
     };
-    if lines.iter().any(is_sql) || (first.starts_with("--") && !first.starts_with("---")) {
+    let is_sql_comment = first.starts_with("--") && !first.starts_with("---");
+    if lines.iter().any(is_sql) || is_sql_comment {
         let advice = "load it into its database, and export rows as JSON (psql -At -c 'SELECT \
              row_to_json(t) FROM t', sqlite3 -json)";
         return Some(Diagnosis::new("SQL", advice));
@@ -199,15 +200,14 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
     let is_list = first.starts_with("- ")
         || (is_marked && lines.get(1).is_some_and(|line| line.starts_with("- ")));
     // A single `name: text` line is more likely an error message than YAML.
-    if is_marked || is_list || (lines.len() > 1 && lines.iter().all(|line| is_yaml(line))) {
-        return Some(Diagnosis::new(
-            "YAML",
-            if is_list {
-                "yq -o=json -I=0 '.[]' FILE"
-            } else {
-                "yq -o=json -I=0 . FILE"
-            },
-        ));
+    let is_mapping = lines.len() > 1 && lines.iter().all(|line| is_yaml(line));
+    if is_marked || is_list || is_mapping {
+        let advice = if is_list {
+            "yq -o=json -I=0 '.[]' FILE"
+        } else {
+            "yq -o=json -I=0 . FILE"
+        };
+        return Some(Diagnosis::new("YAML", advice));
     }
     let is_cell = |line: &&str| {
         line.trim()
@@ -278,10 +278,15 @@ fn fields(line: &str, separator: char) -> (usize, usize) {
         quoted ^= c == '"';
         c == separator && !quoted
     };
-    let filled = line.split(is_end).map(|field| !field.trim().is_empty());
-    filled.fold((0, 0), |(all, filled), is_filled| {
-        (all + 1, filled + usize::from(is_filled))
-    })
+    let mut all = 0;
+    let mut filled = 0;
+    for field in line.split(is_end) {
+        all += 1;
+        if !field.trim().is_empty() {
+            filled += 1;
+        }
+    }
+    (all, filled)
 }
 
 /// Recognises CSV and TSV. Spreadsheets may put titles, empty rows and `sep=;` above the header.
@@ -290,12 +295,9 @@ fn table(beginning: &[u8]) -> Option<Diagnosis> {
     let text = text.trim_start_matches('\u{feff}');
     let mut lines: Vec<(usize, String)> = Vec::new();
     let mut quoted = false;
-    for (number, line) in text
-        .split(['\n', '\r'])
-        .enumerate()
-        .filter(|(_, line)| !line.trim().is_empty())
-        .take(20)
-    {
+    let numbered = text.split(['\n', '\r']).enumerate();
+    let filled = numbered.filter(|(_, line)| !line.trim().is_empty());
+    for (number, line) in filled.take(20) {
         match lines.last_mut() {
             // A quoted field may span lines.
             Some((_, before)) if quoted => before.push_str(line),
@@ -318,12 +320,13 @@ fn table(beginning: &[u8]) -> Option<Diagnosis> {
     }
     // The header is the first line that has several fields, and as many as the next line.
     let names = |separator: char| {
-        let row = |at: usize| lines.get(at).map(|(_, line)| fields(line, separator));
         let is_names = |at: &usize| {
-            let next = row(at + 1).map_or(*at == 0, |(all, _)| {
-                row(*at).is_some_and(|(here, _)| here == all)
-            });
-            next && row(*at).is_some_and(|(_, filled)| filled > 1)
+            let (all, filled) = fields(&lines[*at].1, separator);
+            let fits_next = match lines.get(at + 1) {
+                Some((_, next)) => fields(next, separator).0 == all,
+                None => *at == 0,
+            };
+            fits_next && filled > 1
         };
         (0..lines.len())
             .find(is_names)

@@ -223,8 +223,8 @@ impl Scanner<'_> {
                 }
                 b'\\' => self.escape()?,
                 b'\n' | b'\r' => {
-                    let what = "a string does not end on its line: a `\"` is missing, or it has a line \
-                         break";
+                    let what = "a string does not end on its line: a `\"` is missing, or it has \
+                                a line break";
                     return Err(self.bad(
                         self.at,
                         what,
@@ -267,12 +267,13 @@ impl Scanner<'_> {
                 Ok(())
             }
             _ => {
-                let what = match kind.is_ascii_graphic() {
-                    true => format!(
+                let what = if kind.is_ascii_graphic() {
+                    format!(
                         "`\\{}` within a string has no meaning in JSON",
                         char::from(kind)
-                    ),
-                    false => "an invalid backslash escape within a string".to_owned(),
+                    )
+                } else {
+                    "an invalid backslash escape within a string".to_owned()
                 };
                 Err(self.bad(begin, what, "write a backslash as \\\\"))
             }
@@ -302,9 +303,9 @@ impl Scanner<'_> {
             self.at += usize::from(matches!(self.byte()?, b'+' | b'-'));
             good = self.digits()? > 0;
         }
-        if good
-            && !matches!(self.byte()?, b'.' | b'_' | b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b':')
-        {
+        let continues =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b':');
+        if good && !continues(self.byte()?) {
             return Ok(());
         }
         self.at = begin;
@@ -314,10 +315,10 @@ impl Scanner<'_> {
     fn is_field(&self, name: Range<usize>) -> bool {
         let quoted = &self.text[name];
         let plain = &quoted[1..quoted.len() - 1];
-        match plain.contains(&b'\\') {
-            false => plain == self.field.as_bytes(),
-            true => serde_json::from_slice::<String>(quoted).is_ok_and(|name| name == self.field),
+        if !plain.contains(&b'\\') {
+            return plain == self.field.as_bytes();
         }
+        serde_json::from_slice::<String>(quoted).is_ok_and(|name| name == self.field)
     }
 }
 

@@ -68,66 +68,17 @@ impl Input {
         } else {
             path.display().to_string()
         };
-        let unreadable =
-            |error: io::Error| Failure::new(format!("cannot read {name}"), error, "check the path");
+        let cannot_read = |error| unreadable(&name, error);
         let (file, file_bytes) = if is_stdin {
-            if io::stdin().is_terminal() {
-                eprintln!("calamus: reading from the terminal; Ctrl+D ends it");
-            }
-            (
-                File::from(
-                    io::stdin()
-                        .as_fd()
-                        .try_clone_to_owned()
-                        .map_err(unreadable)?,
-                ),
-                None,
-            )
+            (open_stdin().map_err(cannot_read)?, None)
         } else {
-            let missing = |error| {
-                let is_address = name.starts_with("http://") || name.starts_with("https://");
-                let fetch = format!("fetch it: curl -fsSL '{name}' | calamus {command} - ...");
-                let next = if is_address {
-                    fetch
-                } else {
-                    "check the path".to_owned()
-                };
-                Failure::new(format!("cannot open {name}"), error, next)
-            };
-            let file = File::open(path).map_err(missing)?;
-            let metadata = file.metadata().map_err(unreadable)?;
-            if metadata.is_dir() {
-                let next = format!(
-                    "name a file in it, or give all of them: cat {name}/* | calamus {command} - ..."
-                );
-                return Err(Failure::new(
-                    format!("{name} is a folder"),
-                    "a file is needed, or - for stdin",
-                    next,
-                ));
-            }
-            (file, metadata.is_file().then_some(metadata.len()))
+            open_file(path, &name, command)?
         };
-        let plain = file.try_clone().map_err(unreadable)?;
+
+        let plain = file.try_clone().map_err(cannot_read)?;
+        let decoded = decode(Box::new(plain)).map_err(cannot_read)?;
         let (reader, encoding, is_gzip) =
-            decode(Box::new(plain))
-                .map_err(unreadable)?
-                .map_err(|format| {
-                    let takes = if command == "txn" {
-                        "JSON"
-                    } else {
-                        "JSON or CSV"
-                    };
-                    let why =
-                        format!("`calamus {command}` takes {takes} as text; nothing was written");
-                    let next = InputSource::new(name.clone(), command).advice(&format.next);
-                    let exit = if command == "txn" {
-                        Exit::Usage
-                    } else {
-                        Exit::Failed
-                    };
-                    Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
-                })?;
+            decoded.map_err(|format| unsupported(&name, command, &format))?;
         let source = InputSource {
             name,
             command,
@@ -159,6 +110,52 @@ impl Input {
             None => Buffer::new(self.text(), None),
         }
     }
+}
+
+fn open_stdin() -> io::Result<File> {
+    if io::stdin().is_terminal() {
+        eprintln!("calamus: reading from the terminal; Ctrl+D ends it");
+    }
+    io::stdin().as_fd().try_clone_to_owned().map(File::from)
+}
+
+/// Returns the file, and its length if it is a regular file.
+fn open_file(path: &Path, name: &str, command: &str) -> Result<(File, Option<u64>), Failure> {
+    let file = File::open(path).map_err(|error| {
+        let is_address = name.starts_with("http://") || name.starts_with("https://");
+        let next = if is_address {
+            format!("fetch it: curl -fsSL '{name}' | calamus {command} - ...")
+        } else {
+            "check the path".to_owned()
+        };
+        Failure::new(format!("cannot open {name}"), error, next)
+    })?;
+
+    let metadata = file.metadata().map_err(|error| unreadable(name, error))?;
+    if metadata.is_dir() {
+        let why = "a file is needed, or - for stdin";
+        let next = format!(
+            "name a file in it, or give all of them: cat {name}/* | calamus {command} - ..."
+        );
+        return Err(Failure::new(format!("{name} is a folder"), why, next));
+    }
+    Ok((file, metadata.is_file().then_some(metadata.len())))
+}
+
+fn unreadable(name: &str, error: io::Error) -> Failure {
+    Failure::new(format!("cannot read {name}"), error, "check the path")
+}
+
+/// The failure for an input in a format that the command does not read.
+fn unsupported(name: &str, command: &'static str, format: &Diagnosis) -> Failure {
+    let (takes, exit) = if command == "txn" {
+        ("JSON", Exit::Usage)
+    } else {
+        ("JSON or CSV", Exit::Failed)
+    };
+    let why = format!("`calamus {command}` takes {takes} as text; nothing was written");
+    let next = InputSource::new(name.to_owned(), command).advice(&format.next);
+    Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
 }
 
 /// Describes the input, for error messages.
@@ -209,9 +206,8 @@ impl InputSource {
     /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into
     /// `calamus`.
     pub fn advice(&self, advice: &str) -> String {
-        if self.command == "txn"
-            && (advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE)
-        {
+        let is_for_tables = advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE;
+        if self.command == "txn" && is_for_tables {
             return "`calamus load` is for tables; `calamus txn --help` shows the format of a \
                  transaction"
                 .to_owned();
@@ -250,7 +246,11 @@ impl InputSource {
 /// Reads up to `bytes` into `head`. Stops after a line, because the next line of a pipe may come
 /// much later.
 fn fill(reader: &mut dyn Read, head: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
-    while head.len() < bytes && !(head.len() > 4 && head.contains(&b'\n')) {
+    while head.len() < bytes {
+        let has_line = head.len() > 4 && head.contains(&b'\n');
+        if has_line {
+            break;
+        }
         let mut more = vec![0; bytes - head.len()];
         match reader.read(&mut more) {
             Ok(0) => break,
@@ -271,9 +271,8 @@ fn decode(mut reader: Box<dyn Read + Send>) -> io::Result<Result<Decoded, Diagno
     fill(&mut *reader, &mut head, HEAD_BYTES)?;
     let is_gzip = head.starts_with(b"\x1f\x8b");
     if is_gzip {
-        reader = Box::new(MultiGzDecoder::new(
-            Cursor::new(std::mem::take(&mut head)).chain(reader),
-        ));
+        let compressed = Cursor::new(std::mem::take(&mut head)).chain(reader);
+        reader = Box::new(MultiGzDecoder::new(compressed));
         fill(&mut *reader, &mut head, HEAD_BYTES)?;
     }
     // Text has no NUL bytes, apart from UTF-16.

@@ -52,9 +52,8 @@ fn pump(mut input: Box<dyn Read + Send>, sender: &SyncSender<io::Result<Vec<u8>>
     loop {
         let mut chunk = vec![0; CHUNK_BYTES];
         let read = input.read(&mut chunk);
-        if read
-            .as_ref()
-            .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
+        if let Err(error) = &read
+            && error.kind() == io::ErrorKind::Interrupted
         {
             continue;
         }

@@ -118,22 +118,20 @@ impl Batches {
             limits.documents > 0,
             "a batch must hold at least one document"
         );
-        let (number, kept, ended, end, sorting, sorted, merge, failure) = Default::default();
-        let ascending = Some(Bytes::new());
         Batches {
             reader,
             limits,
             keys,
-            number,
-            kept,
-            ended,
+            number: 0,
+            kept: None,
+            ended: false,
             loaded,
-            end,
-            sorting,
-            ascending,
-            sorted,
-            merge,
-            failure,
+            end: TextOffset::default(),
+            sorting: None,
+            ascending: Some(Bytes::new()),
+            sorted: VecDeque::new(),
+            merge: None,
+            failure: None,
         }
     }
 
@@ -157,11 +155,10 @@ impl Batches {
         let Some((document, place)) = self.reader.next()? else {
             return Ok(None);
         };
-        self.ascending = self
-            .ascending
-            .take()
-            .filter(|last| *last < document.key)
-            .map(|_| document.key.clone());
+        self.ascending = match &self.ascending {
+            Some(last) if *last < document.key => Some(document.key.clone()),
+            _ => None,
+        };
         Ok(Some((document, place)))
     }
 
@@ -178,8 +175,17 @@ impl Batches {
         };
         batch.number = self.number;
         // In a multi-value tree no value replaces another, so equal keys need no order.
-        let has_order = self.reader.kind() != TreeKind::Multi;
-        for document in batch.documents.iter_mut().filter(|_| has_order) {
+        if self.reader.kind() != TreeKind::Multi {
+            self.note_keys(&mut batch);
+        }
+        self.number = batch.number + 1;
+        self.end = batch.end;
+        Ok(Some(batch))
+    }
+
+    /// Records the keys of a batch, and makes it wait for the earlier batches that share one.
+    fn note_keys(&mut self, batch: &mut Batch) {
+        for document in &mut batch.documents {
             let here = LastSeen {
                 line: document.line,
                 batch: batch.number,
@@ -192,8 +198,6 @@ impl Batches {
                 }
             }
         }
-        (self.number, self.end) = (batch.number + 1, batch.end);
-        Ok(Some(batch))
     }
 
     /// The next batch of the current window. Starts a new window of `memory` bytes if necessary.
@@ -208,11 +212,13 @@ impl Batches {
             })?;
             self.sorted = window.into_batches(self.limits).into();
         }
-        self.sorted
-            .pop_front()
-            .map(Ok)
-            .or_else(|| self.failure.take().map(Err))
-            .transpose()
+        if let Some(batch) = self.sorted.pop_front() {
+            return Ok(Some(batch));
+        }
+        match self.failure.take() {
+            Some(error) => Err(error),
+            None => Ok(None),
+        }
     }
 
     /// The next piece of the merge, or else the next window of the input. It is empty at the end.
@@ -233,7 +239,8 @@ impl Batches {
                     return Ok(window);
                 }
                 end = window.end;
-                if !runs.add(window, more) {
+                let has_room = runs.add(window, more);
+                if !has_room {
                     break;
                 }
             }

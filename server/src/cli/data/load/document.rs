@@ -41,10 +41,10 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
                 shorten(&number)
             );
             // Floating point represents integers exactly only up to about 9e15.
-            if number
+            let is_integer = number
                 .parse::<f64>()
-                .is_ok_and(|number| number.fract() == 0.0 && number.abs() < 9e15)
-            {
+                .is_ok_and(|number| number.fract() == 0.0 && number.abs() < 9e15);
+            if is_integer {
                 let filter = "(if . == floor and fabs < 9e15 then floor else . end)";
                 return Err(Diagnosis::new(
                     what,
@@ -82,10 +82,10 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
 fn path(field: &str) -> String {
     let is_plain = field.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         && !field.starts_with(|c: char| c.is_ascii_digit());
-    match is_plain && !field.is_empty() {
-        true => format!(".{field}"),
-        false => format!(".{}", Value::from(field)).replace('\'', "'\\''"),
+    if is_plain && !field.is_empty() {
+        return format!(".{field}");
     }
+    format!(".{}", Value::from(field)).replace('\'', "'\\''")
 }
 
 fn is_key(value: &Value) -> bool {
@@ -102,13 +102,13 @@ fn list(fields: &Map<String, Value>, depth: u32) -> Option<String> {
     if let Some((name, _)) = fields.iter().find(|(_, value)| is_list(value)) {
         return Some(path(name));
     }
-    let inner =
-        |(name, value): (&String, &Value)| Some(path(name) + &list(value.as_object()?, depth - 1)?);
     if depth == 0 {
-        None
-    } else {
-        fields.iter().find_map(inner)
+        return None;
     }
+    fields.iter().find_map(|(name, value)| {
+        let inner = list(value.as_object()?, depth - 1)?;
+        Some(path(name) + &inner)
+    })
 }
 
 /// Guesses why the key field is missing: the documents or the key are nested, or the name is
@@ -122,8 +122,8 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
     }
     let has = |name: &str| fields.contains_key(name) || fields.contains_key(&format!("{name}_hex"));
     if has("key") && has("value") {
-        return "these are entries of a tree: load them with --entries; to keep each whole line, use \
-             --key key"
+        return "these are entries of a tree: load them with --entries; to keep each whole line, \
+                use --key key"
             .to_owned();
     }
     let in_list =
@@ -136,15 +136,14 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
             .to_lowercase()
     };
     if let Some(same) = fields.keys().find(|name| bare(name) == bare(field)) {
-        return match same.contains(BOM) {
-            true => {
-                "its name begins with an invisible byte-order mark: sed 's/\\xef\\xbb\\xbf//g' FILE"
-                    .to_owned()
-            }
-            false => format!(
-                "there is `{same}`: use --key '{same}' if all documents have it, or rename it here"
-            ),
-        };
+        if same.contains(BOM) {
+            return "its name begins with an invisible byte-order mark: \
+                    sed 's/\\xef\\xbb\\xbf//g' FILE"
+                .to_owned();
+        }
+        return format!(
+            "there is `{same}`: use --key '{same}' if all documents have it, or rename it here"
+        );
     }
     if let Some((outer, _)) = fields
         .iter()
@@ -176,11 +175,11 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
         );
     }
     let names: Vec<&str> = fields.keys().take(8).map(String::as_str).collect();
-    match names.is_empty() {
-        true => "the document is empty: remove it".to_owned(),
-        false => format!(
-            "name another one with --key, or add it; there are: {}",
-            names.join(", ")
-        ),
+    if names.is_empty() {
+        return "the document is empty: remove it".to_owned();
     }
+    format!(
+        "name another one with --key, or add it; there are: {}",
+        names.join(", ")
+    )
 }

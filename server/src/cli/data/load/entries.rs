@@ -52,7 +52,9 @@ impl Line {
     ) -> Result<Option<Entry>, Diagnosis> {
         if let Some(Begin { format }) = self.calamus_dump {
             check_format(format, kind)?;
-            return check_ended(in_dump.replace(0)).map(|()| None);
+            let previous_dump = in_dump.replace(0);
+            check_ended(previous_dump)?;
+            return Ok(None);
         }
         if let Some(End { entries }) = self.calamus_dump_end {
             let what = match in_dump.take() {
@@ -64,11 +66,12 @@ impl Line {
             };
             return Err(Diagnosis::new(what, DUMP_AGAIN));
         }
-        *in_dump = in_dump.map(|entries| entries + 1);
-        Ok(Some((
-            bytes("key", self.key, self.key_hex)?,
-            bytes("value", self.value, self.value_hex)?,
-        )))
+        if let Some(entries) = in_dump {
+            *entries += 1;
+        }
+        let key = bytes("key", self.key, self.key_hex)?;
+        let value = bytes("value", self.value, self.value_hex)?;
+        Ok(Some((key, value)))
     }
 }
 

@@ -24,8 +24,9 @@ mod spill;
 mod summary;
 mod window;
 
+use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use calamus_client::{Client, Outcome, TxnError};
 use calamus_engine::tree::btree::TreeKind;
@@ -134,25 +135,17 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
 
 async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
     let position = position(client, args, &input)?;
-    let append = |path: &PathBuf| {
-        let file = calamus_disk::private::options()
-            .append(true)
-            .create(true)
-            .open(path);
-        file.map_err(|error| {
-            Failure::new(
-                format!("cannot append to {}", path.display()),
-                error,
-                "check the path",
-            )
-        })
+    let acknowledged = match &args.acknowledged {
+        Some(path) => Some(open_to_append(path)?),
+        None => None,
     };
-    let acknowledged = args.acknowledged.as_ref().map(append).transpose()?;
     let bar = progress(args, &input, &position);
-    let plain = (args.position.is_some() && input.is_plain).then(|| PrefixHash::new(&input.file));
-    let plain = plain
-        .transpose()
-        .map_err(|error| unreadable(args, &error))?;
+    let plain = if args.position.is_some() && input.is_plain {
+        Some(PrefixHash::new(&input.file).map_err(|error| unreadable(args, &error))?)
+    } else {
+        None
+    };
+
     let source = input.source.clone();
     let loaded = position.offset;
     let place = if loaded <= MAX_REREAD_BYTES {
@@ -170,51 +163,56 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
         is_multi_value: args.multi_value,
         must_be_dump: args.key.is_none() && !args.entries && !args.multi_value,
     };
-    let (summary, stopped) = match Reader::open(input.buffer(), &source, reading, place) {
-        Ok(reader) => {
-            let usual = if matches!(reader, Reader::Documents { .. }) {
-                DOCUMENTS_PER_BATCH
-            } else {
-                ROWS_PER_BATCH
-            };
-            let limits = Limits::new(args.batch.unwrap_or(usual), args.clients);
-            let header_line = reader.header_line();
-            let kind = reader.kind();
-            // The sort spreads the documents of one key over many batches, but the values of one
-            // key belong together.
-            let may_sort = may_sort && kind != TreeKind::Multi;
-            let sender = send::Sender {
-                client,
-                args,
-                kind,
-                acknowledged,
-                plain,
-                bar: bar.clone(),
-            };
-            let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
-            let (summary, stopped) = sender.send_all(batches, position).await;
-            (
-                Summary {
-                    header_line,
-                    ..summary
-                },
-                stopped,
-            )
-        }
-        Err(error @ InputError::Line { .. }) if reading.must_be_dump => {
+
+    let reader = match Reader::open(input.buffer(), &source, reading, place) {
+        Ok(reader) => reader,
+        Err(error) => {
             bar.finish_and_clear();
-            let refused = finish(
-                args,
-                &source.name,
-                &Summary::new(position.lines),
-                Some(LoadError::Input(error)),
-            );
-            return refused.map_err(|failure| failure.with_exit(Exit::Usage));
+            let is_usage = reading.must_be_dump && matches!(error, InputError::Line { .. });
+            let summary = Summary::new(position.lines);
+            let refused = finish(args, &source.name, &summary, Some(LoadError::Input(error)));
+            if is_usage {
+                return refused.map_err(|failure| failure.with_exit(Exit::Usage));
+            }
+            return refused;
         }
-        Err(error) => (Summary::new(position.lines), Some(LoadError::Input(error))),
     };
+
+    let usual = if matches!(reader, Reader::Documents { .. }) {
+        DOCUMENTS_PER_BATCH
+    } else {
+        ROWS_PER_BATCH
+    };
+    let limits = Limits::new(args.batch.unwrap_or(usual), args.clients);
+    let header_line = reader.header_line();
+    let kind = reader.kind();
+    // The sort spreads the documents of one key over many batches, but the values of one
+    // key belong together.
+    let may_sort = may_sort && kind != TreeKind::Multi;
+    let sender = send::Sender {
+        client,
+        args,
+        kind,
+        acknowledged,
+        plain,
+        bar: bar.clone(),
+    };
+    let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
+    let (mut summary, stopped) = sender.send_all(batches, position).await;
+    summary.header_line = header_line;
     bar.finish_and_clear();
     finish(args, &source.name, &summary, stopped)
+}
+
+fn open_to_append(path: &Path) -> Result<File, Failure> {
+    let file = calamus_disk::private::options()
+        .append(true)
+        .create(true)
+        .open(path);
+    file.map_err(|error| {
+        let what = format!("cannot append to {}", path.display());
+        Failure::new(what, error, "check the path")
+    })
 }
 
 /// Returns the position at which the load starts.
@@ -258,12 +256,12 @@ fn progress(args: &LoadArgs, input: &Input, position: &Position) -> ProgressBar 
         return ProgressBar::hidden();
     }
     // The bar is drawn on stderr, and only on a terminal.
-    let (bar, style) = match input.file_bytes.filter(|_| input.is_plain) {
-        Some(bytes) => (
+    let (bar, style) = match input.file_bytes {
+        Some(bytes) if input.is_plain => (
             ProgressBar::new(bytes),
             "{bar:32} {bytes}/{total_bytes}  {msg}  {elapsed} elapsed, {eta} left",
         ),
-        None => (
+        _ => (
             ProgressBar::no_length(),
             "{bytes}  {msg}  {elapsed} elapsed",
         ),
@@ -293,10 +291,16 @@ fn finish(
         // The failure matters more than an error on stdout.
         let _ = print(summary.same_key_text(), Exit::Done);
     }
+    Err(failure(args, file, summary, stopped))
+}
+
+/// Explains why the load ended early. With `--json`, also reports it.
+fn failure(args: &LoadArgs, file: &str, summary: &Summary, stopped: LoadError) -> Failure {
     let so_far = format!("{} documents are acknowledged", summary.documents);
-    let again = match args.position.is_some() {
-        true => "run the same command to resume where it stopped",
-        false => "run it again: loading a document twice is harmless",
+    let again = if args.position.is_some() {
+        "run the same command to resume where it stopped"
+    } else {
+        "run it again: loading a document twice is harmless"
     };
     let mut document = summary.json();
     let (word, failure) = match stopped {
@@ -359,5 +363,5 @@ fn finish(
     document["error"] = word.into();
     document["message"] = failure.to_string().into();
     args.data.client.tell(&document);
-    Err(failure)
+    failure
 }

@@ -105,16 +105,11 @@ impl Position {
         }
     }
 
-    pub fn move_to(
-        &mut self,
-        TextOffset {
-            offset,
-            lines,
-            in_array,
-            in_dump,
-        }: TextOffset,
-    ) {
-        (self.offset, self.lines, self.in_array, self.in_dump) = (offset, lines, in_array, in_dump);
+    pub fn move_to(&mut self, place: TextOffset) {
+        self.offset = place.offset;
+        self.lines = place.lines;
+        self.in_array = place.in_array;
+        self.in_dump = place.in_dump;
     }
 
     /// Reads the saved position and checks that it belongs to the same load as `begin`. Returns
@@ -142,7 +137,7 @@ impl Position {
                 &begin.format.to_string(),
             );
         }
-        if (&found.tree, &found.key) != (&begin.tree, &begin.key) {
+        if found.tree != begin.tree || found.key != begin.key {
             let was = format!("{} by {}", found.tree, found.key);
             let is = format!("{} by {}", begin.tree, begin.key);
             return differs("the target", &was, &is);
@@ -156,11 +151,9 @@ impl Position {
                 found.offset
             ));
         }
-        if let Some(then) = found
-            .acknowledged_hash
-            .as_ref()
-            .filter(|_| is_plain && found.offset <= begin.file_bytes)
-        {
+
+        let can_compare_prefix = is_plain && found.offset <= begin.file_bytes;
+        if can_compare_prefix && let Some(then) = &found.acknowledged_hash {
             let now = PrefixHash::new(input)
                 .and_then(|mut hash| hash.up_to(found.offset))
                 .map_err(|e| e.to_string())?;

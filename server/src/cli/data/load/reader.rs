@@ -84,8 +84,8 @@ impl Reader {
         };
         if how.must_be_dump && !matches!(beginning, Beginning::Dump | Beginning::MultiValueDump) {
             let what = "this is not a dump, so the load must be told where the keys are".to_owned();
-            let next = "for documents, name the field of the key with --key FIELD; for keys with values, \
-                 add --entries";
+            let next = "for documents, name the field of the key with --key FIELD; for keys with \
+                        values, add --entries";
             return Err(InputError::Line {
                 line: 1,
                 what,
@@ -172,10 +172,8 @@ fn next_document(
     let line = found.line;
     let document = document::entry(field, found)
         .and_then(|(key, value)| checked(key, value, line, ("field", field)));
-    Ok(Some((
-        document.map_err(|cause| documents.invalid(line, cause))?,
-        documents.place(),
-    )))
+    let document = document.map_err(|cause| documents.invalid(line, cause))?;
+    Ok(Some((document, documents.place())))
 }
 
 fn next_entry(
@@ -197,20 +195,18 @@ fn next_entry(
             },
         };
         let invalid = |cause| documents.invalid(line, cause);
-        if let Some((key, value)) = parsed
-            .and_then(|parsed| parsed.entry(in_dump, kind))
-            .map_err(invalid)?
-        {
-            check_value(&value, kind).map_err(invalid)?;
-            let document = checked(key, value, line, ("field", "key")).map_err(invalid)?;
-            return Ok(Some((
-                document,
-                TextOffset {
-                    in_dump: *in_dump,
-                    ..documents.place()
-                },
-            )));
-        }
+        let parsed = parsed.map_err(invalid)?;
+        let Some((key, value)) = parsed.entry(in_dump, kind).map_err(invalid)? else {
+            continue;
+        };
+
+        check_value(&value, kind).map_err(invalid)?;
+        let document = checked(key, value, line, ("field", "key")).map_err(invalid)?;
+        let place = TextOffset {
+            in_dump: *in_dump,
+            ..documents.place()
+        };
+        return Ok(Some((document, place)));
     }
 }
 
@@ -268,10 +264,8 @@ impl Layout {
                 for (column, before) in members {
                     let cell = row.cell(*column);
                     object.extend_from_slice(before);
-                    push_json_string(
-                        &mut object,
-                        str::from_utf8(self.restored(&cell)).expect("a row is UTF-8"),
-                    );
+                    let text = str::from_utf8(self.restored(&cell)).expect("a row is UTF-8");
+                    push_json_string(&mut object, text);
                 }
                 object.push(b'}');
                 object.shrink_to_fit();

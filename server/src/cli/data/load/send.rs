@@ -76,8 +76,10 @@ impl Sender<'_> {
         // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread
         // after the load has failed.
         std::thread::spawn(move || {
-            drop(report_end.send((read(&mut batches, &queue), batches.is_empty())))
+            let result = read(&mut batches, &queue);
+            let _ = report_end.send((result, batches.is_empty()));
         });
+
         // An input without documents writes nothing, not even a session.
         let mut first = from_file.recv().await;
         let sessions = match &first {
@@ -87,6 +89,7 @@ impl Sender<'_> {
                 Err(error) => return (Summary::new(position.lines), Some(failed(batch, error))),
             },
         };
+
         let (to_tracker, from_workers) = mpsc::channel(clients);
         let from_file = Arc::new(Mutex::new(from_file));
         let mut tasks = tokio::task::JoinSet::new();
@@ -101,7 +104,9 @@ impl Sender<'_> {
             };
             tasks.spawn(worker.run(first.take(), from_file.clone(), to_tracker.clone()));
         }
-        drop((to_tracker, from_file));
+        drop(to_tracker);
+        drop(from_file);
+
         let mut tracker = Tracker::new(self, position, to_workers);
         tokio::select! {
             () = tracker.run(from_workers) => {}
@@ -114,8 +119,8 @@ impl Sender<'_> {
                 let _ = session.close().await;
             }
             let (read, is_empty) = end.await.expect("the reader does not panic");
-            (tracker.stopped, tracker.summary.is_empty) =
-                (read.err().map(LoadError::Input), is_empty);
+            tracker.stopped = read.err().map(LoadError::Input);
+            tracker.summary.is_empty = is_empty;
         }
         tracker.finish(begun)
     }
@@ -217,14 +222,14 @@ impl Worker {
             if next.is_ok_and(|next| next == STOPPED) {
                 return;
             }
-            let write = |txn: Txn, Document { key, value, .. }: &Document| match self.kind {
-                TreeKind::Multi => txn.then(Op::add_value(&self.tree, key, value)),
-                TreeKind::Plain => txn.put(&self.tree, key.clone(), value.clone()),
-            };
-            let txn = batch
-                .documents
-                .iter()
-                .fold(Txn::new().idempotent().deadline(self.give_up), write);
+
+            let mut txn = Txn::new().idempotent().deadline(self.give_up);
+            for Document { key, value, .. } in &batch.documents {
+                txn = match self.kind {
+                    TreeKind::Multi => txn.then(Op::add_value(&self.tree, key, value)),
+                    TreeKind::Plain => txn.put(&self.tree, key.clone(), value.clone()),
+                };
+            }
             let begun = Instant::now();
             let result = match &self.session {
                 Some(session) => session.txn(txn).await,
@@ -338,7 +343,12 @@ impl<'a> Tracker<'a> {
     fn count_same_keys(&mut self, batch: &Batch, done: &Committed) {
         self.own.insert(done.txn_id);
         for (at, document) in batch.documents.iter().enumerate() {
-            let replaced_own = matches!(done.result(at), Some(OpResult::Put { previous_version: Some(old) }) if self.own.contains(&old));
+            let replaced_own = match done.result(at) {
+                Some(OpResult::Put {
+                    previous_version: Some(old),
+                }) => self.own.contains(&old),
+                _ => false,
+            };
             if document.earlier_line.is_some() || replaced_own {
                 let key = document.key.clone();
                 let line = document.line;

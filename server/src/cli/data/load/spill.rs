@@ -57,16 +57,11 @@ impl Runs {
     /// for another window. Without temporary space the window stays in memory, which only makes the
     /// merge smaller.
     pub fn add(&mut self, window: Window, more: bool) -> bool {
-        let placed = |(
-            Document {
-                key, value, line, ..
-            },
+        let placed = |(document, place): (Document, u64)| Placed {
+            key: document.key,
             place,
-        )| Placed {
-            key,
-            place,
-            line,
-            value,
+            line: document.line,
+            value: document.value,
         };
         let mut sorted: Vec<Placed> = window
             .documents
@@ -97,27 +92,22 @@ impl Runs {
             start,
             end,
         };
-        (0..merge.runs.len()).try_for_each(|run| merge.advance(run))?;
+        for run in 0..merge.runs.len() {
+            merge.advance(run)?;
+        }
         Ok(merge)
     }
 }
 
 fn write(documents: &[Placed]) -> io::Result<BufReader<File>> {
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile()?);
-    for Placed {
-        key,
-        place,
-        line,
-        value,
-    } in documents
-    {
-        out.write_all(
-            [*place, *line, key.len() as u64, value.len() as u64]
-                .map(u64::to_le_bytes)
-                .as_flattened(),
-        )?;
-        out.write_all(key)?;
-        out.write_all(value)?;
+    for document in documents {
+        let key_bytes = document.key.len() as u64;
+        let value_bytes = document.value.len() as u64;
+        let header = [document.place, document.line, key_bytes, value_bytes];
+        out.write_all(header.map(u64::to_le_bytes).as_flattened())?;
+        out.write_all(&document.key)?;
+        out.write_all(&document.value)?;
     }
     let mut file = out.into_inner()?;
     file.rewind()?;
@@ -150,12 +140,9 @@ pub(super) struct Merge {
 
 impl Merge {
     fn advance(&mut self, run: usize) -> io::Result<()> {
-        self.heads.extend(
-            self.runs[run]
-                .next()
-                .transpose()?
-                .map(|head| Reverse((head, run))),
-        );
+        if let Some(head) = self.runs[run].next() {
+            self.heads.push(Reverse((head?, run)));
+        }
         Ok(())
     }
 
@@ -176,14 +163,11 @@ impl Merge {
         if self.heads.is_empty() {
             piece.end = self.end;
         }
-        for Placed {
-            key, line, value, ..
-        } in taken
-        {
+        for placed in taken {
             piece.push(Document {
-                key,
-                value,
-                line,
+                key: placed.key,
+                value: placed.value,
+                line: placed.line,
                 earlier_line: None,
             });
         }

@@ -83,11 +83,19 @@ impl Summary {
             )
         });
         json!({
-            "documents": self.documents, "transactions": self.transactions, "bytes": self.bytes,
-            "seconds": self.seconds, "p50_ms": self.milliseconds(0.5), "p99_ms": self.milliseconds(0.99),
-            "retries": self.retries, "unknown_outcomes_resolved": self.unknown_resolved,
-            "resumed_after_line": self.resumed_after_line, "same_key": self.same_key,
-            "same_key_named": named.collect::<Vec<Value>>(), "empty": self.is_empty, "header_line": self.header_line,
+            "documents": self.documents,
+            "transactions": self.transactions,
+            "bytes": self.bytes,
+            "seconds": self.seconds,
+            "p50_ms": self.milliseconds(0.5),
+            "p99_ms": self.milliseconds(0.99),
+            "retries": self.retries,
+            "unknown_outcomes_resolved": self.unknown_resolved,
+            "resumed_after_line": self.resumed_after_line,
+            "same_key": self.same_key,
+            "same_key_named": named.collect::<Vec<Value>>(),
+            "empty": self.is_empty,
+            "header_line": self.header_line,
         })
     }
 
@@ -141,14 +149,18 @@ impl Summary {
             (false, 0) => String::new(),
             (false, line) => format!("resumed after line {line}\n"),
         };
-        let header = self.header_line.filter(|line| *line > 1);
-        let header = header.map_or(String::new(), |line| {
-            format!("header             line {line}; all above it is skipped\n")
-        });
+        let header = match self.header_line {
+            Some(line) if line > 1 => {
+                format!("header             line {line}; all above it is skipped\n")
+            }
+            _ => String::new(),
+        };
         format!(
-            "{first}{header}documents          {} ({:.1} MB in {:.1} s, \
-             {rate:.0}/s)\n{}transactions       {}\nlatency            p50 {:.1} ms, p99 {:.1} \
-             ms\nretries            {}\nunknown outcomes   {} resolved\n",
+            "{first}{header}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n\
+             {}transactions       {}\n\
+             latency            p50 {:.1} ms, p99 {:.1} ms\n\
+             retries            {}\n\
+             unknown outcomes   {} resolved\n",
             self.documents,
             self.bytes as f64 / 1e6,
             self.seconds,

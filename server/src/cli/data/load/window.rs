@@ -69,9 +69,9 @@ impl Window {
             .collect();
         by_round.sort_by_key(|(round, _)| *round);
         let mut places: Vec<usize> = by_round.into_iter().map(|(_, place)| place).collect();
-        places
-            .chunks_mut(NEIGHBOURS)
-            .for_each(<[usize]>::sort_unstable);
+        for neighbours in places.chunks_mut(NEIGHBOURS) {
+            neighbours.sort_unstable();
+        }
         places
     }
 

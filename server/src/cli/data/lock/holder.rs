@@ -50,7 +50,10 @@ pub(super) async fn supervise(
     let mut keeper = start_keeper(args, lock, link_id).map_err(cannot_run)?;
     let keeper_id = keeper.id();
     let ended = tokio::select! {
-        link = listener.accept(keeper_id) => serve(args, lock, link.map_err(cannot_run)?, signals).await,
+        link = listener.accept(keeper_id) => {
+            let link = link.map_err(cannot_run)?;
+            serve(args, lock, link, signals).await
+        }
         _ = keeper.wait() => Err(NO_KEEPER.to_owned()),
     };
     let why = match ended {

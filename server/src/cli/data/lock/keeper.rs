@@ -166,22 +166,26 @@ impl Job {
     }
 
     fn signal_all(&self, signal: Signal) {
-        match family::descendants(&[]) {
-            Some(all) => all.into_iter().for_each(|process| process.signal(signal)),
-            None => self.signal_command(signal),
+        let Some(all) = family::descendants(&[]) else {
+            return self.signal_command(signal);
+        };
+        for process in all {
+            process.signal(signal);
         }
     }
 
     /// Sends TERM to the processes that have not had it.
     fn ask_to_end(&mut self) {
-        if std::mem::replace(&mut self.all_had_term, true) {
+        if self.all_had_term {
             return;
         }
+        self.all_had_term = true;
         let Some(all) = family::descendants(&[]) else {
             return self.signal_command(Signal::TERM);
         };
         for process in all {
-            if !(self.group_had_term && process.group == self.command.as_raw_pid()) {
+            let had_term = self.group_had_term && process.group == self.command.as_raw_pid();
+            if !had_term {
                 process.signal(Signal::TERM);
             }
         }
@@ -237,13 +241,8 @@ pub(super) async fn run(args: &KeeperArgs, command: &[OsString]) -> Result<(), F
     // The command has inherited the holder's group if it needs that. What stops or kills that group
     // must spare the keeper.
     let _ = setpgid(None, None);
-    let is_late = watch(
-        &mut job,
-        &mut holder,
-        &mut child_ended,
-        Duration::from_millis(args.kill_after_ms),
-    )
-    .await;
+    let kill_after = Duration::from_millis(args.kill_after_ms);
+    let is_late = watch(&mut job, &mut holder, &mut child_ended, kill_after).await;
     job.kill().await;
     match job.code {
         Some(code) if !is_late => holder.link.send(&Report::Exited(code)),

@@ -43,6 +43,7 @@ use std::io::{self, ErrorKind, IsTerminal};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::task::Poll;
 
 use clap::Args;
 use rustix::process::Signal;
@@ -129,11 +130,12 @@ impl Forwarded {
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
-            let arrived = self
-                .0
-                .iter_mut()
-                .find_map(|(number, taken)| taken.poll_recv(cx).is_ready().then_some(*number));
-            arrived.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+            for (number, taken) in &mut self.0 {
+                if taken.poll_recv(cx).is_ready() {
+                    return Poll::Ready(*number);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -161,7 +163,8 @@ async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
     }
     // After the time to live, the lock is free anyway.
     let left = lock.lease().remaining();
-    let is_released = matches!(tokio::time::timeout(left, lock.release()).await, Ok(Ok(())));
+    let released = tokio::time::timeout(left, lock.release()).await;
+    let is_released = matches!(released, Ok(Ok(())));
     match ending? {
         Ending::Exited(code) => {
             if !is_released {
@@ -172,8 +175,8 @@ async fn hold(args: LockArgs, value: Option<&[u8]>) -> Result<Exit, Failure> {
             exit_with(code)
         }
         Ending::Lost { why } | Ending::Survivors { why, .. } => {
-            let next = "check what the command has done, and `calamus cluster status`; a longer --ttl \
-                 outlasts longer outages";
+            let next = "check what the command has done, and `calamus cluster status`; a longer \
+                        --ttl outlasts longer outages";
             Err(
                 Failure::new(format!("{lost}, and the command was ended"), why, next)
                     .with_exit(Exit::Unknown),
@@ -239,9 +242,10 @@ pub(crate) fn run_child(args: &LockChildArgs) -> ! {
         "check its path and permissions",
     );
     output::complain(&failure.to_string());
-    exit_with(if error.kind() == ErrorKind::NotFound {
+    let code = if error.kind() == ErrorKind::NotFound {
         127
     } else {
         126
-    })
+    };
+    exit_with(code)
 }

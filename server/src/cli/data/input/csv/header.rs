@@ -110,7 +110,8 @@ impl Search<'_> {
             && first.start == second.start
             && !second.is_single()
         {
-            let [one, other] = [first, second].map(|row| escape(&[row.dialect.separator]));
+            let one = escape(&[first.dialect.separator]);
+            let other = escape(&[second.dialect.separator]);
             let what = format!("the header fits two separators, `{one}` and `{other}`");
             return Err((
                 first.start,
@@ -120,7 +121,10 @@ impl Search<'_> {
         let Some(header) = found.into_iter().next() else {
             return Ok(None);
         };
-        self.doubt(&header, wanted).map_or(Ok(Some(header)), Err)
+        if let Some(doubt) = self.doubt(&header, wanted) {
+            return Err(doubt);
+        }
+        Ok(Some(header))
     }
 
     /// Whether the text reaches past the row below `header`, which may yet cast doubt on it.
@@ -137,14 +141,17 @@ impl Search<'_> {
         let (above, below) = rows.split_at(rows.partition_point(|row| row.start < header.start));
         // An empty line sets a title apart.
         let mut start = header.start;
-        let adjacent = above
-            .iter()
-            .rev()
-            .take_while(|row| std::mem::replace(&mut start, row.start) == row.end);
-        if let Some(rival) = adjacent
-            .filter(|row| !row.is_single() && row.named().count() >= header.named().count())
-            .last()
-        {
+        let mut rival = None;
+        for row in above.iter().rev() {
+            if row.end != start {
+                break;
+            }
+            start = row.start;
+            if !row.is_single() && row.named().count() >= header.named().count() {
+                rival = Some(row);
+            }
+        }
+        if let Some(rival) = rival {
             let what = format!(
                 "this looks like the header, but has no column `{name}`; only a later row names it"
             );
@@ -154,18 +161,19 @@ impl Search<'_> {
             );
             return Some((rival.start, Diagnosis::new(what, next)));
         }
-        let elsewhere = below
-            .get(1)?
-            .names
-            .iter()
-            .position(|cell| cell == name)
-            .filter(|at| Some(*at) != header.column(name));
+
+        if wanted.len() != 1 {
+            return None;
+        }
+        let next_row = below.get(1)?;
+        let column_below = next_row.names.iter().position(|cell| cell == name)?;
+        if header.column(name) == Some(column_below) {
+            return None;
+        }
         let what =
             format!("this line and the next both name `{name}`, so either may be the header");
         let next = "if this line is a title, remove it; if it is the header, put another row first";
-        elsewhere
-            .filter(|_| wanted.len() == 1)
-            .map(|_| (header.start, Diagnosis::new(what, next)))
+        Some((header.start, Diagnosis::new(what, next)))
     }
 
     /// The row that looks most like a header, for a message: the first with several names, and as
@@ -199,16 +207,14 @@ impl Search<'_> {
 
     /// The separator in a first line such as `sep=;`, which Excel understands.
     fn declared(&self) -> Option<u8> {
-        let (word, rest) = self
-            .text
-            .strip_prefix(b"\"")
-            .unwrap_or(self.text)
-            .split_at_checked(4)?;
-        let is_separator =
-            |byte: &u8| *byte == b'\t' || (byte.is_ascii_punctuation() && *byte != b'"');
-        rest.first()
-            .copied()
-            .filter(|byte| word.eq_ignore_ascii_case(b"sep=") && is_separator(byte))
+        let text = self.text.strip_prefix(b"\"").unwrap_or(self.text);
+        let (word, rest) = text.split_at_checked(4)?;
+        if !word.eq_ignore_ascii_case(b"sep=") {
+            return None;
+        }
+        let byte = *rest.first()?;
+        let is_punctuation = byte.is_ascii_punctuation() && byte != b'"';
+        (byte == b'\t' || is_punctuation).then_some(byte)
     }
 
     /// The first rows with content.
@@ -222,18 +228,16 @@ impl Search<'_> {
                 // This is JSON below some other text.
                 break;
             }
-            match row::split(
-                rest,
-                Dialect {
-                    separator,
-                    is_spaced: true,
-                },
-                self.whole,
-                &mut cells,
-            ) {
+            let dialect = Dialect {
+                separator,
+                is_spaced: true,
+            };
+            match row::split(rest, dialect, self.whole, &mut cells) {
                 Ok(length) => {
                     let row = Header::new(self.text, start, start + length, separator, &cells);
-                    rows.extend(Some(row).filter(|row| row.named().next().is_some()));
+                    if row.named().next().is_some() {
+                        rows.push(row);
+                    }
                     start += length;
                 }
                 // A title need not be valid CSV.

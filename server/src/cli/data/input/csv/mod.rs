@@ -139,27 +139,38 @@ impl Table {
         let found = loop {
             let found = search(&text, mark, separator).find(columns.names());
             let found = found.map_err(|(at, cause)| source.bad_line(&text, mark + at, cause))?;
-            let is_sure = found.as_ref().map(|header| {
-                !header.is_single() && search(&text, mark, separator).has_row_below(header)
-            });
-            let is_final = is_sure.is_some_and(|is_sure| is_sure || text.would_block());
+            let is_final = match &found {
+                Some(header) => {
+                    let is_sure =
+                        !header.is_single() && search(&text, mark, separator).has_row_below(header);
+                    is_sure || text.would_block()
+                }
+                None => false,
+            };
             if is_final || text.has_ended() || text.rest().len() >= SEARCH_BYTES {
                 break found;
             }
             text.read_more()?;
         };
+
         let is_declared = separator.is_some() || source.is_named_csv();
         let search = search(&text, mark, separator);
-        let beginning = &search.text[..found
-            .as_ref()
-            .map_or(search.text.len().min(4096), |header| header.end)];
+        let end = match &found {
+            Some(header) => header.end,
+            None => search.text.len().min(4096),
+        };
+        let beginning = &search.text[..end];
         let is_table = match (formats::text(beginning), found.is_some()) {
             (Some(format), is_found) => formats::is_table(&format) || (is_found && is_declared),
             (None, is_found) => {
                 is_found || (is_declared && formats::unknown_binary(beginning).is_none())
             }
         };
-        let Some(header) = found.or_else(|| search.likeliest()).filter(|_| is_table) else {
+        if !is_table {
+            return Ok(Recognised::Other(text));
+        }
+
+        let Some(header) = found.or_else(|| search.likeliest()) else {
             return Ok(Recognised::Other(text));
         };
         text.consume(mark + header.start);
@@ -345,12 +356,8 @@ impl Table {
 fn may_be_json(text: &mut Buffer) -> Result<bool, InputError> {
     loop {
         let is_last = text.has_ended() || text.rest().len() >= SEARCH_BYTES;
-        match text
-            .rest()
-            .strip_prefix(BOM)
-            .unwrap_or(text.rest())
-            .trim_ascii_start()
-        {
+        let unmarked = text.rest().strip_prefix(BOM).unwrap_or(text.rest());
+        match unmarked.trim_ascii_start() {
             [] | [b'['] | [0xef] | [0xef, 0xbb] if !is_last => text.read_more()?,
             [b'[', second, ..] => return Ok(!second.is_ascii_alphabetic()),
             rest => return Ok(matches!(rest, [] | [b'{' | b'[' | 0x1e, ..])),
@@ -370,10 +377,13 @@ fn search(text: &Buffer, mark: usize, separator: Option<u8>) -> Search<'_> {
 /// The rest of the buffer, without the Ctrl+Z or NUL bytes with which some programs end a file.
 fn unpadded(text: &Buffer) -> &[u8] {
     let rest = text.rest();
+    if !text.has_ended() {
+        return rest;
+    }
     let padding = rest
         .iter()
         .rev()
-        .take_while(|byte| text.has_ended() && matches!(**byte, 0 | END_OF_FILE))
+        .take_while(|byte| matches!(**byte, 0 | END_OF_FILE))
         .count();
     &rest[..rest.len() - padding]
 }

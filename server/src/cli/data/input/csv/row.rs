@@ -120,13 +120,14 @@ fn quoted(text: &[u8], begin: usize, whole: bool) -> Result<Cell, ScanError> {
                 has_doubled_quotes,
             });
         }
-        (at, has_doubled_quotes) = (at + 2, true);
+        at += 2;
+        has_doubled_quotes = true;
     }
     if !whole {
         return Err(ScanError::Incomplete);
     }
-    let what = "the quoted cell that begins here is not closed: the file was cut off, or a quote is \
-         missing";
+    let what = "the quoted cell that begins here is not closed: the file was cut off, or a quote \
+                is missing";
     Err(ScanError::Bad {
         at: begin,
         cause: Diagnosis::new(what, "write or copy the file again, or add the quote"),
