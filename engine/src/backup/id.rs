@@ -6,6 +6,9 @@
 //! ```
 
 use std::fmt;
+use std::ops::Range;
+
+use chrono::{DateTime, Datelike, NaiveDate};
 
 /// The name of a backup. Ids sort by start time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -62,34 +65,16 @@ impl BackupId {
 
     /// Microseconds since 1970.
     pub(super) fn micros(&self) -> u64 {
-        let number = |range: std::ops::Range<usize>| {
-            self.0[range]
-                .parse::<u64>()
-                .expect("checked when it was parsed")
-        };
-        let days = days_until(number(0..4), number(4..6), number(6..8));
-        let second = number(9..11) * 3600 + number(11..13) * 60 + number(13..15);
-        (days * 86_400 + second) * 1_000_000 + number(16..22)
+        micros_of(&self.0).expect("checked when it was parsed")
     }
 
     /// Parses an id. Returns `None` if `text` is not a valid id.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        const PATTERN: &[u8; LENGTH] = b"00000000t000000.000000z-xxxxxxxx";
-        let fits = text.len() == LENGTH
-            && text
-                .bytes()
-                .zip(PATTERN)
-                .all(|(byte, pattern)| match pattern {
-                    b'0' => byte.is_ascii_digit(),
-                    b'x' => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
-                    sign => byte == *sign,
-                });
-        let id = fits.then(|| Self(text.to_owned()))?;
-        let suffix = u32::from_str_radix(&text[LENGTH - 8..], 16).ok()?;
-        let real =
-            id.0[..4] >= *"1970" && (b"01"..=b"12").contains(&id.0.as_bytes()[4..6].first_chunk()?);
-        (real && Self::at(id.micros(), suffix) == id).then_some(id)
+        if !has_form_of_id(text) || micros_of(text).is_none() {
+            return None;
+        }
+        Some(Self(text.to_owned()))
     }
 
     /// The id as text.
@@ -124,49 +109,49 @@ impl fmt::Display for BackupId {
     }
 }
 
+/// Whether `text` has the digits and signs of an id, each in its place.
+fn has_form_of_id(text: &str) -> bool {
+    const PATTERN: &[u8; LENGTH] = b"00000000t000000.000000z-xxxxxxxx";
+    let fits = |(byte, pattern): (u8, &u8)| match pattern {
+        b'0' => byte.is_ascii_digit(),
+        b'x' => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+        sign => byte == *sign,
+    };
+    text.len() == LENGTH && text.bytes().zip(PATTERN).all(fits)
+}
+
+/// The time of a text in the form of an id, in microseconds since 1970. `None` if there is no such
+/// time, if it is a leap second, or if it is before 1970.
+fn micros_of(text: &str) -> Option<u64> {
+    let number = |range: Range<usize>| text[range].parse::<u32>().ok();
+    let year = text[..4].parse::<i32>().ok()?;
+    let month = number(4..6)?;
+    let day = number(6..8)?;
+    let hour = number(9..11)?;
+    let minute = number(11..13)?;
+    let second = number(13..15)?;
+    let micros = number(16..22)?;
+
+    let date = NaiveDate::from_ymd_opt(year, month, day)?;
+    let time = date.and_hms_micro_opt(hour, minute, second, micros)?;
+    u64::try_from(time.and_utc().timestamp_micros()).ok()
+}
+
 /// Microseconds since 1970 in the form `2026-11-26T22:22:54.123456Z`.
 pub(super) fn rfc3339(micros: u64) -> String {
-    let seconds = micros / 1_000_000;
-    let micros = micros % 1_000_000;
-    let days = seconds / 86_400;
-    let second = seconds % 86_400;
-    let (year, month, day) = date(days);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
+    // A caller may ask for any `u64`, which reaches past the last year of `chrono`. The calendar
+    // repeats every 400 years.
+    const CYCLE_MICROS: u64 = 146_097 * 86_400 * 1_000_000;
+    let cycles = micros / CYCLE_MICROS;
+    let rest = (micros % CYCLE_MICROS).cast_signed();
+
+    let time = DateTime::from_timestamp_micros(rest).expect("within 400 years of 1970");
+    let year = 400 * cycles + u64::from(time.year().unsigned_abs());
+    format!("{year}-{}", time.format("%m-%dT%H:%M:%S%.6fZ"))
 }
 
 /// The last microsecond of the year 9999.
 const LAST_MICROS: u64 = 253_402_300_799_999_999;
-
-/// Converts days since 1970-01-01 to year, month and day. From Howard Hinnant, "chrono-Compatible
-/// Low-Level Date Algorithms".
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let day = days % 146_097;
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let shifted = (5 * day + 2) / 153;
-    let day = day - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 {
-        shifted + 3
-    } else {
-        shifted - 9
-    };
-    (era * 400 + year + u64::from(month <= 2), month, day)
-}
-
-/// The inverse of [`date`].
-fn days_until(year: u64, month: u64, day: u64) -> u64 {
-    let year = year - u64::from(month <= 2);
-    let era = year / 400;
-    let year = year % 400;
-    let shifted = (month + 9) % 12;
-    let day = (153 * shifted + 2) / 5 + day.max(1) - 1;
-    era * 146_097 + year * 365 + year / 4 - year / 100 + day - 719_468
-}
 
 #[cfg(test)]
 mod tests {
@@ -193,6 +178,13 @@ mod tests {
     }
 
     #[test]
+    fn every_time_has_a_text() {
+        assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000000Z");
+        assert_eq!(rfc3339(LAST_MICROS), "9999-12-31T23:59:59.999999Z");
+        assert_eq!(rfc3339(u64::MAX), "586524-01-19T08:01:49.551615Z");
+    }
+
+    #[test]
     fn a_clock_that_goes_back_does_not_change_the_order() {
         let first = BackupId::new(5_000_000, 9, None);
         for wall in [0, 4_999_999, 5_000_000] {
@@ -216,6 +208,11 @@ mod tests {
             "20261326t222254.123456z-1a2b3c4d",
             "20261131t222254.123456z-1a2b3c4d",
             "20260026t222254.123456z-1a2b3c4d",
+            "20261100t222254.123456z-1a2b3c4d",
+            "21000229t222254.123456z-1a2b3c4d",
+            "19691231t235959.999999z-1a2b3c4d",
+            "20261126t240000.000000z-1a2b3c4d",
+            "20161231t235960.000000z-1a2b3c4d",
             "00011126t222254.123456z-1a2b3c4d",
             "20261126t222260.123456z-1a2b3c4d",
             "20261126t222254.123456z-1a2b3c4D",
