@@ -25,12 +25,12 @@ use super::catalog::{Backup, BackupProblem, Catalog, Chain};
 use super::error::{ChainError, RestoreError};
 use super::id::BackupId;
 use super::locks::oldest_chain;
-use super::manifest::{BackupKind, Position};
+use super::manifest::{BackupKind, Manifest, Position};
 use super::progress::{Meter, OnProgress};
 use super::reader::{ChunkContent, read_chunks, replay, start_of};
 use crate::care::check_directory;
 use crate::engine::EngineOptions;
-use crate::replica::seed::{SeedChunk, SeedManifest, SeedResume};
+use crate::replica::seed::{SeedChunk, SeedManifest, SeedResume, StateTracker};
 use crate::store::AppliedState;
 use crate::store::meta::NodeIdentity;
 use crate::tree::page::PAGE_BYTES;
@@ -74,6 +74,13 @@ pub struct NewNode<'n> {
     pub advertise: &'n str,
     /// Encodes a membership that consists of this node alone; `None` for an embedded database.
     pub membership: Option<&'n dyn Fn(&NodeIdentity) -> Bytes>,
+}
+
+/// Where a restore builds its database, and for which node.
+struct RestoreTarget<'t> {
+    disk: &'t Arc<dyn Disk>,
+    directory: &'t Path,
+    node: NewNode<'t>,
 }
 
 /// The result of [`Backups::restore`].
@@ -159,15 +166,18 @@ impl Backups {
     ) -> Result<RestoreReport, RestoreError> {
         let (catalog, _lock) =
             self.list_locked(|found| oldest_needed(found, options.point, options.upto.as_ref()))?;
-        self.restore_listed(&catalog, disk, directory, node, options, on_progress)
+        let target = RestoreTarget {
+            disk,
+            directory,
+            node,
+        };
+        self.restore_listed(&catalog, target, options, on_progress)
     }
 
     fn restore_listed(
         &self,
         catalog: &Catalog,
-        disk: &Arc<dyn Disk>,
-        directory: &Path,
-        node: NewNode<'_>,
+        target: RestoreTarget<'_>,
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
@@ -183,27 +193,31 @@ impl Backups {
             }
         };
         let chain = plan::select(catalog, upto, until)?;
-        let destination = Destination::prepare(disk, directory, options.replace, &options.engine)?;
-        meter.add_total(
-            chain
-                .iter()
-                .map(|backup| backup.manifest.stored_bytes)
-                .sum(),
-        );
+        let destination = Destination::prepare(
+            target.disk,
+            target.directory,
+            options.replace,
+            &options.engine,
+        )?;
+        let stored_bytes = chain
+            .iter()
+            .map(|backup| backup.manifest.stored_bytes)
+            .sum();
+        meter.add_total(stored_bytes);
+
         let full = &chain[0].manifest;
         let mut restored = start_of(full);
         let superblock = destination.build(Some(full.page_count), |sink| {
             for backup in chain {
-                if replay(
+                let flow = replay(
                     &*self.store,
                     &backup.manifest,
                     &mut restored,
                     until,
                     &mut meter,
                     sink,
-                )?
-                .is_break()
-                {
+                )?;
+                if flow.is_break() {
                     break;
                 }
             }
@@ -215,10 +229,11 @@ impl Backups {
             ));
         }
         destination.verify(&superblock, &restored, &mut meter)?;
+
         let (meta, timeline) = fork::fork(
             &destination,
             &restored,
-            node,
+            target.node,
             &*self.clock,
             self.clock.wall_micros(),
         )?;
@@ -265,15 +280,8 @@ impl Backups {
         for chain in &catalog.chains {
             let mut tracker = start_of(chain.full());
             for Backup { manifest, .. } in &chain.backups {
-                match replay(
-                    &*self.store,
-                    manifest,
-                    &mut tracker,
-                    None,
-                    &mut meter,
-                    &mut |_| Ok(()),
-                ) {
-                    Ok(_) => {
+                match self.verify_backup(manifest, &mut tracker, &mut meter) {
+                    Ok(()) => {
                         report.backups += 1;
                         report.stored_bytes += manifest.stored_bytes;
                     }
@@ -292,6 +300,24 @@ impl Backups {
         Ok(report)
     }
 
+    /// Replays one backup and discards the output.
+    fn verify_backup(
+        &self,
+        manifest: &Manifest,
+        tracker: &mut StateTracker,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), RestoreError> {
+        replay(
+            &*self.store,
+            manifest,
+            tracker,
+            None,
+            meter,
+            &mut |_| Ok(()),
+        )
+        .map(drop)
+    }
+
     /// Like [`Self::verify`], for the chain that a restore of the newest state would read.
     ///
     /// # Errors
@@ -301,17 +327,10 @@ impl Backups {
         let chain = plan::select(&catalog, None, None)?;
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
         let mut tracker = start_of(&chain[0].manifest);
-        chain.iter().try_for_each(|backup| {
-            replay(
-                &*self.store,
-                &backup.manifest,
-                &mut tracker,
-                None,
-                &mut meter,
-                &mut |_| Ok(()),
-            )
-            .map(drop)
-        })
+        for backup in chain {
+            self.verify_backup(&backup.manifest, &mut tracker, &mut meter)?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::verify`], but also restores each chain into `scratch` and checks the result.
@@ -348,14 +367,13 @@ impl Backups {
                 replace: false,
                 ..options.clone()
             };
-            let problem = match self.restore_listed(
-                &catalog,
+            let target = RestoreTarget {
                 disk,
-                scratch,
+                directory: scratch,
                 node,
-                &options,
-                &mut *on_progress,
-            ) {
+            };
+            let restored = self.restore_listed(&catalog, target, &options, &mut *on_progress);
+            let problem = match restored {
                 Ok(_) => {
                     let findings = check_directory(disk, scratch, &mut |_| {})?.findings;
                     findings
@@ -366,11 +384,10 @@ impl Backups {
                 Err(error) => return Err(error),
             };
             disk.remove_dir_all(scratch)?;
-            report.problems.extend(problem.map(|what| BackupProblem {
-                object: id.manifest_name(),
-                id,
-                what,
-            }));
+            if let Some(what) = problem {
+                let object = id.manifest_name();
+                report.problems.push(BackupProblem { id, object, what });
+            }
         }
         Ok(report)
     }
@@ -412,9 +429,13 @@ impl Backups {
             page_count: full.page_count,
             checkpoint: full.start_state(),
         };
-        if received.is_none() && on_piece(SeedChunk::Manifest(start.encode())).is_break() {
-            return Ok(());
+        if received.is_none() {
+            let flow = on_piece(SeedChunk::Manifest(start.encode()));
+            if flow.is_break() {
+                return Ok(());
+            }
         }
+
         let received = received
             .cloned()
             .unwrap_or_else(|| SeedResume::from_manifest(&start));
@@ -468,9 +489,10 @@ impl Backups {
                         }
                     }
                     ChunkContent::Frames(mut frames) => {
-                        chunks.extend(
-                            std::mem::take(&mut sending_pages).then(|| pages_done(pages_sent)),
-                        );
+                        if sending_pages {
+                            sending_pages = false;
+                            chunks.push(pages_done(pages_sent));
+                        }
                         frames.retain(|frame| Some(frame.log_id()) > received.last);
                         chunks.push(SeedChunk::Frames(frames));
                     }
@@ -480,8 +502,14 @@ impl Backups {
                 }
                 Ok(chunks.into_iter().try_for_each(&mut *on_piece))
             })?;
-            if flow.is_break() || (sending_pages && on_piece(pages_done(pages_sent)).is_break()) {
+            if flow.is_break() {
                 break;
+            }
+            if sending_pages {
+                let flow = on_piece(pages_done(pages_sent));
+                if flow.is_break() {
+                    break;
+                }
             }
         }
         Ok(())
