@@ -149,14 +149,9 @@ impl Catalog {
     /// The newest id in use, including leftovers and damaged backups.
     pub(super) fn newest_id(&self) -> Option<BackupId> {
         let backups = self.manifests().map(Manifest::backup_id);
-        let others = self.leftovers.iter().map(|leftover| &leftover.id);
-        backups
-            .chain(
-                others
-                    .chain(self.problems.iter().map(|problem| &problem.id))
-                    .cloned(),
-            )
-            .max()
+        let leftovers = self.leftovers.iter().map(|leftover| leftover.id.clone());
+        let damaged = self.problems.iter().map(|problem| problem.id.clone());
+        backups.chain(leftovers).chain(damaged).max()
     }
 }
 
@@ -188,13 +183,9 @@ pub struct ExpireReport {
 impl ExpireReport {
     /// Adds a chain, in the order of removal.
     fn add(&mut self, chain: &Chain) {
-        self.removed.extend(
-            chain
-                .backups
-                .iter()
-                .rev()
-                .map(|backup| backup.manifest.backup_id()),
-        );
+        for backup in chain.backups.iter().rev() {
+            self.removed.push(backup.manifest.backup_id());
+        }
         self.bytes += chain.stored_bytes();
     }
 }
@@ -320,6 +311,7 @@ impl Backups {
             report.removed.push(leftover.id.clone());
             report.bytes += leftover.bytes;
         }
+
         let due = count_due(&catalog.chains, keep, period, self.clock.wall_micros());
         for (number, chain) in catalog.chains.iter().enumerate() {
             let full = chain.full().backup_id();
@@ -353,12 +345,8 @@ impl Backups {
     /// # Errors
     /// If the store fails, or `id` is not a leftover.
     pub fn remove_leftover(&self, id: &BackupId) -> Result<(), ChainError> {
-        if !self
-            .list()?
-            .leftovers
-            .iter()
-            .any(|leftover| leftover.id == *id)
-        {
+        let leftovers = self.list()?.leftovers;
+        if !leftovers.iter().any(|leftover| leftover.id == *id) {
             return Err(ChainError::damaged(
                 id.as_str(),
                 "it is not unfinished; complete backups expire by chain",
@@ -370,13 +358,10 @@ impl Backups {
     pub(super) fn remove(&self, id: &BackupId) -> Result<(), ChainError> {
         let mark = id.expired_name();
         self.store.put(&mark, b"")?;
-        for object in self
-            .store
-            .list(&format!("{id}/"))?
-            .into_iter()
-            .filter(|object| object.name != mark)
-        {
-            self.store.delete(&object.name)?;
+        for object in self.store.list(&format!("{id}/"))? {
+            if object.name != mark {
+                self.store.delete(&object.name)?;
+            }
         }
         Ok(self.store.delete(&mark)?)
     }
@@ -428,6 +413,7 @@ fn classify(
             format!("it has {length} bytes, too many for a manifest"),
         ));
     }
+
     let text = store.read(&name, 0, usize::try_from(*length).expect("bounded"))?;
     let manifest = match Manifest::decode(&text) {
         Ok(manifest) if manifest.id == id.as_str() => manifest,
@@ -462,8 +448,9 @@ fn wrong_parts(
                     format!("it has {length} bytes, and should have {should}"),
                 )));
             }
-            Some(_) => known.insert(name),
-        };
+            Some(_) => {}
+        }
+        known.insert(name);
     }
     for name in lengths.keys().filter(|name| !known.contains(**name)) {
         let next = manifest.parts.len() + 1;
@@ -549,7 +536,10 @@ fn why_not_next(last: &Backup, next: &Manifest) -> Option<String> {
             before.id
         ));
     }
-    (next.start != before.end).then(|| format!("it does not begin where backup {} ends", before.id))
+    if next.start != before.end {
+        return Some(format!("it does not begin where backup {} ends", before.id));
+    }
+    None
 }
 
 /// The latest possible start of each chain, in microseconds since 1970. The times never decrease.
@@ -561,11 +551,8 @@ fn start_times(chains: &[Chain], now_micros: u64) -> Vec<u64> {
     let mut began = Vec::new();
     let mut latest = 0;
     for (number, chain) in chains.iter().enumerate() {
-        for as_of in chain
-            .backups
-            .iter()
-            .map(|backup| backup.manifest.as_of_micros)
-        {
+        for backup in &chain.backups {
+            let as_of = backup.manifest.as_of_micros;
             if (latest..=now_micros).contains(&as_of) {
                 latest = as_of;
                 began.resize(number + 1, as_of);

@@ -57,14 +57,11 @@ const _: () = assert!(
 );
 
 pub(super) fn part_header(id: &BackupId, number: usize) -> [u8; PART_HEADER_BYTES] {
+    let number = u32::try_from(number).expect("part numbers fit 32 bits");
     let mut header = [0; PART_HEADER_BYTES];
     header[..8].copy_from_slice(b"CALPART1");
     header[8..40].copy_from_slice(id.as_str().as_bytes());
-    header[40..44].copy_from_slice(
-        &u32::try_from(number)
-            .expect("part numbers fit 32 bits")
-            .to_le_bytes(),
-    );
+    header[40..44].copy_from_slice(&number.to_le_bytes());
     header
 }
 
@@ -117,10 +114,8 @@ impl RawChunk {
     pub(super) fn push_frame(&mut self, frame: &Frame) {
         self.push(frame.header());
         self.push(frame.payload().bytes());
-        self.0.resize(
-            CHUNK_HEADER_BYTES + self.len().next_multiple_of(FRAME_ALIGNMENT_BYTES),
-            0,
-        );
+        let padded_bytes = self.len().next_multiple_of(FRAME_ALIGNMENT_BYTES);
+        self.0.resize(CHUNK_HEADER_BYTES + padded_bytes, 0);
     }
 
     fn bytes(&self) -> &[u8] {
@@ -134,10 +129,12 @@ pub(super) fn encode(kind: ChunkKind, raw: RawChunk, compress: bool) -> Vec<u8> 
     let shorter = if compress { try_compress(&raw) } else { None };
     let compressed = shorter.is_some();
     let mut bytes = shorter.unwrap_or(raw.0);
+
     let (header, stored) = bytes.split_at_mut(CHUNK_HEADER_BYTES);
     let length = |bytes: usize| u32::try_from(bytes).expect("bounded").to_le_bytes();
     header[..4].copy_from_slice(&MAGIC);
-    (header[4], header[5]) = (kind as u8, u8::from(compressed));
+    header[4] = kind as u8;
+    header[5] = u8::from(compressed);
     header[8..12].copy_from_slice(&length(stored.len()));
     header[12..16].copy_from_slice(&length(raw_bytes));
     let sum = checksum_of(&header[..SUM_OFFSET], stored);
@@ -180,7 +177,8 @@ impl ChunkHeader {
             1 => stored_bytes < raw_bytes,
             _ => return Err("unknown chunk coding"),
         };
-        if !lengths_fit || raw_bytes > MAX_RAW_BYTES || raw_bytes == 0 || bytes[6..8] != [0; 2] {
+        let is_in_range = (1..=MAX_RAW_BYTES).contains(&raw_bytes);
+        if !lengths_fit || !is_in_range || bytes[6..8] != [0; 2] {
             return Err("invalid chunk lengths");
         }
         Ok(Self {
@@ -268,7 +266,9 @@ impl PageBuffer {
             raw.push(&first.0.to_le_bytes());
             raw.push(&count.to_le_bytes());
         }
-        pages.iter().for_each(|run| raw.push(run));
+        for run in &pages {
+            raw.push(run);
+        }
         raw
     }
 }
@@ -279,29 +279,35 @@ pub(super) type PageRuns = Vec<(PageNumber, Bytes)>;
 /// Decodes a chunk of pages.
 pub(super) fn pages_of(raw: &Bytes) -> Result<PageRuns, &'static str> {
     const BAD: &str = "invalid page runs in a chunk";
-    let u32_at = |at: usize| (at + 4 <= raw.len()).then(|| u32_at(raw, at));
-    let count = u32_at(0)
-        .filter(|count| *count > 0 && u32_at(4) == Some(0))
-        .ok_or(BAD)? as usize;
-    let mut at = count
-        .checked_mul(8)
-        .and_then(|table| table.checked_add(8))
-        .ok_or(BAD)?;
+    let read_u32 = |at: usize| {
+        if at + 4 > raw.len() {
+            return Err(BAD);
+        }
+        Ok(u32_at(raw, at))
+    };
+    let count = read_u32(0)? as usize;
+    if count == 0 || read_u32(4)? != 0 {
+        return Err(BAD);
+    }
+
+    let table_bytes = count.checked_mul(8).ok_or(BAD)?;
+    let mut at = table_bytes.checked_add(8).ok_or(BAD)?;
     let mut runs = Vec::new();
     let mut free_from = 0;
     for run in 0..count {
-        let first = u32_at(8 + run * 8).ok_or(BAD)?;
-        let pages = u32_at(12 + run * 8).ok_or(BAD)?;
-        let end = first
-            .checked_add(pages)
-            .filter(|_| pages > 0 && first >= free_from)
-            .ok_or(BAD)?;
-        let bytes = at..at + pages as usize * PAGE_BYTES;
-        if bytes.end > raw.len() {
+        let first = read_u32(8 + run * 8)?;
+        let pages = read_u32(12 + run * 8)?;
+        if pages == 0 || first < free_from {
             return Err(BAD);
         }
-        runs.push((PageNumber(first), raw.slice(bytes.clone())));
-        (at, free_from) = (bytes.end, end);
+        free_from = first.checked_add(pages).ok_or(BAD)?;
+
+        let end = at + pages as usize * PAGE_BYTES;
+        if end > raw.len() {
+            return Err(BAD);
+        }
+        runs.push((PageNumber(first), raw.slice(at..end)));
+        at = end;
     }
     if at == raw.len() { Ok(runs) } else { Err(BAD) }
 }
@@ -321,11 +327,10 @@ pub(super) fn frames_of(raw: &Bytes) -> Result<Vec<Frame>, String> {
                 header.log_id
             ));
         }
-        frames.push(
-            header
-                .with_payload(raw.slice(payload))
-                .map_err(|error| error.to_string())?,
-        );
+        let frame = header
+            .with_payload(raw.slice(payload))
+            .map_err(|error| error.to_string())?;
+        frames.push(frame);
         at = end;
     }
     Ok(frames)

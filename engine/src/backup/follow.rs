@@ -109,9 +109,8 @@ impl<'f> Follower<'f> {
     /// does. After an error the follower is unusable, and the next backup picks up the unsaved
     /// frames.
     pub fn step(&mut self, timeout: Duration) -> Result<Followed, BackupError> {
-        if self.increment_bytes + self.growing.as_ref().map_or(0, BackupWriter::stored_bytes)
-            > self.full_bytes / 2
-        {
+        let growing_bytes = self.growing.as_ref().map_or(0, BackupWriter::stored_bytes);
+        if self.increment_bytes + growing_bytes > self.full_bytes / 2 {
             self.end()?;
             let increment_bytes = self.increment_bytes;
             let full_bytes = self.full_bytes;
@@ -120,6 +119,7 @@ impl<'f> Follower<'f> {
                 full_bytes,
             }));
         }
+
         let clock = &self.backups.clock;
         let asked_at = clock.elapsed();
         let asked_micros = clock.wall_micros();
@@ -132,17 +132,19 @@ impl<'f> Follower<'f> {
                 if self.growing.is_none() {
                     self.growing = Some(self.begin()?);
                 }
-                part_complete = self
-                    .growing
-                    .as_mut()
-                    .expect("started above")
-                    .push_frame(&frame)?;
+                let growing = self.growing.as_mut().expect("started above");
+                part_complete = growing.push_frame(&frame)?;
                 self.due.get_or_insert(asked_at + self.every);
             }
             TailNext::TimedOut => self.as_of_micros = asked_micros,
-            TailNext::Closed => return self.end().map(|()| Followed::Closed),
+            TailNext::Closed => {
+                self.end()?;
+                return Ok(Followed::Closed);
+            }
         }
-        if !part_complete && self.due.is_none_or(|due| clock.elapsed() < due) {
+
+        let must_save = part_complete || self.due.is_some_and(|due| clock.elapsed() >= due);
+        if !must_save {
             return Ok(Followed::Nothing);
         }
         let manifest = self.save()?;
@@ -161,8 +163,9 @@ impl<'f> Follower<'f> {
             self.save()?;
         }
         self.check_unchanged()?;
-        let (Some(growing), Some(written)) = (self.growing.take(), self.last_manifest.take())
-        else {
+        let growing = self.growing.take();
+        let written = self.last_manifest.take();
+        let (Some(growing), Some(written)) = (growing, written) else {
             return Ok(());
         };
         let manifest = Manifest {
@@ -195,12 +198,8 @@ impl<'f> Follower<'f> {
         if catalog.chains.last().map(|chain| chain.newest()) != Some(&self.parent) {
             return Err(BackupError::Taken(self.parent.manifest.id.clone()));
         }
-        BackupWriter::after(
-            self.backups,
-            &self.engine,
-            &self.parent,
-            &self.backups.new_id(&catalog),
-        )
+        let id = self.backups.new_id(&catalog);
+        BackupWriter::after(self.backups, &self.engine, &self.parent, &id)
     }
 
     /// Writes the part, then the manifest.
@@ -215,7 +214,9 @@ impl<'f> Follower<'f> {
         let bytes = manifest.encode();
         let store = &*self.backups.store;
         store.put(&growing.id.manifest_name(), &bytes)?;
-        if self.last_manifest.replace(bytes).is_none() {
+        let is_first_manifest = self.last_manifest.is_none();
+        self.last_manifest = Some(bytes);
+        if is_first_manifest {
             store.delete(&growing.id.progress_name())?;
         }
         self.due = None;
@@ -228,11 +229,8 @@ impl<'f> Follower<'f> {
         let (Some(growing), Some(written)) = (&self.growing, &self.last_manifest) else {
             return Ok(());
         };
-        let found = match self
-            .backups
-            .store
-            .read(&growing.id.manifest_name(), 0, written.len() + 1)
-        {
+        let name = growing.id.manifest_name();
+        let found = match self.backups.store.read(&name, 0, written.len() + 1) {
             Err(StoreError::NotFound { .. }) => Vec::new(),
             read => read?,
         };

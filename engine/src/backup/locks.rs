@@ -83,7 +83,10 @@ impl Backups {
                 }
                 Ok(_) | Err(StoreError::NotFound { .. }) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot lock the backups; an expiry may remove them while they are read");
+                    tracing::warn!(
+                        %error,
+                        "cannot lock the backups; an expiry may remove them while they are read"
+                    );
                     return Ok((catalog, None));
                 }
             }
@@ -109,8 +112,10 @@ impl Backups {
             .manifests()
             .map(|manifest| manifest.backup_id())
             .filter(|id| id >= first);
-        Ok(needed
-            .all(|id| names.contains(&id.manifest_name()) && !names.contains(&id.expired_name())))
+        let is_intact = |id: BackupId| {
+            names.contains(&id.manifest_name()) && !names.contains(&id.expired_name())
+        };
+        Ok(needed.all(is_intact))
     }
 }
 

@@ -97,6 +97,13 @@ impl Position {
         self.log_end().next_index()
     }
 
+    /// Whether the log id is whole or absent, and no number is out of reach.
+    fn is_valid(&self) -> bool {
+        let numbers = [self.term.unwrap_or(0), self.index.unwrap_or(0), self.txn_id];
+        let is_reachable = numbers.iter().all(|number| *number < NEVER_REACHED);
+        self.term.is_some() == self.index.is_some() && is_reachable
+    }
+
     fn log_end(&self) -> LogEnd {
         LogEnd {
             previous: self.log_id(),
@@ -245,34 +252,27 @@ impl Manifest {
                 "it has format {found}, but this program supports format {FORMAT_VERSION}"
             ));
         }
-        let full = manifest.kind == BackupKind::Full;
-        let numbers = [&manifest.start, &manifest.end]
-            .into_iter()
-            .flat_map(|position| {
-                [
-                    position.term.unwrap_or(0),
-                    position.index.unwrap_or(0),
-                    position.txn_id,
-                ]
-            });
-        if BackupId::parse(&manifest.id).is_none()
-            || full == manifest.parent.is_some()
-            || (full && !manifest.sealed)
-            || (!full && manifest.pages > 0)
-            || [&manifest.start, &manifest.end]
-                .iter()
-                .any(|at| at.term.is_some() != at.index.is_some())
-            || numbers.max() >= Some(NEVER_REACHED)
-            || manifest
-                .end
-                .next_index()
-                .0
-                .checked_sub(manifest.start.next_index().0)
-                != Some(manifest.frames)
-        {
+        if !manifest.is_consistent() {
             return Err("it contradicts itself".into());
         }
         Ok(manifest)
+    }
+
+    /// Whether the fields are valid and agree with each other.
+    fn is_consistent(&self) -> bool {
+        let fits_its_kind = match self.kind {
+            BackupKind::Full => self.parent.is_none() && self.sealed,
+            BackupKind::Incremental => self.parent.is_some() && self.pages == 0,
+        };
+        if BackupId::parse(&self.id).is_none() || !fits_its_kind {
+            return false;
+        }
+        if !self.start.is_valid() || !self.end.is_valid() {
+            return false;
+        }
+        let first = self.start.next_index().0;
+        let end = self.end.next_index().0;
+        end.checked_sub(first) == Some(self.frames)
     }
 
     /// The database.
@@ -296,11 +296,9 @@ impl Manifest {
     /// The state before the first frame. Its membership is `None` if a frame of this backup
     /// replaces it.
     pub(super) fn start_state(&self) -> AppliedState {
-        self.start.state(
-            self.membership
-                .as_ref()
-                .filter(|entry| Some(entry.log_id()) <= self.start.log_id()),
-        )
+        let membership = self.membership.as_ref();
+        let at_start = membership.filter(|entry| Some(entry.log_id()) <= self.start.log_id());
+        self.start.state(at_start)
     }
 
     /// The state after the last frame.

@@ -97,6 +97,7 @@ impl<'m> Meter<'m> {
                 self.clock.sleep(wait);
             }
         }
+
         let elapsed = elapsed();
         let rate = (u128::from(self.moved_bytes) * 1_000_000_000)
             .checked_div(elapsed.as_nanos())

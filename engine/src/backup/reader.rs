@@ -79,15 +79,15 @@ pub(super) fn replay(
                 for (first, bytes) in runs {
                     let start = u64::from(first.0);
                     let count = (bytes.len() / PAGE_BYTES) as u64;
-                    if !pages_allowed
-                        || start < next_page
-                        || start + count > u64::from(manifest.page_count)
-                    {
+                    let end = start + count;
+                    let is_in_order = pages_allowed && start >= next_page;
+                    if !is_in_order || end > u64::from(manifest.page_count) {
                         return Err(damaged(format!(
                             "the pages from {first} are out of order or past the end"
                         )));
                     }
-                    (pages, next_page) = (pages + count, start + count);
+                    pages += count;
+                    next_page = end;
                     sink(ReplayItem::Pages(first, bytes))
                         .map_err(|error| rejected(error, format!("page {first}")))?;
                 }
@@ -118,7 +118,11 @@ pub(super) fn replay(
         }
         Ok(Continue(()))
     })?;
-    if flow.is_continue() && (tracker.state != manifest.end_state() || pages != manifest.pages) {
+
+    if flow.is_break() {
+        return Ok(flow);
+    }
+    if tracker.state != manifest.end_state() || pages != manifest.pages {
         return Err(damaged(format!(
             "it does not match its pages and frames, which end at {:?}",
             tracker.state.log_id
@@ -144,9 +148,10 @@ pub(super) fn read_chunks(
         // An early return drops `blocks`, which stops the thread after its current read.
         let (sender, blocks) = sync_channel(1);
         let read = move || {
-            read_ahead(store, manifest, &sender)
-                .or_else(|error| sender.send(Err(error)))
-                .ok()
+            if let Err(error) = read_ahead(store, manifest, &sender) {
+                // The receiver may have stopped already.
+                let _ = sender.send(Err(error));
+            }
         };
         std::thread::Builder::new()
             .name("read-ahead".into())
@@ -159,6 +164,7 @@ pub(super) fn read_chunks(
                     message,
                 }
             })?;
+
         for (number, info) in (1..).zip(&manifest.parts) {
             let name = id.part_name(number);
             let mut part = PartReader {
@@ -174,8 +180,10 @@ pub(super) fn read_chunks(
                 );
             }
             while part.left > 0 {
-                let left = part.left;
-                if each(part.next_chunk(info.bytes - left)?, left - part.left)?.is_break() {
+                let left_before = part.left;
+                let content = part.next_chunk(info.bytes - left_before)?;
+                let stored_bytes = left_before - part.left;
+                if each(content, stored_bytes)?.is_break() {
                     return Ok(Break(()));
                 }
             }
@@ -244,14 +252,11 @@ impl PartReader<'_> {
         let mut joined = Vec::new();
         while joined.len() < count {
             if self.buffer.is_empty() {
-                (self.buffer, self.hash) = self
-                    .blocks
-                    .recv()
-                    .expect("the read-ahead thread panicked")?;
+                let block = self.blocks.recv().expect("the read-ahead thread panicked");
+                (self.buffer, self.hash) = block?;
             }
-            let bytes = self
-                .buffer
-                .split_to(self.buffer.len().min(count - joined.len()));
+            let length = self.buffer.len().min(count - joined.len());
+            let bytes = self.buffer.split_to(length);
             if bytes.len() == count {
                 return Ok(bytes);
             }

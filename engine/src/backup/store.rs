@@ -186,20 +186,18 @@ impl DirectoryStore {
         within: &str,
         found: &mut Vec<ObjectInfo>,
     ) -> Result<(), StoreError> {
-        for entry in self
-            .names(path)?
-            .into_iter()
-            .flatten()
-            .filter(|entry| !belongs_to_file_system(entry))
-        {
+        for entry in self.names(path)?.unwrap_or_default() {
+            if belongs_to_file_system(&entry) {
+                continue;
+            }
             let target = path.join(&entry);
             let name = format!("{within}{entry}");
+            let is_partial = target
+                .extension()
+                .is_some_and(|extension| extension == PARTIAL);
             if self.names(&target)?.is_some() {
                 self.list_in(&target, &format!("{name}/"), found)?;
-            } else if target
-                .extension()
-                .is_none_or(|extension| extension != PARTIAL)
-            {
+            } else if !is_partial {
                 match self.open(&name) {
                     Ok(file) => found.push(ObjectInfo {
                         name,
@@ -312,7 +310,8 @@ impl BackupStore for DirectoryStore {
             return Ok(());
         };
         self.disk.sync_dir(folder)?;
-        if left.iter().all(|name| name.ends_with(".partial")) && folder != self.root {
+        let has_no_object = left.iter().all(|name| name.ends_with(".partial"));
+        if has_no_object && folder != self.root {
             unless_gone(self.disk.remove_dir_all(folder))?;
             self.disk
                 .sync_dir(folder.parent().expect("folders are inside the root"))?;
@@ -401,7 +400,10 @@ impl Drop for FileWriter {
         if !self.finished
             && let Err(error) = self.disk.remove_file(&self.partial)
         {
-            tracing::warn!(%error, "cannot remove a partial backup object; the next write of that object removes it");
+            tracing::warn!(
+                %error,
+                "cannot remove a partial backup object; the next write of that object removes it"
+            );
         }
     }
 }

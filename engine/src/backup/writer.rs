@@ -167,9 +167,12 @@ impl Backups {
         if from < until {
             let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
             meter.add_total(engine.journal_bytes_from(from));
-            let mut writer = BackupWriter::after(self, engine, &parent, &self.new_id(&catalog))?;
+            let id = self.new_id(&catalog);
+            let mut writer = BackupWriter::after(self, engine, &parent, &id)?;
             writer.copy_frames(engine, until, &pin, &mut meter)?;
-            self.publish(backup.insert(writer.manifest(as_of_micros)))?;
+            let manifest = writer.manifest(as_of_micros);
+            self.publish(&manifest)?;
+            backup = Some(manifest);
         }
         let found_leftovers = !catalog.leftovers.is_empty();
         Ok(BackupReport {
@@ -228,25 +231,9 @@ impl Backups {
         let resumed = resumable.is_some();
         let (point, source) = match resumable {
             Some(resumable) => resumable,
-            None => {
-                let id = BackupId::of_full(
-                    self.clock.wall_micros(),
-                    self.clock.draw(),
-                    catalog.newest_id().as_ref(),
-                );
-                let source = engine.seed_source(self.options.hold_bytes)?;
-                (
-                    BackupResume::new(
-                        engine,
-                        &id,
-                        BackupKind::Full,
-                        source.checkpoint(),
-                        source.page_count(),
-                    ),
-                    source,
-                )
-            }
+            None => self.start_full(engine, catalog)?,
         };
+
         let mut source = source.until_applied();
         let mut writer = BackupWriter::begin(self, point, None)?;
         let mut meter = Meter::new(&*self.clock, self.options.bytes_per_second, on_progress);
@@ -264,6 +251,28 @@ impl Backups {
             begun_anew_because,
             found_leftovers,
         })
+    }
+
+    /// Chooses the id and the checkpoint of a new full backup.
+    fn start_full(
+        &self,
+        engine: &Engine,
+        catalog: &Catalog,
+    ) -> Result<(BackupResume, SeedSource), BackupError> {
+        let id = BackupId::of_full(
+            self.clock.wall_micros(),
+            self.clock.draw(),
+            catalog.newest_id().as_ref(),
+        );
+        let source = engine.seed_source(self.options.hold_bytes)?;
+        let point = BackupResume::new(
+            engine,
+            &id,
+            BackupKind::Full,
+            source.checkpoint(),
+            source.page_count(),
+        );
+        Ok((point, source))
     }
 
     /// The newest interrupted full backup of this cluster, if it is newer than every complete
@@ -306,7 +315,9 @@ impl Backups {
         engine: &Engine,
         catalog: &'c Catalog,
     ) -> Result<ChainEnd<'c>, BackupError> {
-        if let Some(chain) = open_chain(catalog).filter(|chain| chain.is_long()) {
+        if let Some(chain) = open_chain(catalog)
+            && chain.is_long()
+        {
             let increment_bytes = chain.increment_bytes();
             let full_bytes = chain.full().stored_bytes;
             return Ok(Err(WhyFull::ChainIsLong {
@@ -334,10 +345,12 @@ impl Backups {
             }
             Err(error) => return Err(error.into()),
         };
-        if let Some(last) = end.log_id()
-            && engine.log_id(last.index).zip(engine.chain_at(last.index)) != Some((last, end.chain))
-        {
-            return Ok(Err(WhyFull::NotInJournal { index: last.index }));
+        if let Some(last) = end.log_id() {
+            let log_id = engine.log_id(last.index);
+            let chain_value = engine.chain_at(last.index);
+            if log_id != Some(last) || chain_value != Some(end.chain) {
+                return Ok(Err(WhyFull::NotInJournal { index: last.index }));
+            }
         }
         Ok(Ok((chain.newest(), pin)))
     }
@@ -359,11 +372,10 @@ impl Backups {
         let parent = self.seal(parent)?;
         let from = parent.manifest.end.next_index();
         let until = full.end.next_index();
-        meter.add_total(
-            engine
-                .journal_bytes_from(from)
-                .saturating_sub(engine.journal_bytes_from(until)),
-        );
+        let bytes_from_parent = engine.journal_bytes_from(from);
+        let bytes_after_full = engine.journal_bytes_from(until);
+        meter.add_total(bytes_from_parent.saturating_sub(bytes_after_full));
+
         let id = full
             .backup_id()
             .before(self.clock.draw(), &parent.manifest.backup_id());
@@ -371,7 +383,10 @@ impl Backups {
         match writer.copy_frames(engine, until, pin, meter) {
             Ok(()) => self.publish(&writer.manifest(full.as_of_micros)),
             Err(error @ (BackupError::Pin(_) | BackupError::Storage(_))) => {
-                tracing::warn!(%error, "the points between the previous backup and this full one cannot be restored");
+                tracing::warn!(
+                    %error,
+                    "the points between the previous backup and this full one cannot be restored"
+                );
                 drop(writer);
                 Ok(self.remove(&id)?)
             }
@@ -400,6 +415,7 @@ impl Backups {
         }
         self.store.put(&id.manifest_name(), &manifest.encode())?;
         self.store.delete(&id.progress_name())?;
+
         let is_abandoned = |name: &str| {
             let owner = name
                 .split_once('/')
@@ -408,8 +424,11 @@ impl Backups {
             owner.is_some_and(|owner| owner <= id && name != owner.expired_name())
         };
         if let Err(error) = self.store.discard_unfinished(&is_abandoned) {
-            tracing::warn!(%error, "cannot discard the unfinished writes of earlier backups; the next backup tries \
-                 again");
+            tracing::warn!(
+                %error,
+                "cannot discard the unfinished writes of earlier backups; the next backup tries \
+                 again"
+            );
         }
         Ok(())
     }
@@ -436,11 +455,10 @@ impl Backups {
 fn open_chain(catalog: &Catalog) -> Option<&Chain> {
     let chain = catalog.chains.last()?;
     let newest = chain.newest().manifest.backup_id();
-    catalog
-        .problems
-        .iter()
-        .all(|problem| problem.id < newest)
-        .then_some(chain)
+    if catalog.problems.iter().any(|problem| problem.id >= newest) {
+        return None;
+    }
+    Some(chain)
 }
 
 fn page_bytes(pages: u32) -> u64 {
@@ -510,14 +528,11 @@ impl<'w> BackupWriter<'w> {
             &parent.manifest.end_state(),
             0,
         );
-        Self::begin(
-            backups,
-            point,
-            Some(Parent {
-                id: parent.manifest.id.clone(),
-                manifest: parent.manifest_hash,
-            }),
-        )
+        let parent = Parent {
+            id: parent.manifest.id.clone(),
+            manifest: parent.manifest_hash,
+        };
+        Self::begin(backups, point, Some(parent))
     }
 
     /// Step 2 of a full backup: stores the rest of a seed stream.
@@ -572,12 +587,11 @@ impl<'w> BackupWriter<'w> {
             pin.check()?;
             let from = self.tracker.next_index();
             let read = engine.read_frames(from, until, self.backups.options.chunk_bytes);
-            // The journal may have been purged since the pin was checked.
-            let frames = read.or_else(|error| {
-                pin.check()
-                    .map_err(BackupError::from)
-                    .and(Err(error.into()))
-            })?;
+            if read.is_err() {
+                // The journal may have been purged since the pin was checked.
+                pin.check()?;
+            }
+            let frames = read?;
             assert!(
                 !frames.is_empty(),
                 "the journal is pinned from frame {from} on"
@@ -607,7 +621,10 @@ impl<'w> BackupWriter<'w> {
             .accept(frame)
             .unwrap_or_else(|what| panic!("the journal is out of order: {what}"));
         self.frames.push_frame(frame);
-        Ok(self.frames.len() >= self.backups.options.chunk_bytes && self.flush_frames()?)
+        if self.frames.len() < self.backups.options.chunk_bytes {
+            return Ok(false);
+        }
+        self.flush_frames()
     }
 
     /// Writes all buffered frames and completes the part.
@@ -628,7 +645,8 @@ impl<'w> BackupWriter<'w> {
             return Ok(());
         };
         let raw = self.pages.take();
-        if self.write_chunk(ChunkKind::Pages, raw)? {
+        let part_complete = self.write_chunk(ChunkKind::Pages, raw)?;
+        if part_complete {
             // The target is read after the pages, so no stored page is newer than it.
             self.point.target = source
                 .target()?
@@ -646,13 +664,12 @@ impl<'w> BackupWriter<'w> {
         if self.part.is_none() {
             let number = self.point.parts.len() + 1;
             let object = self.backups.store.create(&self.id.part_name(number))?;
-            self.part
-                .insert(OpenPart {
-                    object,
-                    hash: Xxh3::new(),
-                    bytes: 0,
-                })
-                .write(&part_header(&self.id, number))?;
+            let part = self.part.insert(OpenPart {
+                object,
+                hash: Xxh3::new(),
+                bytes: 0,
+            });
+            part.write(&part_header(&self.id, number))?;
         }
         let part = self.part.as_mut().expect("opened above");
         part.write(&bytes)?;

@@ -32,7 +32,7 @@ use calamus_disk::ids::{Generation, LogId, PageNumber, Term};
 use calamus_disk::{Disk, OpenMode, WriteBehind, belongs_to_file_system, create_dir_durable};
 
 use crate::backup::error::RestoreError;
-use crate::backup::progress::{Meter, Stage};
+use crate::backup::progress::{Meter, Stage, Stopped};
 use crate::backup::reader::{ReplayItem, ReplaySink};
 use crate::engine::recovery::in_place::PutError;
 use crate::engine::recovery::replay::BlindReplay;
@@ -76,24 +76,26 @@ impl<'d> Destination<'d> {
         let lock = take_lock(&**disk, directory).map_err(lock_error)?;
         // Another process may have used the directory before the lock was taken.
         ensure_empty(&**disk, directory, replace)?;
+
         let has_meta = Engine::exists(&**disk, directory)?;
         let mark = directory.join(MARKER);
         if !has_meta && disk.exists(&mark)? {
             remove_other_generations(&**disk, directory, Generation(u64::MAX))?;
         }
-        if let (true, Ok(meta)) = (has_meta, read_meta(&**disk, directory)) {
+        if has_meta && let Ok(meta) = read_meta(&**disk, directory) {
             remove_other_generations(&**disk, directory, meta.generation)?;
         }
         if !disk.exists(&mark)? {
             disk.open(&mark, OpenMode::CreateNew)?.sync_data()?;
         }
         disk.sync_dir(directory)?;
+
         // A vote counts only if it is readable and the directory has a `node.meta`.
-        let read = || SlotFile::read(&**disk, &Paths::vote(directory), VOTE_SLOT_BYTES).ok();
-        let vote = has_meta
-            .then(read)
-            .flatten()
-            .and_then(|bytes| Vote::decode(&bytes).ok().flatten());
+        let vote = if has_meta {
+            readable_vote(&**disk, directory)
+        } else {
+            None
+        };
         let highest = Paths::highest_generation(&**disk, directory)?;
         let generation = highest.map_or(Generation(1), Generation::next);
         let home = Paths::generation(directory, generation);
@@ -128,8 +130,10 @@ impl<'d> Destination<'d> {
             pages = Some(NewPages::new(WriteBehind::new(file), page_count));
         }
         // The replay reads the file, so all pages must be written before the first record.
-        let end_pages =
-            |pages: &mut Option<NewPages<_>>| pages.take().map_or(Ok(()), |mut pages| pages.end());
+        let end_pages = |pages: &mut Option<NewPages<_>>| match pages.take() {
+            Some(mut pages) => pages.end(),
+            None => Ok(()),
+        };
         let data = DataFile::open(&**self.disk, &path, OpenMode::Write, self.options.map_bytes)?;
         let mut replay = BlindReplay::new(&data);
         source(&mut |item| match item {
@@ -145,6 +149,7 @@ impl<'d> Destination<'d> {
         })?;
         end_pages(&mut pages)?;
         replay.flush()?;
+
         let page = data
             .read_unverified(PageNumber(0))?
             .ok_or_else(|| differs("it has no page 0"))?;
@@ -178,10 +183,9 @@ impl<'d> Destination<'d> {
         // Read through a new handle, not one that wrote the file.
         let file = self.disk.open(&Paths::data(&self.home), OpenMode::Read)?;
         meter.add_total(offset_of(PageNumber(superblock.page_count)));
-        let mut report = |bytes| {
-            meter
-                .moved(Stage::Verify, bytes)
-                .map_or(ControlFlow::Break(()), ControlFlow::Continue)
+        let mut report = |bytes| match meter.moved(Stage::Verify, bytes) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(Stopped) => ControlFlow::Break(()),
         };
         match digest_of_file(
             &*file,
@@ -202,10 +206,9 @@ impl<'d> Destination<'d> {
     /// The id of a new entry after `end`. It has the highest term of the log and the vote, and at
     /// least term 1.
     pub(super) fn next_log_id(&self, end: LogEnd) -> LogId {
-        let highest = self
-            .vote
-            .map(|vote| vote.term)
-            .max(end.previous.map(|last| last.term));
+        let vote_term = self.vote.map(|vote| vote.term);
+        let log_term = end.previous.map(|last| last.term);
+        let highest = vote_term.max(log_term);
         LogId {
             term: highest.unwrap_or_default().max(Term(1)),
             index: end.next_index(),
@@ -261,9 +264,17 @@ impl Drop for Destination<'_> {
         if !self.switched
             && let Err(error) = self.disk.remove_dir_all(&self.home)
         {
-            tracing::warn!(%error, "cannot remove an unfinished restore; the next restore or start removes it");
+            tracing::warn!(
+                %error,
+                "cannot remove an unfinished restore; the next restore or start removes it"
+            );
         }
     }
+}
+
+fn readable_vote(disk: &dyn Disk, directory: &Path) -> Option<Vote> {
+    let bytes = SlotFile::read(disk, &Paths::vote(directory), VOTE_SLOT_BYTES).ok()?;
+    Vote::decode(&bytes).ok().flatten()
 }
 
 pub(super) fn differs(what: impl Into<String>) -> RestoreError {
@@ -285,7 +296,8 @@ fn ensure_empty(disk: &dyn Disk, directory: &Path, replace: bool) -> Result<(), 
     let mut found = disk.list_dir(directory)?;
     found.retain(|name| !belongs_to_file_system(name) && name != "lock");
     let has = |wanted: &str| found.iter().any(|name| name == wanted);
-    if found.is_empty() || (has(MARKER) && !has("node.meta")) {
+    let is_interrupted_restore = has(MARKER) && !has("node.meta");
+    if found.is_empty() || is_interrupted_restore {
         return Ok(());
     }
     let found = found

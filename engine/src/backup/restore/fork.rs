@@ -105,24 +105,22 @@ pub(super) fn fork(
         membership: None,
         ..restored.state.clone()
     };
-    if let Some(membership) = node.membership.map(|encode| encode(&identity)) {
+    if let Some(encode) = node.membership {
+        let membership = encode(&identity);
         let frame = frame_after(
             state.log_end(),
             FrameKind::Membership,
             Payload::new(membership.clone()),
         );
-        (state.log_id, state.chain) = (Some(frame.log_id()), frame.chain());
+        state.log_id = Some(frame.log_id());
+        state.chain = frame.chain();
         state.membership = Some((frame.log_id(), membership));
     }
+
     let start = state.log_end();
     let segment_bytes = options.journal.segment_bytes;
-    Journal::create(
-        disk.clone(),
-        &Paths::journal(&destination.home),
-        start,
-        options.journal,
-    )?
-    .close();
+    let journal_path = Paths::journal(&destination.home);
+    Journal::create(disk.clone(), &journal_path, start, options.journal)?.close();
     let meta = NodeMeta {
         generation,
         identity,
@@ -131,21 +129,12 @@ pub(super) fn fork(
         purged: None,
         segment_bytes,
     };
-    let store = Arc::new(
-        open_store(
-            disk,
-            directory,
-            &meta,
-            options,
-            Arc::default(),
-            destination.lock.clone(),
-        )?
-        .store,
-    );
+    let lock = destination.lock.clone();
+    let store = open_store(disk, directory, &meta, options, Arc::default(), lock)?.store;
+    let store = Arc::new(store);
 
-    let skip_to = node
-        .membership
-        .map(|_| last_skipped(restored.state.txn_id, wall_micros));
+    let is_node = node.membership.is_some();
+    let skip_to = is_node.then(|| last_skipped(restored.state.txn_id, wall_micros));
     let staged = stage_fork(&store, restored, timeline, skip_to, wall_micros)?;
     let frame = frame_after(start, FrameKind::Record, staged.payload);
     append_checked(&store.journal, vec![frame.clone()])?;
@@ -159,14 +148,13 @@ pub(super) fn fork(
         &|_| Ok(()),
     )?;
     store.journal.close();
-    Ok((
-        NodeMeta {
-            checkpoint: view.applied.clone(),
-            target: view.applied.clone(),
-            ..meta
-        },
-        timeline,
-    ))
+
+    let meta = NodeMeta {
+        checkpoint: view.applied.clone(),
+        target: view.applied.clone(),
+        ..meta
+    };
+    Ok((meta, timeline))
 }
 
 /// The txn id after which the new timeline continues.

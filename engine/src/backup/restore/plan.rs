@@ -70,10 +70,8 @@ fn chains<'c>(
 ) -> Result<Vec<&'c [Backup]>, RestoreError> {
     let Some(id) = upto else {
         if catalog.chains.is_empty() {
-            return Err(catalog
-                .problems
-                .first()
-                .map_or(RestoreError::NoBackup, damaged));
+            let problem = catalog.problems.first();
+            return Err(problem.map_or(RestoreError::NoBackup, damaged));
         }
         return Ok(catalog
             .chains
@@ -82,11 +80,8 @@ fn chains<'c>(
             .collect());
     };
     for chain in &catalog.chains {
-        if let Some(last) = chain
-            .backups
-            .iter()
-            .position(|backup| backup.manifest.id == id.as_str())
-        {
+        let is_named = |backup: &Backup| backup.manifest.id == id.as_str();
+        if let Some(last) = chain.backups.iter().position(is_named) {
             return Ok(vec![&chain.backups[..=last]]);
         }
     }
@@ -104,12 +99,14 @@ fn check_since(
     upto: Option<&BackupId>,
     full: &Manifest,
 ) -> Result<(), RestoreError> {
+    if upto.is_some() {
+        return Ok(());
+    }
     let full = full.backup_id();
-    let problem = catalog
-        .problems
-        .iter()
-        .find(|problem| upto.is_none() && problem.id >= full);
-    problem.map_or(Ok(()), |problem| Err(damaged(problem)))
+    match catalog.problems.iter().find(|problem| problem.id >= full) {
+        Some(problem) => Err(damaged(problem)),
+        None => Ok(()),
+    }
 }
 
 fn damaged(problem: &BackupProblem) -> RestoreError {
@@ -126,10 +123,10 @@ fn covered_ranges<'c>(chains: &[&'c [Backup]]) -> Vec<(&'c Manifest, &'c Manifes
     for chain in chains {
         let first = &chain[0].manifest;
         let last = &chain[chain.len() - 1].manifest;
-        match found
+        let overlapped = found
             .last_mut()
-            .filter(|(_, end)| first.end.txn_id <= end.end.txn_id)
-        {
+            .filter(|(_, end)| first.end.txn_id <= end.end.txn_id);
+        match overlapped {
             Some((_, end)) if end.end.txn_id <= last.end.txn_id => *end = last,
             // This chain comes from a lagging node.
             Some(_) => {}
@@ -177,40 +174,12 @@ pub(super) fn txn_at(
         set_back: 0..0,
     };
     search.add_gaps(&covered_ranges(&chains));
-    for manifest in chains
-        .iter()
-        .flat_map(|chain| &chain[1..])
-        .map(|backup| &backup.manifest)
-    {
-        let from = manifest.start.wall_time_micros;
-        let to = manifest.end.wall_time_micros;
-        if (from..to).contains(&micros) || to < from {
-            let known = search.crossings.len();
-            meter.add_total(manifest.stored_bytes);
-            let mut previous = (TxnId(manifest.start.txn_id), from);
-            let read = replay(
-                store,
-                manifest,
-                &mut start_of(manifest),
-                None,
-                meter,
-                &mut |item| {
-                    if let ReplayItem::Record(record, _) = item {
-                        search.step(previous, record.header.wall_time_micros);
-                        previous = (record.header.last_txn, record.header.wall_time_micros);
-                    }
-                    Ok(())
-                },
-            );
-            match read {
-                Ok(_) => {}
-                // Damage after the moment does not matter.
-                Err(RestoreError::Chain(ChainError::Damaged { .. }))
-                    if search.crossings.len() > known => {}
-                Err(error) => return Err(error),
-            }
+    for chain in &chains {
+        for increment in &chain[1..] {
+            search.read_increment(store, &increment.manifest, meter)?;
         }
     }
+
     let best = search
         .crossings
         .iter()
@@ -218,26 +187,29 @@ pub(super) fn txn_at(
     if let Some((_, Some(txn))) = best {
         return Ok((*txn, search.set_back_after));
     }
+
     // The log may end with a lagging clock. A backup from just before the jump shows how long its
     // state lasted.
     let lasted = |backup: &&Manifest| {
         search.set_back_after.contains(&TxnId(backup.end.txn_id))
             && (backup.end.wall_time_micros..=backup.as_of_micros).contains(&micros)
     };
-    if let Some(backup) = chains
+    let mut manifests = chains
         .iter()
         .copied()
         .flatten()
-        .map(|backup| &backup.manifest)
-        .find(lasted)
-    {
+        .map(|backup| &backup.manifest);
+    if let Some(backup) = manifests.find(lasted) {
         return Ok((TxnId(backup.end.txn_id), search.set_back_after));
     }
+
     // The moment may be in a damaged backup.
     let before = chains
         .iter()
         .rfind(|chain| chain[0].manifest.end.wall_time_micros <= micros);
-    check_since(catalog, upto, &before.unwrap_or(&chains[0])[0].manifest)?;
+    let nearest = before.unwrap_or(&chains[0]);
+    check_since(catalog, upto, &nearest[0].manifest)?;
+
     let ranges = list_ranges(&chains, |first, last| {
         format!(
             "{} to {}",
@@ -262,6 +234,41 @@ pub(super) fn txn_at(
 }
 
 impl TimeSearch {
+    /// Handles the records of an increment, if its time span contains the moment or runs backwards.
+    fn read_increment(
+        &mut self,
+        store: &dyn BackupStore,
+        manifest: &Manifest,
+        meter: &mut Meter<'_>,
+    ) -> Result<(), RestoreError> {
+        let from = manifest.start.wall_time_micros;
+        let to = manifest.end.wall_time_micros;
+        let runs_backwards = to < from;
+        if !runs_backwards && !(from..to).contains(&self.micros) {
+            return Ok(());
+        }
+
+        let known = self.crossings.len();
+        meter.add_total(manifest.stored_bytes);
+        let mut previous = (TxnId(manifest.start.txn_id), from);
+        let mut tracker = start_of(manifest);
+        let read = replay(store, manifest, &mut tracker, None, meter, &mut |item| {
+            if let ReplayItem::Record(record, _) = item {
+                self.step(previous, record.header.wall_time_micros);
+                previous = (record.header.last_txn, record.header.wall_time_micros);
+            }
+            Ok(())
+        });
+
+        let has_crossed = self.crossings.len() > known;
+        match read {
+            Ok(_) => Ok(()),
+            // Damage after the moment does not matter.
+            Err(RestoreError::Chain(ChainError::Damaged { .. })) if has_crossed => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Handles one record: after `txn`, the time moves from `from` to `to`.
     fn step(&mut self, (txn, from): (TxnId, u64), to: u64) {
         if to < from {
@@ -277,14 +284,12 @@ impl TimeSearch {
             let corrects = from < fell_to.midpoint(fell_from)
                 && fell_from <= self.micros
                 && (to - from) / 2 <= fell_from - fell_to;
-            self.crossings.push((
-                to - from,
-                if corrects {
-                    self.set_back_after.last().copied()
-                } else {
-                    Some(txn)
-                },
-            ));
+            let before = if corrects {
+                self.set_back_after.last().copied()
+            } else {
+                Some(txn)
+            };
+            self.crossings.push((to - from, before));
         }
     }
 
@@ -295,20 +300,22 @@ impl TimeSearch {
                 .get(number)
                 .map(|(first, _)| first.end.wall_time_micros)
         };
-        if let Some(begin) = begins(0).filter(|begin| self.micros < *begin) {
+        if let Some(begin) = begins(0)
+            && self.micros < begin
+        {
             self.crossings.push((begin - self.micros, None));
         }
         for (number, (_, last)) in ranges.iter().enumerate() {
             let end = last.end.wall_time_micros;
             let until = complete_until(last);
+            let next_begin = begins(number + 1);
+            let is_in_gap = until < self.micros && next_begin.is_none_or(|next| self.micros < next);
             if (end..=until).contains(&self.micros) {
-                self.crossings
-                    .push((until - end, Some(TxnId(last.end.txn_id))));
-            } else if until < self.micros
-                && begins(number + 1).is_none_or(|next| self.micros < next)
-            {
-                self.crossings
-                    .push((begins(number + 1).unwrap_or(self.micros) - until, None));
+                let txn = TxnId(last.end.txn_id);
+                self.crossings.push((until - end, Some(txn)));
+            } else if is_in_gap {
+                let width = next_begin.unwrap_or(self.micros) - until;
+                self.crossings.push((width, None));
             }
         }
     }

@@ -89,13 +89,9 @@ pub struct RecoverReport {
 pub fn examine(disk: &Arc<dyn Disk>, directory: &Path) -> Result<SurvivorReport, RestoreError> {
     ensure_exists(&**disk, directory)?;
     let _lock = take_read_lock(&**disk, directory).map_err(lock_error)?;
-    Ok(replay_journal(
-        disk,
-        directory,
-        &read_meta(&**disk, directory)?,
-        &mut |_| Ok(()),
-    )?
-    .0)
+    let meta = read_meta(&**disk, directory)?;
+    let (report, _) = replay_journal(disk, directory, &meta, &mut |_| Ok(()))?;
+    Ok(report)
 }
 
 /// Called before taking the lock, which could create files.
@@ -115,12 +111,10 @@ fn replay_journal(
     sink: ReplaySink<'_>,
 ) -> Result<(SurvivorReport, StateTracker), RestoreError> {
     let home = Paths::generation(directory, meta.generation);
-    let timeline = timeline_of(&DataFile::open(
-        &**disk,
-        &Paths::data(&home),
-        OpenMode::Read,
-        MAP_BYTES,
-    )?)?;
+    let data = DataFile::open(&**disk, &Paths::data(&home), OpenMode::Read, MAP_BYTES)?;
+    let timeline = timeline_of(&data)?;
+    drop(data);
+
     let mut tracker = StateTracker {
         state: meta.checkpoint.clone(),
         timeline,
@@ -149,6 +143,7 @@ fn replay_journal(
             ),
         })?;
     }
+
     let undecided = records
         .into_iter()
         .find(|(index, _)| Some(*index) > committed);
@@ -188,22 +183,26 @@ pub fn recover(
     if before != *expected {
         return Err(differs("the directory has changed since it was examined"));
     }
+
     let mut meter = Meter::new(clock, None, on_progress);
+    let old_home = Paths::generation(directory, old.generation);
     copy(
         &**disk,
-        &Paths::data(&Paths::generation(directory, old.generation)),
+        &Paths::data(&old_home),
         &Paths::data(&destination.home),
     )?;
     let superblock = destination.build(None, |sink| {
-        match replay_journal(disk, directory, &old, sink)?.0.last {
-            last if last == before.last => Ok(()),
-            last => Err(differs(format!(
-                "the replay ends at {last:?}, but the journal ends at {:?}",
-                before.last
-            ))),
+        let (replayed, _) = replay_journal(disk, directory, &old, sink)?;
+        if replayed.last != before.last {
+            return Err(differs(format!(
+                "the replay ends at {:?}, but the journal ends at {:?}",
+                replayed.last, before.last
+            )));
         }
+        Ok(())
     })?;
     destination.verify(&superblock, &restored, &mut meter)?;
+
     let NodeIdentity {
         name,
         listen,
