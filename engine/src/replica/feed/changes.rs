@@ -183,22 +183,23 @@ impl FrameChanges {
             operations,
             ..
         } = Record::decode(payload)?;
+        let contradiction = || RecordError {
+            offset: 0,
+            what: "an operation that contradicts its record",
+        };
         let mut changes: Vec<Change> = Vec::with_capacity(operations.len());
         for operation in operations {
             let txn = TxnId(header.first_txn.0 + u64::from(operation.txn));
             let in_order =
                 changes.last().is_none_or(|last| last.txn <= txn) && txn <= header.last_txn;
             let tree = operation.tree;
-            let kind = kind_of(operation, payload);
-            match kind.filter(|_| in_order) {
-                Some(kind) => changes.push(Change { txn, tree, kind }),
-                None => {
-                    return Err(RecordError {
-                        offset: 0,
-                        what: "an operation that contradicts its record",
-                    });
-                }
+            let Some(kind) = kind_of(operation, payload) else {
+                return Err(contradiction());
+            };
+            if !in_order {
+                return Err(contradiction());
             }
+            changes.push(Change { txn, tree, kind });
         }
         Ok(Self {
             record: Some((header, trees, changes)),
@@ -298,10 +299,12 @@ fn kind_of(operation: OperationView, payload: &Bytes) -> Option<ChangeKind> {
 
 fn value_of(value: ValueAt, payload: &Bytes) -> Option<ChangedValue> {
     let slice = |offset: u32, length: usize| {
-        let end = (offset as usize)
-            .checked_add(length)
-            .filter(|end| *end <= payload.len())?;
-        Some(payload.slice(offset as usize..end))
+        let start = offset as usize;
+        let end = start.checked_add(length)?;
+        if end > payload.len() {
+            return None;
+        }
+        Some(payload.slice(start..end))
     };
     Some(ChangedValue(match value {
         ValueAt::None => return None,
@@ -309,10 +312,8 @@ fn value_of(value: ValueAt, payload: &Bytes) -> Option<ChangedValue> {
         ValueAt::Span(offset, length) => ValueLayout::Whole(slice(offset, length as usize)?),
         ValueAt::Run(offset, length) => {
             let length = length as usize;
-            ValueLayout::Run(
-                slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?,
-                length,
-            )
+            let images = slice(offset, length.div_ceil(RUN_PAGE_BYTES) * PAGE_BYTES)?;
+            ValueLayout::Run(images, length)
         }
     }))
 }

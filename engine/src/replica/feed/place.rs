@@ -72,7 +72,8 @@ impl FeedPlace {
     /// # Errors
     /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
-        if !self.at.end.accept(changes.frame()) {
+        let follows = self.at.end.accept(changes.frame());
+        if !follows {
             return Err(FeedError::OtherHistory {
                 next: self.at.end.next_index(),
             });
@@ -85,9 +86,12 @@ impl FeedPlace {
         if (header.builds_on, header.base_digest, header.timeline) != state {
             return Ok(&[]);
         }
-        (self.at.txn_id, self.at.digest) = (header.last_txn, header.digest);
+        self.at.txn_id = header.last_txn;
+        self.at.digest = header.digest;
+
         let all = changes.all();
-        Ok(&all[all.partition_point(|change| change.txn <= self.after)..])
+        let first_new = all.partition_point(|change| change.txn <= self.after);
+        Ok(&all[first_new..])
     }
 }
 

@@ -31,13 +31,10 @@ pub(super) fn add_earlier_mark(
     first: LogIndex,
     oldest: Mark,
 ) -> Result<(), StorageError> {
-    let from = LogIndex(
-        first
-            .0
-            .max(oldest.end.next_index().0.saturating_sub(STEP_FRAMES)),
-    );
+    let until = oldest.end.next_index();
+    let from = first.max(LogIndex(until.0.saturating_sub(STEP_FRAMES)));
     let end = store.journal.end_before(from);
-    let headers = match read_headers(store, from, oldest.end.next_index()) {
+    let headers = match read_headers(store, from, until) {
         Ok(headers) => headers,
         Err(_) if store.journal.first_kept().next_index() > from => return Ok(()),
         Err(error) => return Err(error),
@@ -48,7 +45,8 @@ pub(super) fn add_earlier_mark(
     let mut digest = oldest.digest;
     for header in headers.iter().rev() {
         if (header.last_txn, header.digest) == (txn_id, digest) {
-            (txn_id, digest) = (header.builds_on, header.base_digest);
+            txn_id = header.builds_on;
+            digest = header.base_digest;
         }
     }
     store.marks.add(Mark {

@@ -143,7 +143,8 @@ impl StateTracker {
 
     /// Advances over `frame`. Returns its record, if it has one that is not void.
     pub(crate) fn accept(&mut self, frame: &Frame) -> Result<Option<Record>, String> {
-        if !self.state.log_end().accept(frame) {
+        let follows = self.state.log_end().accept(frame);
+        if !follows {
             return Err(format!(
                 "frame {} does not follow {:?}",
                 frame.log_id(),

@@ -71,8 +71,11 @@ struct SeedPermit(Arc<Core>);
 
 impl SeedPermit {
     fn take(core: &Arc<Core>) -> Option<Self> {
-        let free = !core.seeding.swap(true, Ordering::AcqRel);
-        free.then(|| Self(core.clone()))
+        let was_taken = core.seeding.swap(true, Ordering::AcqRel);
+        if was_taken {
+            return None;
+        }
+        Some(Self(core.clone()))
     }
 }
 
@@ -149,7 +152,8 @@ impl SeedReceiver {
     /// Accepts the next chunk. After an error the receiver is unusable.
     pub fn feed(&mut self, chunk: SeedChunk) -> Result<(), SeedError> {
         self.progress.step();
-        self.phase = match (std::mem::replace(&mut self.phase, SeedPhase::Broken), chunk) {
+        let phase = std::mem::replace(&mut self.phase, SeedPhase::Broken);
+        self.phase = match (phase, chunk) {
             (SeedPhase::Start, SeedChunk::Manifest(bytes)) => SeedPhase::Pages(self.start(&bytes)?),
             (
                 SeedPhase::Pages(mut seed),
@@ -172,21 +176,7 @@ impl SeedReceiver {
                     target, pages_sent, ..
                 },
             ) => {
-                if pages_sent != self.pages {
-                    let what = format!("{pages_sent} pages were sent and {} arrived", self.pages);
-                    return Err(SeedError::Stream(what));
-                }
-                seed.pages.end()?;
-                let SyncSink(data) = seed.pages.sink();
-                if !self
-                    .core
-                    .options
-                    .fail_points
-                    .is_set("seed.no_sync_before_switch")
-                {
-                    data.sync_data()?;
-                }
-                seed.pages = NewPages::complete(SyncSink(data.clone()), seed.page_count);
+                self.end_pages(&mut seed, pages_sent)?;
                 seed.target = seed.target.max(target);
                 SeedPhase::Frames(seed)
             }
@@ -198,13 +188,11 @@ impl SeedReceiver {
             }
             (SeedPhase::Frames(seed), SeedChunk::Done { last, chain }) => {
                 let journal = &seed.journal;
-                if last < seed.target
-                    || end_of(journal)
-                        != (LogEnd {
-                            previous: last,
-                            chain,
-                        })
-                {
+                let end = LogEnd {
+                    previous: last,
+                    chain,
+                };
+                if last < seed.target || end_of(journal) != end {
                     let what = format!(
                         "it ends at {last:?}, but its frames end at {:?}",
                         journal.last()
@@ -215,6 +203,23 @@ impl SeedReceiver {
             }
             _ => return Err(SeedError::Stream("a chunk is out of order".into())),
         };
+        Ok(())
+    }
+
+    /// Checks that all pages have arrived, and makes them durable.
+    fn end_pages(&self, seed: &mut PartialSeed, pages_sent: u64) -> Result<(), SeedError> {
+        if pages_sent != self.pages {
+            let what = format!("{pages_sent} pages were sent and {} arrived", self.pages);
+            return Err(SeedError::Stream(what));
+        }
+        seed.pages.end()?;
+
+        let SyncSink(data) = seed.pages.sink();
+        let fail_points = &self.core.options.fail_points;
+        if !fail_points.is_set("seed.no_sync_before_switch") {
+            data.sync_data()?;
+        }
+        seed.pages = NewPages::complete(SyncSink(data.clone()), seed.page_count);
         Ok(())
     }
 
@@ -409,15 +414,12 @@ impl SeedReceiver {
             state: checkpoint.clone(),
             timeline: timeline_of(&data)?,
         };
-        for_each_frame(
-            &journal,
-            tracker.next_index().0,
-            end.next_index().0,
-            |frame| {
-                self.progress.step();
-                tracker.accept(frame).map(drop).map_err(SeedError::Stream)
-            },
-        )?;
+        let from = tracker.next_index().0;
+        let until = end.next_index().0;
+        for_each_frame(&journal, from, until, |frame| {
+            self.progress.step();
+            tracker.accept(frame).map(drop).map_err(SeedError::Stream)
+        })?;
         journal.close();
         Ok(tracker.state)
     }
@@ -436,6 +438,7 @@ impl SeedReceiver {
         store.journal.enable_retries(self.core.reserve.clone());
         store.journal.limit_room(self.core.sizes().segment_bytes);
         let old = self.core.store();
+
         // Holding this lock until the switch ensures that no frame enters the old journal after the
         // copy.
         let mut current = self.core.store.exclusive();
@@ -448,6 +451,7 @@ impl SeedReceiver {
             );
             return Err(SeedError::Stream(what));
         }
+
         let same_history = match applied.log_id {
             Some(log_id) => old.journal.chain(log_id.index) == Some(applied.chain),
             None => old.journal.first_kept().previous.is_none(),
@@ -459,6 +463,7 @@ impl SeedReceiver {
                 append_checked(&store.journal, vec![frame.clone()])
             })?;
         }
+
         // Even if the update fails, `node.meta` may refer to the new generation, so it must be
         // kept.
         self.finished = true;
@@ -473,6 +478,7 @@ impl SeedReceiver {
             stop(&self.core, &old, &error);
             return Err(error.into());
         }
+
         self.core.pins.migrate(old.generation, &store);
         current.replace(store);
         drop(current);
@@ -567,11 +573,8 @@ fn stop(core: &Core, old: &Store, error: &StorageError) {
     core.failed.lock().get_or_insert_with(|| error.clone());
     let (done, wait) = completion();
     let why = error.clone();
-    if old
-        .journal
-        .run_in_order(Box::new(move || Err(why)), done)
-        .is_ok()
-    {
+    let queued = old.journal.run_in_order(Box::new(move || Err(why)), done);
+    if queued.is_ok() {
         // Wait until the journal has stopped. The result is always an error.
         let _ = wait();
     }
@@ -587,10 +590,14 @@ fn end_of(journal: &Journal) -> LogEnd {
 /// Checks that `frames` continue the journal, appends them, and waits until they are durable.
 pub(crate) fn append_checked(journal: &Journal, frames: Vec<Frame>) -> Result<(), StorageError> {
     let mut end = end_of(journal);
-    if let Some(frame) = frames.iter().find(|frame| !end.accept(frame)) {
-        let what = format!("frame {} does not follow the one before", frame.log_id());
-        return Err(StorageError::corrupted("the seed stream", 0, what));
+    for frame in &frames {
+        let follows = end.accept(frame);
+        if !follows {
+            let what = format!("frame {} does not follow the one before", frame.log_id());
+            return Err(StorageError::corrupted("the seed stream", 0, what));
+        }
     }
+
     let (done, wait) = completion();
     journal.append(frames, done)?;
     wait()

@@ -148,6 +148,7 @@ impl Engine {
                 shown(known)
             ));
         }
+
         let sent = LogEnd {
             previous: last,
             chain,
@@ -168,6 +169,7 @@ impl Engine {
                 shown(last)
             ));
         }
+
         let finished = self.core.meta.lock().value.checkpoint.log_id;
         if next_page.0 < page_count && finished < checkpoint.log_id {
             let here = shown(finished);
@@ -176,6 +178,7 @@ impl Engine {
                 "this node's checkpoint is at {here}, but the stream started at checkpoint {there}"
             ));
         }
+
         let stable = durable_and_applied(&store).previous;
         // If the target is purged here, the chain value of a later frame has already proved the
         // common history.
@@ -189,6 +192,7 @@ impl Engine {
                 "it reached {there}, but this node has applied {here}"
             ));
         }
+
         let begun = SeedSource::new(
             self.core.clone(),
             store,
@@ -345,7 +349,8 @@ impl SeedSource {
                     self.read_pages(next, max_bytes)?;
                 }
                 SourcePhase::Frames { end } => {
-                    if !self.read_frames(end, max_bytes)? {
+                    let any = self.read_frames(end, max_bytes)?;
+                    if !any {
                         self.ready.push_back(SeedChunk::Done {
                             last: end.previous,
                             chain: end.chain,
@@ -380,12 +385,14 @@ impl SeedSource {
             };
             return Ok(());
         }
+
         let wanted = u32::try_from((max_bytes / PAGE_BYTES).max(1)).unwrap_or(u32::MAX);
         let count = wanted.min(self.page_count - next);
         let mut buffer = vec![0; count as usize * PAGE_BYTES];
         self.store.copy_pages(PageNumber(next), &mut buffer)?;
         let target = self.target()?;
         let buffer = Bytes::from(buffer);
+
         let mut run_start = None;
         for index in 0..=count as usize {
             let page = buffer.get(index * PAGE_BYTES..(index + 1) * PAGE_BYTES);
@@ -455,8 +462,11 @@ impl SeedSource {
             return Ok(false);
         }
         let read = self.store.read_frames(next, until, max_bytes);
-        // The journal may have been purged since the pin was checked.
-        let frames = read.or_else(|error| self.check_pin().and(Err(error.into())))?;
+        if read.is_err() {
+            // The journal may have been purged since the pin was checked.
+            self.check_pin()?;
+        }
+        let frames = read?;
         assert!(
             !frames.is_empty(),
             "the journal is pinned from frame {next} on"
