@@ -22,7 +22,8 @@
 //!     txn.delete("birds", "robin")?;
 //!     txn.put("fish", "perch", "green")
 //! });
-//! assert_eq!(failed.unwrap_err().to_string(), "there is no tree named \"fish\"; create it first");
+//! let message = failed.unwrap_err().to_string();
+//! assert_eq!(message, "there is no tree named \"fish\"; create it first");
 //!
 //! // Dropping all handles and snapshots closes the database.
 //! drop(database);

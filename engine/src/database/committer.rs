@@ -223,12 +223,10 @@ impl Committer {
             self.enter(|open| open.batch.record_bytes_bound() <= open.batch.record_limit() / 2)?;
         let joined = match run(entered, durability, &mut work) {
             Some(joined) => joined,
-            None => run(
-                self.enter(|open| open.batch.is_empty())?,
-                durability,
-                &mut work,
-            )
-            .expect("the batch is not shared"),
+            None => {
+                let entered = self.enter(|open| open.batch.is_empty())?;
+                run(entered, durability, &mut work).expect("the batch is not shared")
+            }
         };
         self.settle(&joined.group)?;
         Ok((joined.txn_id, joined.result?))
@@ -284,7 +282,11 @@ impl Committer {
     /// so no leader can take the open group meanwhile.
     pub(super) fn wait_for_led(&self) -> Result<(), WriteError> {
         let mut state = self.state.lock();
-        while let Some(led) = state.led.clone().filter(|led| led.outcome.lock().is_none()) {
+        while let Some(led) = state.led.clone() {
+            let is_settled = led.outcome.lock().is_some();
+            if is_settled {
+                break;
+            }
             led.settled.wait(&mut state);
         }
         refusal(&state)
@@ -300,11 +302,11 @@ impl Committer {
             if !state.leading {
                 break;
             }
-            if !state
+            let is_led = state
                 .led
                 .as_ref()
-                .is_some_and(|led| Arc::ptr_eq(led, group))
-            {
+                .is_some_and(|led| Arc::ptr_eq(led, group));
+            if !is_led {
                 state.next = Some(group.clone());
             }
             group.settled.wait(&mut state);
@@ -312,6 +314,7 @@ impl Committer {
         state.leading = true;
         state.led = Some(group.clone());
         drop(state);
+
         let mut lead = LeaderGuard {
             committer: self,
             group,
@@ -438,6 +441,7 @@ fn run<T, E>(
             resume_unwind(panic);
         }
     };
+
     let is_of_size = result.as_ref().is_err_and(BatchError::is_of_size);
     let fits = !is_of_size && open.batch.check_record_bound().is_ok();
     // A limit that the closure has set must not apply to other transactions.
@@ -446,6 +450,7 @@ fn run<T, E>(
         open.abort();
         return None;
     }
+
     let result = if matches!(result, Ok(Ok(_))) {
         open.admit().and(result)
     } else {
@@ -479,7 +484,10 @@ fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), W
     };
     let applied = engine.applied();
     let last = engine.log_state().last;
-    let (term, index) = last.map_or((TERM, 0), |last| (last.term.0.max(TERM), last.index.0 + 1));
+    let (term, index) = match last {
+        Some(last) => (last.term.0.max(TERM), last.index.0 + 1),
+        None => (TERM, 0),
+    };
     let commit = applied.log_id.map(|log_id| log_id.index);
     let frame = Frame::encode(
         FrameKind::Record,
@@ -488,6 +496,7 @@ fn commit(engine: &Engine, batch: Batch, durability: Durability) -> Result<(), W
         engine.last_chain(),
         staged.payload,
     );
+
     if durability == Durability::EachCommit || engine.queued_bytes() > DEFERRED_BYTES {
         let (done, wait) = completion();
         engine

@@ -109,6 +109,7 @@ pub enum WriteError {
     #[error(transparent)]
     Apply(#[from] ApplyError),
 }
+
 impl From<ReadError> for WriteError {
     fn from(error: ReadError) -> Self {
         Self::Batch(error.into())
@@ -157,20 +158,17 @@ impl Database {
     /// Applies the frames after the last known commit index. Without consensus, every durable frame
     /// is committed.
     fn apply_journal_tail(&self) -> Result<(), OpenError> {
-        let end = self
-            .engine
-            .log_state()
-            .last
-            .map_or(0, |last| last.index.0 + 1);
+        let last = self.engine.log_state().last;
+        let end = last.map_or(0, |last| last.index.0 + 1);
         loop {
             let next = self.engine.applied().log_end().next_index().0;
             if next >= end {
                 return Ok(());
             }
-            for frame in self
+            let frames = self
                 .engine
-                .read_frames(LogIndex(next), LogIndex(end), 4 << 20)?
-            {
+                .read_frames(LogIndex(next), LogIndex(end), 4 << 20)?;
+            for frame in frames {
                 self.engine.apply(&frame)?;
             }
         }

@@ -35,7 +35,10 @@ impl Txn<'_> {
             failure: None,
         };
         let result = work(&mut txn);
-        txn.failure.map_or(Ok(result), Err)
+        match txn.failure {
+            Some(error) => Err(error),
+            None => Ok(result),
+        }
     }
 
     fn write<'t, T>(
@@ -52,7 +55,10 @@ impl Txn<'_> {
     }
 
     fn check(&self) -> Result<(), BatchError> {
-        self.failure.clone().map_or(Ok(()), Err)
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Opens a tree for reading. The view includes the transaction's own writes.
@@ -211,11 +217,9 @@ impl<'a> WriteTxn<'a> {
         let open = self.open.as_mut().expect("the transaction is open");
         open.batch.take_back()?;
         open.admit()?;
-        let (txn_id, group) = self
-            .open
-            .take()
-            .expect("the transaction is open")
-            .keep(self.durability);
+
+        let open = self.open.take().expect("the transaction is open");
+        let (txn_id, group) = open.keep(self.durability);
         self.committer.settle(&group)?;
         Ok(txn_id)
     }
