@@ -40,7 +40,13 @@ pub fn run(command: AboutCommand) -> Result<Exit, Failure> {
             let commit = option_env!("CALAMUS_COMMIT");
             let os = std::env::consts::OS;
             let arch = std::env::consts::ARCH;
-            let about = json!({ "version": version, "commit": commit, "format": FORMAT, "os": os, "arch": arch });
+            let about = json!({
+                "version": version,
+                "commit": commit,
+                "format": FORMAT,
+                "os": os,
+                "arch": arch,
+            });
             print(format!("{about}\n"), Exit::Done)
         }
         AboutCommand::Completions { shell } => {

@@ -32,7 +32,13 @@ pub struct ClientArgs {
 #[derive(Clone, Debug, Args)]
 struct ClientFlags {
     /// Addresses of cluster nodes as HOST:PORT, separated by commas. One reachable node is enough.
-    #[arg(long, env = "CALAMUS_ENDPOINTS", value_parser = endpoint_list, default_value = DEFAULT_ENDPOINTS, value_name = "A,B,C")]
+    #[arg(
+        long,
+        env = "CALAMUS_ENDPOINTS",
+        value_parser = endpoint_list,
+        default_value = DEFAULT_ENDPOINTS,
+        value_name = "A,B,C"
+    )]
     endpoints: Vec<EndpointList>,
     /// Print JSON.
     #[arg(long)]
@@ -40,8 +46,11 @@ struct ClientFlags {
 }
 
 fn endpoint_list(text: &str) -> Result<EndpointList, String> {
-    let found = Some(Endpoint::list(text)?).filter(|found| !found.is_empty());
-    found.ok_or_else(|| "it names no node; an example: 127.0.0.1:7001,127.0.0.1:7002".to_owned())
+    let found = Endpoint::list(text)?;
+    if found.is_empty() {
+        return Err("it names no node; an example: 127.0.0.1:7001,127.0.0.1:7002".to_owned());
+    }
+    Ok(found)
 }
 
 impl Args for ClientArgs {
@@ -97,12 +106,18 @@ impl ClientArgs {
             Client::connect_as_and_report(endpoints, options, peer::credentials(), report_waiting)
                 .await;
         let client = client.map_err(|error| not_connected(&error))?;
-        let Some(others) = client.other_clusters().filter(|_| !is_decided) else {
+        if is_decided {
+            return Ok(client);
+        }
+        let Some(others) = client.other_clusters() else {
             return Ok(client);
         };
+
         // Remove the topology file that was just created, or it would select a cluster on the next
         // attempt.
-        let _ = new_file.map(std::fs::remove_file);
+        if let Some(file) = new_file {
+            let _ = std::fs::remove_file(file);
+        }
         let why = format!(
             "{others}, and the rest to cluster {}; nothing was sent",
             client.topology().cluster_id
@@ -182,9 +197,9 @@ pub(super) async fn say_if_not_there_yet(client: Client, txn_id: u64, advice: &'
         .await
         .ok()
         .and_then(|answer| answer.read_point);
+    let newest = newest.map(|point| point.txn_id);
     if let Some(newest) = newest
-        .map(|newest| newest.txn_id)
-        .filter(|newest| *newest < txn_id)
+        && newest < txn_id
     {
         let _ = writeln!(
             io::stderr(),
@@ -217,13 +232,10 @@ pub fn write(bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Any other error in `written`.
 pub fn unless_gone(written: io::Result<()>) -> io::Result<()> {
-    written.or_else(|error| {
-        if error.kind() == io::ErrorKind::BrokenPipe {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match written {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        other => other,
+    }
 }
 
 /// Replaces a file atomically and durably.

@@ -15,6 +15,7 @@ use super::credentials::{CHECK_CREDENTIALS, CredentialFlags};
 use super::data::bytes::escape;
 use super::{Endpoint, Exit, Failure, block_on, table};
 use crate::access::certificates;
+use crate::config::ServeConfig;
 use crate::config::file::ConfigFile;
 use crate::config::flags::{self, Variables};
 use crate::peer;
@@ -84,12 +85,9 @@ pub fn run(args: ConfigArgs) -> Result<Exit, Failure> {
                 SettingsRequest {},
                 send,
             ));
-            show(
-                &answer
-                    .map_err(|error| failed(format!("cannot get the settings of {node}"), &error))?
-                    .settings,
-                json,
-            )
+            let answer = answer
+                .map_err(|error| failed(format!("cannot get the settings of {node}"), &error))?;
+            show(&answer.settings, json)
         }
         ConfigCommand::Show {
             node: None,
@@ -98,13 +96,14 @@ pub fn run(args: ConfigArgs) -> Result<Exit, Failure> {
             flags,
             ..
         } => {
-            let file = config
-                .into_iter()
-                .flat_map(|file| ["--config".into(), file.into()]);
-            show(
-                &flags::resolve(&file.chain(flags).collect::<Vec<_>>(), Variables::Read)?.settings,
-                json,
-            )
+            let mut arguments: Vec<OsString> = Vec::new();
+            if let Some(file) = config {
+                arguments.push("--config".into());
+                arguments.push(file.into());
+            }
+            arguments.extend(flags);
+            let resolved = flags::resolve(&arguments, Variables::Read)?;
+            show(&resolved.settings, json)
         }
         ConfigCommand::Log {
             filter,
@@ -136,52 +135,56 @@ pub fn run(args: ConfigArgs) -> Result<Exit, Failure> {
 
 fn check(file: &Path) -> Result<Exit, Failure> {
     let config = flags::resolve(&["--config".into(), file.into()], Variables::Ignore)?;
-    // The checks that concern several settings, or other files.
-    let check_together = || {
-        config.space()?;
-        config.reach()?;
-        config.file.iter().try_for_each(ConfigFile::check_keys)?;
-        for (name, plan) in config
-            .file
-            .as_ref()
-            .map(ConfigFile::targets)
-            .unwrap_or_default()
-            .scheduled()
-        {
-            if let Some(missing) = plan.care.test_dir.as_ref().filter(|dir| !dir.is_dir()) {
-                let why = format!("{} is not a directory", missing.display());
-                return Err(Failure::new(
-                    format!("the target `{name}` cannot be tested"),
-                    why,
-                    "create it",
-                ));
-            }
-        }
-        certificates::load(&config).map(drop)
-    };
-    check_together().map_err(|failure| {
-        let text = failure.to_string();
-        let line_if_named = |Setting {
-                                 name,
-                                 value,
-                                 source,
-                             }: &Setting| {
-            let is_named = text.contains(&format!("--{}", name.replace('_', "-")))
-                || value.starts_with('/') && text.contains(value);
-            source
-                .strip_prefix("file, ")
-                .filter(|_| is_named)
-                .map(|line| format!(", {line} ({name})"))
-        };
-        let lines: String = config.settings.iter().filter_map(line_if_named).collect();
-        let what = format!("{}{lines}: {}", file.display(), failure.what);
-        Failure {
-            what,
-            exit: Exit::Failed,
-            ..failure
-        }
-    })?;
+    check_together(&config).map_err(|failure| with_lines(failure, file, &config.settings))?;
     print(format!("{} is valid\n", file.display()), Exit::Done)
+}
+
+/// The checks that concern several settings, or other files.
+fn check_together(config: &ServeConfig) -> Result<(), Failure> {
+    config.space()?;
+    config.reach()?;
+    if let Some(file) = &config.file {
+        file.check_keys()?;
+    }
+
+    let targets = config
+        .file
+        .as_ref()
+        .map(ConfigFile::targets)
+        .unwrap_or_default();
+    for (name, plan) in targets.scheduled() {
+        if let Some(dir) = &plan.care.test_dir
+            && !dir.is_dir()
+        {
+            let what = format!("the target `{name}` cannot be tested");
+            let why = format!("{} is not a directory", dir.display());
+            return Err(Failure::new(what, why, "create it"));
+        }
+    }
+    certificates::load(config)?;
+    Ok(())
+}
+
+/// Adds the file to a failure, and the lines of the settings that its text names.
+fn with_lines(failure: Failure, file: &Path, settings: &[Setting]) -> Failure {
+    let text = failure.to_string();
+    let mut lines = String::new();
+    for setting in settings {
+        let Some(line) = setting.source.strip_prefix("file, ") else {
+            continue;
+        };
+        let flag = format!("--{}", setting.name.replace('_', "-"));
+        let names_path = setting.value.starts_with('/') && text.contains(&setting.value);
+        if text.contains(&flag) || names_path {
+            lines += &format!(", {line} ({})", setting.name);
+        }
+    }
+    let what = format!("{}{lines}: {}", file.display(), failure.what);
+    Failure {
+        what,
+        exit: Exit::Failed,
+        ..failure
+    }
 }
 
 fn show(settings: &[Setting], json: bool) -> Result<Exit, Failure> {
@@ -192,29 +195,18 @@ fn show(settings: &[Setting], json: bool) -> Result<Exit, Failure> {
                 json!({ "value": one.value, "source": one.source }),
             )
         };
-        return print(
-            format!(
-                "{:#}\n",
-                serde_json::Value::from_iter(settings.iter().map(entry))
-            ),
-            Exit::Done,
-        );
+        let document: serde_json::Value = settings.iter().map(entry).collect();
+        return print(format!("{document:#}\n"), Exit::Done);
     }
     let mut rows = table::new(&["setting", "value", "from"]);
-    for Setting {
-        name,
-        value,
-        source,
-    } in settings
-    {
-        rows.add_row(
-            [
-                name.as_str(),
-                if value.is_empty() { "-" } else { value },
-                source,
-            ]
-            .map(|text| escape(text.as_bytes())),
-        );
+    for setting in settings {
+        let value = if setting.value.is_empty() {
+            "-"
+        } else {
+            setting.value.as_str()
+        };
+        let cells = [setting.name.as_str(), value, setting.source.as_str()];
+        rows.add_row(cells.map(|text| escape(text.as_bytes())));
     }
     print(format!("{}\n", rows.trim_fmt()), Exit::Done)
 }

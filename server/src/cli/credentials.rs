@@ -50,34 +50,31 @@ impl CredentialFlags {
         let dialer = self.dialer()?;
         if dialer.is_secure() {
             let credentials = Credentials::from(dialer);
-            peer::act_as(match self.account()? {
+            let credentials = match self.account()? {
                 Some((user, password)) => credentials.with_password(user, password),
                 None => credentials,
-            });
+            };
+            peer::act_as(credentials);
         }
         Ok(())
     }
 
     pub fn dialer(&self) -> Result<Dialer, Failure> {
         let Some(files) = self.certificates.files()? else {
+            if self.user.is_none() {
+                return Ok(Dialer::default());
+            }
             let next = "add --certs DIR, or --tls-ca FILE, with the cluster's ca.crt";
-            let plain = Failure::new("cannot sign in", "a password is sent only over TLS", next)
-                .with_exit(Exit::Usage);
-            return if self.user.is_some() {
-                Err(plain)
-            } else {
-                Ok(Dialer::default())
-            };
+            let plain = Failure::new("cannot sign in", "a password is sent only over TLS", next);
+            return Err(plain.with_exit(Exit::Usage));
         };
-        files
-            .key()
-            .and_then(calamus_tls::files::exposure)
-            .inspect(|warning| warn(warning));
+        if let Some(warning) = files.key().and_then(calamus_tls::files::exposure) {
+            warn(&warning);
+        }
+
         let tls = Tls::load(files, Role::Client)?;
-        if let Some(first) = tls
-            .current()
-            .first_to_expire()
-            .filter(|first| first.expires_soon())
+        if let Some(first) = tls.current().first_to_expire()
+            && first.expires_soon()
         {
             warn(&format!(
                 "the certificate of {} {}; see `calamus pki renew`",
@@ -147,7 +144,9 @@ pub fn given_password(file: Option<&Path>, variable: &str) -> Result<Option<Stri
     let Some(file) = file else {
         return Ok(std::env::var(variable).ok().filter(|text| !text.is_empty()));
     };
-    calamus_tls::files::exposure(file).inspect(|warning| warn(warning));
+    if let Some(warning) = calamus_tls::files::exposure(file) {
+        warn(&warning);
+    }
     let text = decode_text(&calamus_tls::files::read(file)?);
     let line = text.and_then(|text| {
         let first = text.split(['\r', '\n']).find(|line| !line.is_empty());

@@ -39,24 +39,17 @@ pub struct DevArgs {
 
 /// Runs `calamus dev`.
 pub fn run(args: DevArgs) -> Result<Exit, Failure> {
-    let DevArgs {
-        nodes,
-        dir,
-        first_port,
-        log,
-        tls,
-        etcd,
-        json,
-    } = args;
-    crate::dev::run_with(
-        &DevOptions {
-            nodes,
-            dir,
-            first_port,
-            log,
-            json,
-        },
-        Extras { tls, etcd },
-    )?;
+    let options = DevOptions {
+        nodes: args.nodes,
+        dir: args.dir,
+        first_port: args.first_port,
+        log: args.log,
+        json: args.json,
+    };
+    let extras = Extras {
+        tls: args.tls,
+        etcd: args.etcd,
+    };
+    crate::dev::run_with(&options, extras)?;
     Ok(Exit::Done)
 }

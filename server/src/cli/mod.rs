@@ -116,9 +116,10 @@ pub fn main() -> ExitCode {
         // Their flags are complete only with those of the configuration file.
         Some("serve") => serve::run(FaultGate::Shut),
         Some("drill-node") => serve::run(FaultGate::Open),
-        _ => run(Cli::from_arg_matches(&matches)
-            .unwrap_or_else(|error| error.exit())
-            .command),
+        _ => {
+            let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+            run(cli.command)
+        }
     };
     finish(ended)
 }

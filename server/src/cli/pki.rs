@@ -27,7 +27,12 @@ struct Issue {
     /// The authority's directory.
     dir: PathBuf,
     /// How long the certificates of nodes and users are valid. An authority is valid for ten years.
-    #[arg(long, default_value_t = 365, value_parser = value_parser!(u32).range(1..=3650), value_name = "N")]
+    #[arg(
+        long,
+        default_value_t = 365,
+        value_parser = value_parser!(u32).range(1..=3650),
+        value_name = "N"
+    )]
     days: u32,
 }
 
@@ -41,7 +46,12 @@ enum PkiCommand {
         #[arg(long = "node", value_parser = node_with_hosts, value_name = "NAME=HOST,HOST")]
         nodes: Vec<(String, Vec<String>)>,
         /// A user. Can be repeated.
-        #[arg(long = "user", default_value = "admin", value_parser = check_name, value_name = "NAME")]
+        #[arg(
+            long = "user",
+            default_value = "admin",
+            value_parser = check_name,
+            value_name = "NAME"
+        )]
         users: Vec<String>,
     },
     /// Issues a node's certificate, or replaces it. The name `calamus-node` gives one that all
@@ -53,7 +63,13 @@ enum PkiCommand {
         #[arg(value_parser = node_name)]
         name: String,
         /// A host name or IP address at which the node is reached. Can be repeated.
-        #[arg(long = "host", required = true, value_delimiter = ',', value_parser = check_host, value_name = "HOST")]
+        #[arg(
+            long = "host",
+            required = true,
+            value_delimiter = ',',
+            value_parser = check_host,
+            value_name = "HOST"
+        )]
         hosts: Vec<String>,
     },
     /// Issues a user's certificate, or replaces it. `calamus user add` gives the name its rights.
@@ -98,10 +114,9 @@ fn node_with_hosts(text: &str) -> Result<(String, Vec<String>), String> {
     let (name, hosts) = text
         .split_once('=')
         .ok_or("it is not NAME=HOST; an example: n1=db1.example,10.0.0.1")?;
-    Ok((
-        check_name(&node_name(name)?)?,
-        hosts.split(',').map(check_host).collect::<Result<_, _>>()?,
-    ))
+    let name = check_name(&node_name(name)?)?;
+    let hosts = hosts.split(',').map(check_host).collect::<Result<_, _>>()?;
+    Ok((name, hosts))
 }
 
 pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
@@ -111,36 +126,21 @@ pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
             nodes,
             users,
         } => {
-            let mut names: Vec<&String> =
-                nodes.iter().map(|(name, _)| name).chain(&users).collect();
-            names.sort();
-            if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-                let why = format!("{} is named twice", twice[0]);
-                return Err(
-                    Failure::new("nothing was created", why, "give each its own name")
-                        .with_exit(Exit::Usage),
-                );
-            }
-            let authority = Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?;
-            let expires = in_days(issue.days);
-            let nodes = nodes
-                .iter()
-                .map(|(name, hosts)| authority.issue_node(name, hosts, expires));
-            let users = users.iter().map(|name| authority.issue_user(name, expires));
+            let written = init(&issue, &nodes, &users)?;
             let key = issue.dir.join(AUTHORITY_KEY);
-            (
-                nodes.chain(users).collect::<Result<_, _>>()?,
-                format!("{HAND_OUT} Keep {} off the nodes.", key.display()),
-            )
+            let next = format!("{HAND_OUT} Keep {} off the nodes.", key.display());
+            (written, next)
         }
-        PkiCommand::Node { issue, name, hosts } => (
-            vec![Authority::open(&issue.dir)?.issue_node(&name, &hosts, in_days(issue.days))?],
-            HAND_OUT.to_owned(),
-        ),
-        PkiCommand::User { issue, name } => (
-            vec![Authority::open(&issue.dir)?.issue_user(&name, in_days(issue.days))?],
-            HAND_OUT.to_owned(),
-        ),
+        PkiCommand::Node { issue, name, hosts } => {
+            let authority = Authority::open(&issue.dir)?;
+            let dir = authority.issue_node(&name, &hosts, in_days(issue.days))?;
+            (vec![dir], HAND_OUT.to_owned())
+        }
+        PkiCommand::User { issue, name } => {
+            let authority = Authority::open(&issue.dir)?;
+            let dir = authority.issue_user(&name, in_days(issue.days))?;
+            (vec![dir], HAND_OUT.to_owned())
+        }
         PkiCommand::Renew { issue, names } => (renew(&issue, names)?, RENEWED.to_owned()),
         PkiCommand::Rotate { dir } => {
             let new = Authority::open(&dir)?.rotate(in_days(AUTHORITY_DAYS))?;
@@ -163,11 +163,8 @@ pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
     };
     let mut text = String::new();
     for dir in written {
-        text += &format!(
-            "{}: {}\n",
-            dir.display(),
-            describe(&read(&dir.join(files::CERTIFICATE))?[0])
-        );
+        let certificates = read(&dir.join(files::CERTIFICATE))?;
+        text += &format!("{}: {}\n", dir.display(), describe(&certificates[0]));
     }
     print(format!("{text}{next}\n"), Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
@@ -177,6 +174,32 @@ const RENEWED: &str = "Copy each directory over its old copy. Nodes need no rest
 const ROTATED: &str = "Copy ca.crt to every node and client. Only then run `calamus pki renew`.";
 const RETIRED: &str =
     "Copy ca.crt to every node and client. Nodes then end the connections of older certificates.";
+
+/// Creates the authority and the first certificates. Returns the directories of their holders.
+fn init(
+    issue: &Issue,
+    nodes: &[(String, Vec<String>)],
+    users: &[String],
+) -> Result<Vec<PathBuf>, Failure> {
+    let mut names: Vec<&String> = nodes.iter().map(|(name, _)| name).chain(users).collect();
+    names.sort();
+    if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+        let why = format!("{} is named twice", twice[0]);
+        let failure = Failure::new("nothing was created", why, "give each its own name");
+        return Err(failure.with_exit(Exit::Usage));
+    }
+
+    let authority = Authority::create(&issue.dir, in_days(AUTHORITY_DAYS))?;
+    let expires = in_days(issue.days);
+    let mut written = Vec::new();
+    for (name, hosts) in nodes {
+        written.push(authority.issue_node(name, hosts, expires)?);
+    }
+    for name in users {
+        written.push(authority.issue_user(name, expires)?);
+    }
+    Ok(written)
+}
 
 fn renew(issue: &Issue, names: Vec<String>) -> Result<Vec<PathBuf>, Failure> {
     let authority = Authority::open(&issue.dir)?;
@@ -190,17 +213,17 @@ fn renew(issue: &Issue, names: Vec<String>) -> Result<Vec<PathBuf>, Failure> {
         ));
     }
     let names = if names.is_empty() { all } else { names };
-    Ok(names
-        .iter()
-        .map(|name| authority.renew(name, in_days(issue.days)))
-        .collect::<Result<_, _>>()?)
+    let mut written = Vec::new();
+    for name in &names {
+        written.push(authority.renew(name, in_days(issue.days))?);
+    }
+    Ok(written)
 }
 
 fn read(path: &Path) -> Result<Vec<Certificate>, FileError> {
-    Ok(files::certificates(path, &files::read(path)?)?
-        .into_iter()
-        .map(|(_, parsed)| parsed)
-        .collect())
+    let bytes = files::read(path)?;
+    let found = files::certificates(path, &bytes)?;
+    Ok(found.into_iter().map(|(_, parsed)| parsed).collect())
 }
 
 fn describe(certificate: &Certificate) -> String {
@@ -249,16 +272,12 @@ impl Report {
             .certificates
             .get(at)
             .is_some_and(|(_, own)| own.holder.is_node());
-        let loaded = Tls::load(
-            Files::in_dir(dir),
-            if is_node { Role::Node } else { Role::Client },
-        );
-        self.problems.extend(
-            loaded
-                .err()
-                .map(|error| error.to_string())
-                .or(files::exposure(&dir.join(files::KEY))),
-        );
+        let role = if is_node { Role::Node } else { Role::Client };
+        let problem = match Tls::load(Files::in_dir(dir), role) {
+            Ok(_) => files::exposure(&dir.join(files::KEY)),
+            Err(error) => Some(error.to_string()),
+        };
+        self.problems.extend(problem);
         Ok(())
     }
 
@@ -277,19 +296,23 @@ impl Report {
         // A mounted Kubernetes secret repeats its files in directories whose names begin with two
         // dots.
         dirs.retain(|dir| {
-            dir.join(files::CERTIFICATE).exists()
-                && !dir
-                    .file_name()
-                    .is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
+            let name = dir.file_name().unwrap_or_default();
+            let is_repetition = name.as_encoded_bytes().starts_with(b"..");
+            dir.join(files::CERTIFICATE).exists() && !is_repetition
         });
         dirs.sort();
-        dirs.iter().try_for_each(|dir| self.add_holder(dir))
+        for dir in &dirs {
+            self.add_holder(dir)?;
+        }
+        Ok(())
     }
 }
 
 fn show(paths: &[PathBuf], json: bool) -> Result<Exit, Failure> {
     let mut report = Report::default();
-    paths.iter().try_for_each(|path| report.add(path))?;
+    for path in paths {
+        report.add(path)?;
+    }
     let Report {
         certificates,
         keys,
@@ -313,38 +336,22 @@ fn show(paths: &[PathBuf], json: bool) -> Result<Exit, Failure> {
             .iter()
             .map(|(path, one)| to_json(path, one))
             .collect();
-        return print(
-            format!(
-                "{:#}\n",
-                json!({ "certificates": certificates, "problems": problems })
-            ),
-            exit,
-        );
+        let document = json!({ "certificates": certificates, "problems": problems });
+        return print(format!("{document:#}\n"), exit);
     }
-    let certificate = |(path, one): &(PathBuf, Certificate)| {
-        format!(
-            "{}: {}\n  signed by {:?} on {}\n",
-            path.display(),
-            describe(one),
-            one.issuer,
-            date(one.begins)
-        )
-    };
-    let keys = keys
-        .iter()
-        .map(|path| format!("{}: a private key\n", path.display()));
-    let problems = problems
-        .iter()
-        .map(|problem| format!("PROBLEM {problem}\n"));
-    print(
-        certificates
-            .iter()
-            .map(certificate)
-            .chain(keys)
-            .chain(problems)
-            .collect::<String>(),
-        exit,
-    )
+
+    let mut text = String::new();
+    for (path, one) in &certificates {
+        text += &format!("{}: {}\n", path.display(), describe(one));
+        text += &format!("  signed by {:?} on {}\n", one.issuer, date(one.begins));
+    }
+    for path in &keys {
+        text += &format!("{}: a private key\n", path.display());
+    }
+    for problem in &problems {
+        text += &format!("PROBLEM {problem}\n");
+    }
+    print(text, exit)
 }
 
 fn to_json(path: &Path, certificate: &Certificate) -> Value {
@@ -360,7 +367,11 @@ fn to_json(path: &Path, certificate: &Certificate) -> Value {
         .unwrap_or_default()
         .as_secs();
     json!({
-        "file": path.display().to_string(), "kind": kind, "name": name, "hosts": certificate.hosts,
-        "issuer": certificate.issuer, "expires_at": expires_at,
+        "file": path.display().to_string(),
+        "kind": kind,
+        "name": name,
+        "hosts": certificate.hosts,
+        "issuer": certificate.issuer,
+        "expires_at": expires_at,
     })
 }

@@ -164,8 +164,9 @@ fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
     };
     let notes: String = report.clock_set_back_after.iter().map(uncertain).collect();
     format!(
-        "restored {} backups: txn {} at {at}, of {}, digest {:032x}\nnode {}, cluster {}, \
-         timeline {} (forked from {})\n{notes}start it: calamus serve --dir {}\n",
+        "restored {} backups: txn {} at {at}, of {}, digest {:032x}\n\
+         node {}, cluster {}, timeline {} (forked from {})\n\
+         {notes}start it: calamus serve --dir {}\n",
         report.backups.len(),
         report.restored.txn_id,
         moment(report.restored.wall_time_micros),
@@ -181,12 +182,23 @@ fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
 fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
     let identity = &report.identity;
     let restored = &report.restored;
+    let set_back_after: Vec<_> = report
+        .clock_set_back_after
+        .iter()
+        .map(|txn| txn.0)
+        .collect();
     words::document(&json!({
-        "directory": args.to.display().to_string(), "name": identity.name, "cluster_id": identity.cluster_id.to_string(),
-        "raft_id": format!("{:016x}", identity.raft_id.0), "timeline": report.timeline.0,
-        "forked_from": report.forked_from.0, "backups": report.backups.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "txn_id": restored.txn_id, "time": moment(restored.wall_time_micros), "digest": format!("{:032x}", restored.digest),
-        "clock_set_back_after": report.clock_set_back_after.iter().map(|txn| txn.0).collect::<Vec<_>>(),
+        "directory": args.to.display().to_string(),
+        "name": identity.name,
+        "cluster_id": identity.cluster_id.to_string(),
+        "raft_id": format!("{:016x}", identity.raft_id.0),
+        "timeline": report.timeline.0,
+        "forked_from": report.forked_from.0,
+        "backups": report.backups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "txn_id": restored.txn_id,
+        "time": moment(restored.wall_time_micros),
+        "digest": format!("{:032x}", restored.digest),
+        "clock_set_back_after": set_back_after,
         "log_id": restored.log_id().map(|at| json!({ "term": at.term.0, "index": at.index.0 })),
     }))
 }

@@ -22,10 +22,8 @@ pub struct ServeArgs {
 
 /// Runs the node with the arguments of this process.
 pub fn run(gate: FaultGate) -> Result<Exit, Failure> {
-    let config = flags::resolve(
-        &std::env::args_os().skip(2).collect::<Vec<_>>(),
-        Variables::Read,
-    )?;
+    let arguments: Vec<_> = std::env::args_os().skip(2).collect();
+    let config = flags::resolve(&arguments, Variables::Read)?;
     if config.dir.as_os_str().is_empty() {
         let next =
             "pass --dir DIR, or put `dir = \"/var/lib/calamus\"` at the top of the configuration";

@@ -132,12 +132,15 @@ async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
             done.unconfirmed.join(", ")
         ));
     }
+
     let mut text = format!("done: {what}\n");
     if client.json {
-        text = format!(
-            "{}\n",
-            json!({ "outcome": "committed", "txn_id": done.txn_id, "unconfirmed": done.unconfirmed })
-        );
+        let document = json!({
+            "outcome": "committed",
+            "txn_id": done.txn_id,
+            "unconfirmed": done.unconfirmed,
+        });
+        text = format!("{document}\n");
     } else if enables && let Ok(listed) = cluster.access().await {
         // Users may have been added while access control was off.
         text += &user::table(&listed);
@@ -182,16 +185,15 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
     let mut why = Vec::new();
     for endpoint in &client.endpoints {
         let sign_in = async {
-            AuthClient::new(peer::channel(endpoint.as_str(), limit).await?)
-                .sign_in(request.clone())
-                .await
+            let channel = peer::channel(endpoint.as_str(), limit).await?;
+            AuthClient::new(channel).sign_in(request.clone()).await
         };
         let answer = tokio::time::timeout(limit, sign_in).await;
-        match answer.unwrap_or_else(|_| {
-            Err(tonic::Status::deadline_exceeded(format!(
-                "{endpoint} does not answer"
-            )))
-        }) {
+        let answer = answer.unwrap_or_else(|_| {
+            let why = format!("{endpoint} does not answer");
+            Err(tonic::Status::deadline_exceeded(why))
+        });
+        match answer {
             Ok(answer) => {
                 let token = &answer.get_ref().token;
                 let lifetime_ms = answer.get_ref().lifetime_ms;

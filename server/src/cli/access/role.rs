@@ -40,9 +40,18 @@ enum RoleCommand {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("action").multiple(true).args(["read", "write"]).requires("trees"))]
-#[command(group = ArgGroup::new("trees").args(["tree", "tree_prefix", "all_trees"]).requires("action"))]
-#[command(group = ArgGroup::new("keys").multiple(true).args(["prefix", "from", "to"]).requires("trees"))]
-#[command(group = ArgGroup::new("any").multiple(true).required(true).args(["read", "write", "status", "backup", "membership", "users"]))]
+#[command(
+    group = ArgGroup::new("trees").args(["tree", "tree_prefix", "all_trees"]).requires("action")
+)]
+#[command(
+    group = ArgGroup::new("keys").multiple(true).args(["prefix", "from", "to"]).requires("trees")
+)]
+#[command(
+    group = ArgGroup::new("any")
+        .multiple(true)
+        .required(true)
+        .args(["read", "write", "status", "backup", "membership", "users"])
+)]
 struct Rights {
     /// The role's name.
     name: String,
@@ -56,19 +65,38 @@ struct Rights {
     #[arg(long, value_name = "NAME")]
     tree: Option<String>,
     /// In every tree whose name begins with this.
-    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     tree_prefix: Option<String>,
     /// In every tree.
     #[arg(long)]
     all_trees: bool,
     /// Only keys with this prefix.
-    #[arg(long, conflicts_with_all = ["from", "to"], allow_hyphen_values = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        conflicts_with_all = ["from", "to"],
+        allow_hyphen_values = true,
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     prefix: Option<String>,
     /// Only keys from this one on.
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        value_name = "KEY",
+        allow_hyphen_values = true,
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     from: Option<String>,
     /// Only keys before this one.
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(
+        long,
+        value_name = "KEY",
+        allow_hyphen_values = true,
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
     to: Option<String>,
     /// The keys are hex digits.
     #[arg(long)]
@@ -117,12 +145,14 @@ impl Rights {
             (self.membership, Privilege::Membership),
             (self.users, Privilege::Users),
         ];
+        let grants = if self.read || self.write {
+            vec![grant]
+        } else {
+            Vec::new()
+        };
         Ok(AccessRole {
             name: self.name.clone(),
-            grants: (self.read || self.write)
-                .then_some(grant)
-                .into_iter()
-                .collect(),
+            grants,
             privileges: privileges
                 .into_iter()
                 .filter_map(|(given, one)| given.then_some(one.into()))
@@ -145,23 +175,18 @@ pub fn run(args: RoleArgs) -> Result<Exit, Failure> {
             let listed = block_on(list(&client))?;
             if client.json {
                 let roles: Vec<Value> = listed.roles.iter().map(to_json).collect();
-                return print(
-                    format!("{}\n", json!({ "enabled": listed.enabled, "roles": roles })),
-                    Exit::Done,
-                );
+                let document = json!({ "enabled": listed.enabled, "roles": roles });
+                return print(format!("{document}\n"), Exit::Done);
             }
-            let lines = |role: &AccessRole| {
-                format!(
-                    "{}\n",
-                    [vec![role.name.clone()], describe_rights(role)]
-                        .concat()
-                        .join("\n  ")
-                )
-            };
-            print(
-                listed.roles.iter().map(lines).collect::<String>() + note_if_off(&listed),
-                Exit::Done,
-            )
+            let mut text = String::new();
+            for role in &listed.roles {
+                text += &format!("{}\n", role.name);
+                for right in describe_rights(role) {
+                    text += &format!("  {right}\n");
+                }
+            }
+            text += note_if_off(&listed);
+            print(text, Exit::Done)
         }
     }
 }
@@ -170,10 +195,16 @@ pub fn to_json(role: &AccessRole) -> Value {
     let grant = |grant: &Grant| {
         let Range { start, end, prefix } = grant.range.clone().unwrap_or_default();
         json!({
-            "read": grant.read, "write": grant.write, "tree": grant.tree, "tree_is_prefix": grant.tree_is_prefix,
-            "prefix_hex": to_hex(&prefix), "from_hex": to_hex(&start), "to_hex": to_hex(&end),
+            "read": grant.read,
+            "write": grant.write,
+            "tree": grant.tree,
+            "tree_is_prefix": grant.tree_is_prefix,
+            "prefix_hex": to_hex(&prefix),
+            "from_hex": to_hex(&start),
+            "to_hex": to_hex(&end),
         })
     };
     let privileges: Vec<&str> = role.privileges().map(privilege_word).collect();
-    json!({ "name": role.name, "grants": role.grants.iter().map(grant).collect::<Vec<_>>(), "privileges": privileges })
+    let grants: Vec<Value> = role.grants.iter().map(grant).collect();
+    json!({ "name": role.name, "grants": grants, "privileges": privileges })
 }

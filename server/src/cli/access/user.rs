@@ -86,12 +86,11 @@ pub fn run(args: UserArgs) -> Result<Exit, Failure> {
                 remove_password,
                 ..edit.change()?
             };
-            if change
-                == (UserChange {
-                    name: edit.name,
-                    ..UserChange::default()
-                })
-            {
+            let no_change = UserChange {
+                name: edit.name,
+                ..UserChange::default()
+            };
+            if change == no_change {
                 let next = "pass --role, --remove-role, --set-password or --remove-password";
                 return Err(
                     Failure::new("nothing was changed", "no change is named", next)
@@ -103,8 +102,15 @@ pub fn run(args: UserArgs) -> Result<Exit, Failure> {
         UserCommand::Remove { name, client } => block_on(commit(&client, Change::RemoveUser(name))),
         UserCommand::List(client) => {
             let listed = block_on(list(&client))?;
-            let user = |user: &User| json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password });
-            let all = json!({ "enabled": listed.enabled, "users": listed.users.iter().map(user).collect::<Vec<_>>() });
+            let user = |user: &User| {
+                json!({
+                    "name": user.name,
+                    "roles": user.roles,
+                    "has_password": user.has_password,
+                })
+            };
+            let users: Vec<_> = listed.users.iter().map(user).collect();
+            let all = json!({ "enabled": listed.enabled, "users": users });
             print(
                 if client.json {
                     format!("{all}\n")

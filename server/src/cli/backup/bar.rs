@@ -23,13 +23,10 @@ impl Bar {
         let style = ProgressStyle::with_template(
             "{msg} [{bar:32}] {bytes}/{total_bytes}  {elapsed} elapsed",
         );
-        Self(
-            ProgressBar::new(0).with_style(
-                style
-                    .expect("the template is well formed")
-                    .progress_chars("=> "),
-            ),
-        )
+        let style = style
+            .expect("the template is well formed")
+            .progress_chars("=> ");
+        Self(ProgressBar::new(0).with_style(style))
     }
 
     /// A progress callback for the engine. It cancels after a signal ([`interrupt`]).

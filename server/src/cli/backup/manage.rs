@@ -56,15 +56,15 @@ pub struct ListArgs {
 /// Runs `backup list`.
 pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let found = match (&args.at, &args.node, &args.target) {
-        (Some(at), ..) => describe::catalog(
-            &open(at, &args.key)?
-                .list()
-                .map_err(|error| unreadable(at, &error))?,
-        ),
-        (None, Some(node), Some(target)) => args
-            .credentials
-            .apply()
-            .and_then(|()| of_target(node, target))?,
+        (Some(at), ..) => {
+            let backups = open(at, &args.key)?;
+            let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
+            describe::catalog(&catalog)
+        }
+        (None, Some(node), Some(target)) => {
+            args.credentials.apply()?;
+            of_target(node, target)?
+        }
         _ => unreachable!("clap requires --at, or --node with --target"),
     };
     let text = if args.json {
@@ -219,14 +219,12 @@ fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
         report.backups,
         table::bytes(report.stored_bytes)
     ));
-    lines.push(
-        if report.is_sound() {
-            "sound"
-        } else {
-            "NOT sound"
-        }
-        .to_owned(),
-    );
+    let verdict = if report.is_sound() {
+        "sound"
+    } else {
+        "NOT sound"
+    };
+    lines.push(verdict.to_owned());
     lines.join("\n") + "\n"
 }
 
@@ -235,14 +233,22 @@ fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> String {
     let problems = problems
         .map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
     words::document(&json!({
-        "sound": report.is_sound(), "deep": args.deep, "backups": report.backups, "stored_bytes": report.stored_bytes,
+        "sound": report.is_sound(),
+        "deep": args.deep,
+        "backups": report.backups,
+        "stored_bytes": report.stored_bytes,
         "problems": problems.collect::<Vec<_>>(),
     }))
 }
 
 /// Options of `backup expire`.
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("keep").required(true).multiple(true).args(["keep_chains", "keep_days"]))]
+#[command(
+    group = clap::ArgGroup::new("keep")
+        .required(true)
+        .multiple(true)
+        .args(["keep_chains", "keep_days"])
+)]
 pub struct ExpireArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
@@ -280,9 +286,8 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
             .iter()
             .flat_map(|chain| &chain.backups)
             .map(|backup| backup.manifest.as_of_micros);
-        if let Some(days) =
-            suspicious_pause(&made.chain([clock::now_micros()]).collect::<Vec<_>>(), kept)
-        {
+        let moments: Vec<u64> = made.chain([clock::now_micros()]).collect();
+        if let Some(days) = suspicious_pause(&moments, kept) {
             let advice = "if a clock was wrong, --keep-days mistakes recent backups for old ones; \
                  --keep-chains does not";
             let _ = writeln!(
@@ -315,13 +320,13 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
 /// The longest gap between these times (microseconds since 1970), in days, if it exceeds both
 /// `kept` and a month.
 fn suspicious_pause(moments: &[u64], kept: Duration) -> Option<u64> {
-    let pause = Duration::from_micros(
-        moments
-            .windows(2)
-            .map(|pair| pair[1].saturating_sub(pair[0]))
-            .max()?,
-    );
-    Some(pause.as_secs() / 86_400).filter(|days| pause > kept && *days > 31)
+    let gaps = moments
+        .windows(2)
+        .map(|pair| pair[1].saturating_sub(pair[0]));
+    let pause = Duration::from_micros(gaps.max()?);
+    let days = pause.as_secs() / 86_400;
+    let is_suspicious = pause > kept && days > 31;
+    is_suspicious.then_some(days)
 }
 
 fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
@@ -351,7 +356,10 @@ fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
 fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
     let ids = |ids: &[BackupId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
     words::document(&json!({
-        "dry_run": args.dry_run, "removed": ids(&report.removed), "removed_bytes": report.bytes, "kept_chains": ids(&report.kept),
+        "dry_run": args.dry_run,
+        "removed": ids(&report.removed),
+        "removed_bytes": report.bytes,
+        "kept_chains": ids(&report.kept),
         "being_read": report.being_read.as_ref().map(BackupId::as_str),
     }))
 }
@@ -363,11 +371,11 @@ pub fn create_key(file: &Path) -> Result<Exit, Failure> {
     } else {
         Vec::new()
     };
-    let lines: String = [&[rand::random::<Key>()], &old[..]]
-        .concat()
-        .iter()
-        .map(|key| hex::encode(key) + "\n")
-        .collect();
+    let mut lines = hex::encode(rand::random::<Key>()) + "\n";
+    for key in &old {
+        lines += &hex::encode(key);
+        lines.push('\n');
+    }
     calamus_tls::pki::write(file, lines.as_bytes(), 0o600)?;
     let file = file.display();
     let older = old.len();

@@ -99,11 +99,9 @@ pub fn open(place: &PlaceUrl, key: &KeyFlags) -> Result<Backups, Failure> {
     let mut place = place.clone();
     place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
         .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
-    place
-        .key
-        .as_ref()
-        .and_then(KeySource::exposure)
-        .inspect(|warning| warn(warning));
+    if let Some(warning) = place.key.as_ref().and_then(KeySource::exposure) {
+        warn(&warning);
+    }
     Ok(Backups::new(place.open()?, BackupOptions::default()))
 }
 

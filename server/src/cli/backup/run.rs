@@ -64,7 +64,12 @@ pub struct FollowArgs {
     #[command(flatten)]
     pub run: RunArgs,
     /// Archive each commit within this many seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u32).range(1..=86_400)
+    )]
     pub every: u32,
 }
 
@@ -175,8 +180,10 @@ fn done_text(done: &BackupDone) -> String {
 
 fn done_json(done: &BackupDone) -> Value {
     json!({
-        "backup": done.backup.as_ref().map(words::backup_json), "full_because": non_empty(&done.full_because),
-        "resumed": done.resumed, "begun_anew_because": non_empty(&done.begun_anew_because),
+        "backup": done.backup.as_ref().map(words::backup_json),
+        "full_because": non_empty(&done.full_because),
+        "resumed": done.resumed,
+        "begun_anew_because": non_empty(&done.begun_anew_because),
     })
 }
 
@@ -193,35 +200,36 @@ fn status_text(found: &BackupStatusResponse) -> String {
     let mut rows = table::new(&["target", "url", "newest", "kind", "txn", "age", "problems"]);
     for target in &found.targets {
         let newest = target.newest.as_ref();
+        let age = match target.age_seconds {
+            Some(age) => format!("{age} s"),
+            None if newest.is_some() => "dated in the future".to_owned(),
+            None => "-".to_owned(),
+        };
         rows.add_row([
             target.name.clone(),
             target.url.clone(),
-            newest.map_or_else(|| "-".to_owned(), |newest| newest.id.clone()),
-            newest.map_or_else(|| "-".to_owned(), |newest| words::kind(newest).to_owned()),
-            newest.map_or_else(|| "-".to_owned(), |newest| newest.end_txn.to_string()),
-            target.age_seconds.map_or_else(
-                || newest.map_or("-", |_| "dated in the future").to_owned(),
-                |age| format!("{age} s"),
-            ),
+            table::or_dash(newest.map(|newest| &newest.id)),
+            table::or_dash(newest.map(words::kind)),
+            table::or_dash(newest.map(|newest| newest.end_txn)),
+            age,
             target.problems.to_string(),
         ]);
     }
     let mut text = format!("backups of {}\n", found.node);
-    text += &match found.targets.is_empty() {
-        true => "its configuration names no target\n".to_owned(),
-        false => format!("{rows}\n"),
-    };
-    for target in found
-        .targets
-        .iter()
-        .filter(|target| !target.error.is_empty())
-    {
-        text += &format!("{} cannot be read: {}\n", target.name, target.error);
+    if found.targets.is_empty() {
+        text += "its configuration names no target\n";
+    } else {
+        text += &format!("{rows}\n");
     }
-    text += &found
-        .running
-        .as_ref()
-        .map_or_else(|| "nothing runs\n".to_owned(), running_text);
+    for target in &found.targets {
+        if !target.error.is_empty() {
+            text += &format!("{} cannot be read: {}\n", target.name, target.error);
+        }
+    }
+    match &found.running {
+        Some(run) => text += &running_text(run),
+        None => text += "nothing runs\n",
+    }
     if let Some(last) = &found.last {
         let how = if last.error.is_empty() {
             "done"
@@ -264,14 +272,19 @@ fn running_text(run: &BackupRun) -> String {
 fn status_json(found: &BackupStatusResponse) -> Value {
     let targets = found.targets.iter().map(|target| {
         json!({
-            "name": target.name, "url": target.url, "newest": target.newest.as_ref().map(words::backup_json),
-            "age_seconds": target.age_seconds, "problems": target.problems,
+            "name": target.name,
+            "url": target.url,
+            "newest": target.newest.as_ref().map(words::backup_json),
+            "age_seconds": target.age_seconds,
+            "problems": target.problems,
             "error": non_empty(&target.error),
         })
     });
     let running = found.running.as_ref().map(|run| {
         json!({
-            "target": run.target, "kind": kind_name(run.kind()), "since": words::moment(run.since * 1_000_000),
+            "target": run.target,
+            "kind": kind_name(run.kind()),
+            "since": words::moment(run.since * 1_000_000),
             "done_bytes": run.progress.as_ref().map(|at| at.done_bytes),
             "total_bytes": run.progress.as_ref().map(|at| at.total_bytes),
             "saved_txn": run.saved.as_ref().map(|saved| saved.txn_id),
@@ -280,9 +293,17 @@ fn status_json(found: &BackupStatusResponse) -> Value {
     });
     let last = found.last.as_ref().map(|last| {
         json!({
-            "target": last.target, "kind": kind_name(last.kind()), "ended_at": words::moment(last.ended_at * 1_000_000),
-            "error": non_empty(&last.error), "done": last.done.as_ref().map(done_json),
+            "target": last.target,
+            "kind": kind_name(last.kind()),
+            "ended_at": words::moment(last.ended_at * 1_000_000),
+            "error": non_empty(&last.error),
+            "done": last.done.as_ref().map(done_json),
         })
     });
-    json!({ "node": found.node, "targets": targets.collect::<Vec<_>>(), "running": running, "last": last })
+    json!({
+        "node": found.node,
+        "targets": targets.collect::<Vec<_>>(),
+        "running": running,
+        "last": last,
+    })
 }

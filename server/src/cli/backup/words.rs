@@ -65,14 +65,15 @@ pub fn list(found: &ListBackupsResponse) -> String {
     let mut rows = table::new(&[
         "backup", "kind", "as of", "txn", "log", "pages", "frames", "bytes", "stored",
     ]);
-    for (number, backup) in found
+    let numbered = found
         .chains
         .iter()
-        .flat_map(|chain| chain.backups.iter().enumerate())
-    {
+        .flat_map(|chain| chain.backups.iter().enumerate());
+    for (number, backup) in numbered {
+        let indent = if number == 0 { "" } else { "  " };
         let growing = if backup.sealed { "" } else { ", grows" };
         rows.add_row([
-            format!("{}{}", if number == 0 { "" } else { "  " }, backup.id),
+            format!("{indent}{}", backup.id),
             format!("{}{growing}", kind(backup)),
             moment(backup.as_of_micros),
             backup.end_txn.to_string(),
@@ -110,12 +111,24 @@ pub fn backup_json(backup: &BackupInfo) -> Value {
             .map(|at| json!({ "term": at.term, "index": at.index }))
     };
     json!({
-        "id": backup.id, "kind": kind(backup), "parent": non_empty(&backup.parent),
-        "sealed": backup.sealed, "database_id": backup.database_id, "cluster_id": backup.cluster_id,
-        "timeline": backup.timeline, "start": at(&backup.start), "end": at(&backup.end), "end_txn": backup.end_txn,
-        "end_time": moment(backup.end_wall_micros), "end_digest": backup.end_digest,
-        "as_of": moment(backup.as_of_micros), "pages": backup.pages, "frames": backup.frames, "parts": backup.parts,
-        "raw_bytes": backup.raw_bytes, "stored_bytes": backup.stored_bytes,
+        "id": backup.id,
+        "kind": kind(backup),
+        "parent": non_empty(&backup.parent),
+        "sealed": backup.sealed,
+        "database_id": backup.database_id,
+        "cluster_id": backup.cluster_id,
+        "timeline": backup.timeline,
+        "start": at(&backup.start),
+        "end": at(&backup.end),
+        "end_txn": backup.end_txn,
+        "end_time": moment(backup.end_wall_micros),
+        "end_digest": backup.end_digest,
+        "as_of": moment(backup.as_of_micros),
+        "pages": backup.pages,
+        "frames": backup.frames,
+        "parts": backup.parts,
+        "raw_bytes": backup.raw_bytes,
+        "stored_bytes": backup.stored_bytes,
     })
 }
 
@@ -140,7 +153,8 @@ pub fn list_json(found: &ListBackupsResponse) -> Value {
         .iter()
         .map(|problem| problem_json(&problem.id, &problem.object, &problem.what));
     json!({
-        "chains": chains.collect::<Vec<_>>(), "leftovers": leftovers.collect::<Vec<_>>(),
+        "chains": chains.collect::<Vec<_>>(),
+        "leftovers": leftovers.collect::<Vec<_>>(),
         "problems": problems.collect::<Vec<_>>(),
     })
 }

@@ -185,32 +185,12 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
                 name,
                 timeout,
                 client,
-            } => {
-                let what = format!("cannot promote {name}");
-                let cluster = connect(&client, &what).await?.cluster();
-                until_done(&client, &what, &name, timeout, async || {
-                    cluster.promote(&name).await
-                })
-                .await
-            }
+            } => promote(&client, &name, timeout).await,
             ClusterCommand::Observe {
                 name,
                 force,
                 client,
-            } => {
-                let what = format!("cannot turn {name} into an observer");
-                let changed = connect(&client, &what)
-                    .await?
-                    .cluster()
-                    .observe(&name, &force)
-                    .await;
-                show_members(
-                    &client,
-                    &changed
-                        .map_err(|error| change_failed(&client, &what, &error))?
-                        .members,
-                )
-            }
+            } => observe(&client, &name, &force).await,
             ClusterCommand::Replace {
                 old,
                 address,
@@ -227,18 +207,7 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
                 name,
                 force,
                 client,
-            } => {
-                let what = format!("cannot remove {name}");
-                let remaining = connect(&client, &what)
-                    .await?
-                    .cluster()
-                    .remove(&name, &force)
-                    .await;
-                show_members(
-                    &client,
-                    &remaining.map_err(|error| change_failed(&client, &what, &error))?,
-                )
-            }
+            } => remove(&client, &name, &force).await,
             ClusterCommand::Recover(args) => recover::run(&args),
             ClusterCommand::Transfer { to, client } => transfer(&client, to).await,
         }
@@ -301,16 +270,18 @@ async fn add(
             from: wish.to_string(),
         };
         if let Err(error) = peer::seed_from(address.as_str(), request, STATUS_TIMEOUT).await {
-            client.tell(&json!({ "outcome": "not_committed", "error": "refused", "message": error.message() }));
+            client.tell(&json!({
+                "outcome": "not_committed",
+                "error": "refused",
+                "message": error.message(),
+            }));
             let next = "`calamus backup status` shows the targets of a node";
             return Err(Failure::new(what, error.message(), next));
         }
     }
-    let request = add_request(
-        node,
-        address.to_string(),
-        join_as.map_or(Aim::Unspecified, Aim::from),
-    );
+
+    let aim = join_as.map_or(Aim::Unspecified, Aim::from);
+    let request = add_request(node, address.to_string(), aim);
     let cluster = connect(client, &what).await?.cluster();
     let answer = cluster
         .add(request)
@@ -319,23 +290,14 @@ async fn add(
     show_members(client, &answer.members)
 }
 
-fn add_request(
-    NodeStatus {
-        name,
-        raft_id,
-        cluster_id,
-        ..
-    }: NodeStatus,
-    address: String,
-    aim: Aim,
-) -> AddRequest {
+fn add_request(node: NodeStatus, address: String, aim: Aim) -> AddRequest {
     AddRequest {
-        name,
-        raft_id,
+        name: node.name,
+        raft_id: node.raft_id,
         address,
         aim: aim.into(),
         replace: false,
-        cluster_id,
+        cluster_id: node.cluster_id,
     }
 }
 
@@ -348,12 +310,43 @@ async fn new_node_status(
     match peer::status(address.as_str(), false, STATUS_TIMEOUT).await {
         Ok(answer) => Ok(answer.node.unwrap_or_default()),
         Err(error) => {
-            client.tell(&json!({ "outcome": "not_committed", "error": "unreachable", "message": error.message() }));
-            let next = "start it first: calamus serve --dir DIR --name NAME --listen HOST:PORT --join \
-                 HOST:PORT";
+            client.tell(&json!({
+                "outcome": "not_committed",
+                "error": "unreachable",
+                "message": error.message(),
+            }));
+            let next = "start it first: calamus serve --dir DIR --name NAME --listen HOST:PORT \
+                        --join HOST:PORT";
             Err(Failure::new(what, error.message(), next))
         }
     }
+}
+
+async fn promote(client: &ClientArgs, name: &str, timeout: WaitTime) -> Result<Exit, Failure> {
+    let what = format!("cannot promote {name}");
+    let cluster = connect(client, &what).await?.cluster();
+    let ask = async || cluster.promote(name).await;
+    until_done(client, &what, name, timeout, ask).await
+}
+
+async fn observe(client: &ClientArgs, name: &str, force: &str) -> Result<Exit, Failure> {
+    let what = format!("cannot turn {name} into an observer");
+    let cluster = connect(client, &what).await?.cluster();
+    let changed = cluster
+        .observe(name, force)
+        .await
+        .map_err(|error| change_failed(client, &what, &error))?;
+    show_members(client, &changed.members)
+}
+
+async fn remove(client: &ClientArgs, name: &str, force: &str) -> Result<Exit, Failure> {
+    let what = format!("cannot remove {name}");
+    let cluster = connect(client, &what).await?.cluster();
+    let remaining = cluster
+        .remove(name, force)
+        .await
+        .map_err(|error| change_failed(client, &what, &error))?;
+    show_members(client, &remaining)
 }
 
 async fn replace(
@@ -408,8 +401,8 @@ async fn until_done(
             client.tell(
                 &json!({ "outcome": "under_way", "behind": answer.behind, "message": message }),
             );
-            let next = "the change completes in the background; `calamus cluster wait --voter NAME` \
-                 waits for it";
+            let next = "the change completes in the background; `calamus cluster wait --voter \
+                        NAME` waits for it";
             return Err(Failure::new(what, message, next).with_exit(Exit::No));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -435,8 +428,11 @@ fn show_members(client: &ClientArgs, members: &[Member]) -> Result<Exit, Failure
     if client.json {
         let member = |member: &Member| {
             json!({
-                "name": member.name, "raft_id": format!("{:016x}", member.raft_id), "address": member.address,
-                "voter": member.voter, "aim": aim_word(member.aim()),
+                "name": member.name,
+                "raft_id": format!("{:016x}", member.raft_id),
+                "address": member.address,
+                "voter": member.voter,
+                "aim": aim_word(member.aim()),
             })
         };
         let all = json!({ "members": members.iter().map(member).collect::<Vec<_>>() });

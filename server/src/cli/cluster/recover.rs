@@ -97,11 +97,9 @@ fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
              to a new cluster",
         ));
     }
-    Ok(found
-        .iter()
-        .rev()
-        .max_by_key(|found| found.report.rank())
-        .expect("the flag is required"))
+    // In reverse, so that the first of equal directories wins.
+    let best = found.iter().rev().max_by_key(|found| found.report.rank());
+    Ok(best.expect("the flag is required"))
 }
 
 fn explain(what: &str, directory: &Path, error: &RestoreError) -> Failure {
@@ -124,13 +122,14 @@ fn members(report: &SurvivorReport) -> Vec<String> {
         .membership
         .as_ref()
         .and_then(|bytes| membership::codec::decode(bytes).ok());
-    membership.map_or_else(Vec::new, |found| {
-        membership::members(&found)
-            .into_iter()
-            .filter(|member| member.voter)
-            .map(|member| member.name)
-            .collect()
-    })
+    let Some(found) = membership else {
+        return Vec::new();
+    };
+    membership::members(&found)
+        .into_iter()
+        .filter(|member| member.voter)
+        .map(|member| member.name)
+        .collect()
 }
 
 /// Prints the recovery plan and the possible loss.
@@ -142,8 +141,13 @@ fn show(
     let report = &chosen.report;
     let cluster = report.identity.cluster_id;
     if args.json {
-        let all = json!({ "cluster_id": cluster.to_string(), "chosen": chosen.directory.display().to_string(),
-            "voters": members(report), "directories": found.iter().map(json).collect::<Vec<_>>(), "recovered": Value::Null });
+        let all = json!({
+            "cluster_id": cluster.to_string(),
+            "chosen": chosen.directory.display().to_string(),
+            "voters": members(report),
+            "directories": found.iter().map(json).collect::<Vec<_>>(),
+            "recovered": Value::Null,
+        });
         return print(format!("{all}\n"), Exit::No);
     }
     let mut rows = table::new(&[
@@ -178,13 +182,18 @@ fn show(
     let txn = report.last_txn;
     let time = moment(report.wall_time_micros);
     let text = format!(
-        "cluster {cluster}, voters {voters}\n{rows}\n\n{directory} has the most data. It would \
-         become the new cluster, with a new id and a new timeline.\nWhat may be missing: every \
-         transaction above {txn} that only other nodes acknowledged, after about \
-         {time}.\n{undecided}\nCompare with surviving nodes on other machines: the highest last \
-         log id (term first) has the most data.\nNothing was changed. If the other nodes are \
-         permanently lost and will never restart on their old directories:\n\n  calamus cluster \
-         recover --dir {directory} --i-accept-loss {cluster}\n"
+        "cluster {cluster}, voters {voters}\n\
+         {rows}\n\n\
+         {directory} has the most data. It would become the new cluster, with a new id and a new \
+         timeline.\n\
+         What may be missing: every transaction above {txn} that only other nodes acknowledged, \
+         after about {time}.\n\
+         {undecided}\n\
+         Compare with surviving nodes on other machines: the highest last log id (term first) has \
+         the most data.\n\
+         Nothing was changed. If the other nodes are permanently lost and will never restart on \
+         their old directories:\n\n  calamus cluster recover --dir {directory} --i-accept-loss \
+         {cluster}\n"
     );
     print(text, Exit::No)
 }
@@ -192,10 +201,14 @@ fn show(
 fn json(found: &Survivor<'_>) -> Value {
     let report = &found.report;
     json!({
-        "directory": found.directory.display().to_string(), "name": report.identity.name,
-        "raft_id": format!("{:016x}", report.identity.raft_id.0), "last_log": log_id_json(report.last),
-        "committed_index": report.committed.map(|index| index.0), "checkpointed": log_id_json(report.checkpointed),
-        "last_txn": report.last_txn.0, "time": moment(report.wall_time_micros),
+        "directory": found.directory.display().to_string(),
+        "name": report.identity.name,
+        "raft_id": format!("{:016x}", report.identity.raft_id.0),
+        "last_log": log_id_json(report.last),
+        "committed_index": report.committed.map(|index| index.0),
+        "checkpointed": log_id_json(report.checkpointed),
+        "last_txn": report.last_txn.0,
+        "time": moment(report.wall_time_micros),
         "undecided_txns": report.undecided_txns.map(|(first, last)| json!([first.0, last.0])),
     })
 }
@@ -228,19 +241,26 @@ fn run_recovery(
         Failure::new(what, error, "remove that file before the node is started")
             .with_exit(Exit::Unknown)
     })?;
-    super::print_result(&if args.json {
+    let text = if args.json {
         done_json(chosen, &done)
     } else {
         done_text(directory, &done)
-    })
+    };
+    super::print_result(&text)
 }
 
 fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
     let all = json!({
-        "chosen": chosen.directory.display().to_string(), "directories": [json(chosen)],
-        "recovered": { "name": done.identity.name, "cluster_id": done.identity.cluster_id.to_string(),
-            "raft_id": format!("{:016x}", done.identity.raft_id.0), "timeline": done.timeline.0,
-            "forked_from": done.forked_from.0, "last_txn": done.before.last_txn.0 },
+        "chosen": chosen.directory.display().to_string(),
+        "directories": [json(chosen)],
+        "recovered": {
+            "name": done.identity.name,
+            "cluster_id": done.identity.cluster_id.to_string(),
+            "raft_id": format!("{:016x}", done.identity.raft_id.0),
+            "timeline": done.timeline.0,
+            "forked_from": done.forked_from.0,
+            "last_txn": done.before.last_txn.0,
+        },
     });
     format!("{all}\n")
 }
@@ -256,9 +276,10 @@ fn done_text(directory: &Path, done: &RecoverReport) -> String {
     let directory = directory.display();
     format!(
         "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from \
-         {forked_from}, after txn {})\nstart it:          calamus serve --dir {directory}\nlet \
-         others join:   remove their old directories, then calamus serve --dir DIR --name NAME \
-         --listen HOST:PORT --join {}\n",
+         {forked_from}, after txn {})\n\
+         start it:          calamus serve --dir {directory}\n\
+         let others join:   remove their old directories, then calamus serve --dir DIR --name \
+         NAME --listen HOST:PORT --join {}\n",
         identity.cluster_id, identity.name, before.last_txn, identity.advertise,
     )
 }

@@ -33,11 +33,13 @@ pub(super) fn narrow(members: &[NodeStatus]) -> String {
         text.lines()
             .all(|line| line.trim_end().chars().count() <= WIDTH)
     };
-    let (columns, text) = (4..=NARROW.len())
-        .rev()
-        .map(|columns| (columns, draw(columns)))
-        .find(|(columns, text)| *columns == 4 || fits(text))
-        .expect("four columns are always accepted");
+    let mut columns = NARROW.len();
+    let mut text = draw(columns);
+    while columns > 4 && !fits(&text) {
+        columns -= 1;
+        text = draw(columns);
+    }
+
     let mut text: String = text
         .lines()
         .flat_map(|line| [line.trim_end(), "\n"])
@@ -78,7 +80,8 @@ pub(in crate::cli) fn fold(text: &str) -> String {
         while let Some((end, _)) = line.char_indices().nth(width) {
             let at = line[..end].rfind(' ').filter(|at| *at > 0).unwrap_or(end);
             folded.extend([&line[..at], "\n  "]);
-            (line, width) = (line[at..].trim_start(), WIDTH - 2);
+            line = line[at..].trim_start();
+            width = WIDTH - 2;
         }
         folded.extend([line, "\n"]);
     }

@@ -27,12 +27,10 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
     let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
-    if let Some(relay) = found
-        .node
-        .as_ref()
-        .filter(|asked| asked.version.is_empty())
-        .map(|asked| asked.raft_id)
+    if let Some(asked) = &found.node
+        && asked.version.is_empty()
     {
+        let relay = asked.raft_id;
         let others = found
             .members
             .iter_mut()
@@ -48,9 +46,10 @@ async fn ask_version(member: &mut NodeStatus) {
         .await
         .ok()
         .and_then(|answer| answer.node);
-    member.version = own
-        .filter(|own| own.raft_id == member.raft_id)
-        .map_or("unknown".to_owned(), |own| own.version);
+    member.version = match own {
+        Some(own) if own.raft_id == member.raft_id => own.version,
+        _ => "unknown".to_owned(),
+    };
 }
 
 /// Reports that no endpoint gave the status.
@@ -80,11 +79,10 @@ pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
 
 /// Fetches the status from any endpoint, and says so if that takes long.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
-    let mut first = std::pin::pin!(first_answer(client, |address| peer::status(
-        address,
-        true,
-        STATUS_TIMEOUT
-    )));
+    let first = first_answer(client, |address| {
+        peer::status(address, true, STATUS_TIMEOUT)
+    });
+    let mut first = std::pin::pin!(first);
     match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
         Ok(answer) => answer,
         Err(_) => {
@@ -109,9 +107,12 @@ pub(in crate::cli) async fn first_answer<'c, T, F: Future<Output = Result<T, Sta
         Box::pin(async move {
             tokio::time::sleep(STAGGER * at).await;
             let answer = call(endpoint.as_str()).await;
-            answer.inspect_err(|error| {
-                drop(peer::is_refusal(error).then(|| refusal.set(error.clone())))
-            })
+            if let Err(error) = &answer
+                && peer::is_refusal(error)
+            {
+                let _ = refusal.set(error.clone());
+            }
+            answer
         })
     });
     let answer = futures::future::select_ok(asked).await;
@@ -123,7 +124,10 @@ pub(in crate::cli) async fn first_answer<'c, T, F: Future<Output = Result<T, Sta
 /// The number of entries by which a node lags the leader; `None` if either is unreachable.
 pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
     let leader = leader(members)?;
-    (!node.unreachable).then(|| last_index(leader).saturating_sub(last_index(node)))
+    if node.unreachable {
+        return None;
+    }
+    Some(last_index(leader).saturating_sub(last_index(node)))
 }
 
 /// The leader with the highest term among the nodes that responded.
@@ -174,28 +178,43 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
             .map(|node| node_json(node, &members))
             .collect();
         let quorum = found.quorum.map(|quorum| {
-            json!({ "voters": quorum.voters, "answer": quorum.answer, "working": working(&quorum), "tolerates": quorum.tolerates })
+            json!({
+                "voters": quorum.voters,
+                "answer": quorum.answer,
+                "working": working(&quorum),
+                "tolerates": quorum.tolerates,
+            })
         });
-        let all = json!({ "cluster_id": asked.cluster_id, "database_id": asked.database_id, "leader": asked.leader,
-            "asked": asked.name, "quorum": quorum, "nodes": nodes, "backups": found.backups.iter().map(|backup| backup_json(backup, &asked)).collect::<Vec<_>>() });
+        let backups: Vec<Value> = found
+            .backups
+            .iter()
+            .map(|backup| backup_json(backup, &asked))
+            .collect();
+        let all = json!({
+            "cluster_id": asked.cluster_id,
+            "database_id": asked.database_id,
+            "leader": asked.leader,
+            "asked": asked.name,
+            "quorum": quorum,
+            "nodes": nodes,
+            "backups": backups,
+        });
         return print(format!("{all:#}\n"), Exit::Done);
     }
-    let mut text = match wide {
-        true => format!(
-            "cluster {}, database {}\n{}",
-            asked.cluster_id,
-            asked.database_id,
-            rows::wide(&members)
-        ),
-        false => format!("cluster {}\n{}", asked.cluster_id, rows::narrow(&members)),
-    };
+
+    let mut text = format!("cluster {}", asked.cluster_id);
+    if wide {
+        text += &format!(", database {}\n", asked.database_id);
+        text += &rows::wide(&members);
+    } else {
+        text.push('\n');
+        text += &rows::narrow(&members);
+    }
     text += &found.quorum.as_ref().map(quorum_line).unwrap_or_default();
     for node in &members {
-        text.extend(
-            node.damage
-                .iter()
-                .map(|damage| format!("{}: {damage}\n", node.name)),
-        );
+        for damage in &node.damage {
+            text += &format!("{}: {damage}\n", node.name);
+        }
     }
     text += &version_line(&members);
     text += &clock_lines(&members);
@@ -285,8 +304,8 @@ fn security_lines(members: &[NodeStatus]) -> String {
         let expires = one
             .expires_at
             .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
-        if let Some(expires) =
-            expires.filter(|expires| *expires < SystemTime::now() + WARN_BEFORE_EXPIRY)
+        if let Some(expires) = expires
+            && expires < SystemTime::now() + WARN_BEFORE_EXPIRY
         {
             text += &format!(
                 "{name}: the certificate of {} {}\n",
@@ -304,20 +323,25 @@ fn security_json(one: &Security) -> Value {
         .as_str_name()
         .trim_start_matches("TLS_")
         .to_lowercase();
-    json!({ "tls": tls, "exposed": one.exposed, "access_control": one.access_control, "expires_at": one.expires_at })
+    json!({
+        "tls": tls,
+        "exposed": one.exposed,
+        "access_control": one.access_control,
+        "expires_at": one.expires_at,
+    })
 }
 
 /// The state of all scheduled backups, with their tests and expiry.
 pub(in crate::cli) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -> String {
     let mut text: String = found.backups.iter().map(backup_line).collect();
-    for BackupCare {
-        target,
-        tested_at,
-        tested_by,
-        test_error,
-        expiry_error,
-    } in &asked.backup_care
-    {
+    for care in &asked.backup_care {
+        let BackupCare {
+            target,
+            tested_at,
+            tested_by,
+            test_error,
+            expiry_error,
+        } = care;
         if let Some(at) = tested_at {
             let age = (asked.clock_micros() / 1_000_000).saturating_sub(*at);
             let result = if test_error.is_empty() {
@@ -367,10 +391,17 @@ fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
         .unwrap_or_default();
     let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     json!({
-        "target": backup.target, "running_on": word(&backup.running_on), "last_success_at": backup.last_success_at,
-        "age_seconds": backup.age_seconds, "last_full_at": backup.last_full_at, "made_by": word(&backup.made_by),
-        "error": word(&backup.error), "tested_at": care.tested_at, "tested_by": word(&care.tested_by),
-        "test_error": word(&care.test_error), "expiry_error": word(&care.expiry_error),
+        "target": backup.target,
+        "running_on": word(&backup.running_on),
+        "last_success_at": backup.last_success_at,
+        "age_seconds": backup.age_seconds,
+        "last_full_at": backup.last_full_at,
+        "made_by": word(&backup.made_by),
+        "error": word(&backup.error),
+        "tested_at": care.tested_at,
+        "tested_by": word(&care.tested_by),
+        "test_error": word(&care.test_error),
+        "expiry_error": word(&care.expiry_error),
     })
 }
 
@@ -381,23 +412,54 @@ fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
             .map(|at| json!({ "term": at.term, "index": at.index }))
     };
     let mut all = json!({
-        "name": node.name, "raft_id": format!("{:016x}", node.raft_id), "address": node.address, "role": role_word(node.role()),
-        "voter": node.voter, "unreachable": node.unreachable, "state": node.state, "frozen": node.frozen,
-        "term": node.term, "leader": node.leader, "leader_address": node.leader_address,
-        "last_log": at(&node.last_log), "durable": at(&node.durable), "committed": at(&node.committed),
-        "applied": at(&node.applied), "checkpointed": at(&node.checkpointed), "purged": at(&node.purged),
-        "applied_txn": node.applied_txn, "digest": node.digest, "page_count": node.page_count,
-        "free_pages": node.free_pages, "journal_bytes": node.journal_bytes, "version_bytes": node.version_bytes,
-        "checkpoints": node.checkpoints, "tree_mutations": node.tree_mutations, "void_records": node.void_records,
-        "generation": node.generation, "free_disk_bytes": node.free_disk_bytes, "space_level": node.space_level,
-        "reserve_bytes": node.reserve_bytes, "needed_bytes": node.needed_bytes, "process_id": node.process_id,
-        "damaged": node.damaged, "damage_found": node.damage_found, "damage_repaired": node.damage_repaired,
-        "damage": node.damage, "scrub_passes": node.scrub_passes, "scrub_done_bytes": node.scrub_done_bytes,
-        "scrub_total_bytes": node.scrub_total_bytes, "scrub_pass_seconds": node.scrub_pass_seconds,
+        "name": node.name,
+        "raft_id": format!("{:016x}", node.raft_id),
+        "address": node.address,
+        "role": role_word(node.role()),
+        "voter": node.voter,
+        "unreachable": node.unreachable,
+        "state": node.state,
+        "frozen": node.frozen,
+        "term": node.term,
+        "leader": node.leader,
+        "leader_address": node.leader_address,
+        "last_log": at(&node.last_log),
+        "durable": at(&node.durable),
+        "committed": at(&node.committed),
+        "applied": at(&node.applied),
+        "checkpointed": at(&node.checkpointed),
+        "purged": at(&node.purged),
+        "applied_txn": node.applied_txn,
+        "digest": node.digest,
+        "page_count": node.page_count,
+        "free_pages": node.free_pages,
+        "journal_bytes": node.journal_bytes,
+        "version_bytes": node.version_bytes,
+        "checkpoints": node.checkpoints,
+        "tree_mutations": node.tree_mutations,
+        "void_records": node.void_records,
+        "generation": node.generation,
+        "free_disk_bytes": node.free_disk_bytes,
+        "space_level": node.space_level,
+        "reserve_bytes": node.reserve_bytes,
+        "needed_bytes": node.needed_bytes,
+        "process_id": node.process_id,
+        "damaged": node.damaged,
+        "damage_found": node.damage_found,
+        "damage_repaired": node.damage_repaired,
+        "damage": node.damage,
+        "scrub_passes": node.scrub_passes,
+        "scrub_done_bytes": node.scrub_done_bytes,
+        "scrub_total_bytes": node.scrub_total_bytes,
+        "scrub_pass_seconds": node.scrub_pass_seconds,
         "scrub_finished_at": node.scrub_finished_at,
     });
     all["seeding"] = json!(node.seeding.as_ref().map(|seeding| {
-        json!({ "from": seeding.from, "received_bytes": seeding.received_bytes, "total_bytes": seeding.total_bytes })
+        json!({
+            "from": seeding.from,
+            "received_bytes": seeding.received_bytes,
+            "total_bytes": seeding.total_bytes,
+        })
     }));
     all["seedings_begun"] = json!(node.seedings_begun);
     all["seedings_resumed"] = json!(node.seedings_resumed);

@@ -62,11 +62,10 @@ impl Conditions {
                 .collect::<Vec<_>>()
         };
         let mut missing = Vec::new();
-        if self.leader
-            && !members
-                .iter()
-                .any(|node| node.role() == Role::Leader && node.state == "ready")
-        {
+        let has_ready_leader = members
+            .iter()
+            .any(|node| node.role() == Role::Leader && node.state == "ready");
+        if self.leader && !has_ready_leader {
             missing.push("no leader is ready".to_owned());
         }
         if self.ready {
@@ -79,7 +78,7 @@ impl Conditions {
             let there = members.iter().filter(|node| node.voter);
             let all = there.clone().count();
             let answer = there.filter(|node| !node.unreachable).count();
-            if (all, answer) != (wanted, wanted) {
+            if all != wanted || answer != wanted {
                 missing.push(format!(
                     "{all} voters, {answer} reachable, {wanted} expected"
                 ));
@@ -92,7 +91,10 @@ impl Conditions {
                 missing.push(format!("{name} is not a voter"));
             }
         }
-        *target = target.or_else(|| leader(members).map(last_index));
+
+        if target.is_none() {
+            *target = leader(members).map(last_index);
+        }
         for name in &self.caught_up {
             match called(name)[..] {
                 [node] if node.unreachable => missing.push(format!("{name} does not answer")),
@@ -149,7 +151,8 @@ pub(super) async fn wait(
                 missing.join("; "),
                 "start the nodes that are down; `calamus cluster status` shows more",
             );
-            (reported, report_at) = (missing, Instant::now() + 4 * NOTICE_DELAY);
+            reported = missing;
+            report_at = Instant::now() + 4 * NOTICE_DELAY;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

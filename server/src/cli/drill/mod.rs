@@ -41,7 +41,12 @@ pub struct DrillArgs {
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// The approximate number of calls per second.
-    #[arg(long, default_value_t = 600, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    #[arg(
+        long,
+        default_value_t = 600,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(10..=100_000)
+    )]
     rate: u32,
     /// Create the scratch clusters in this directory. Default: the system's temporary directory.
     #[arg(long, value_name = "DIR")]
@@ -72,7 +77,12 @@ pub struct DrillArgs {
     vs: Option<Rival>,
     /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the
     /// processes named by --pid-file. Requires --i-mean-it.
-    #[arg(long, value_delimiter = ',', value_name = "A,B,C", conflicts_with_all = ["scenarios", "within", "keep", "vs", "tls"])]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "A,B,C",
+        conflicts_with_all = ["scenarios", "within", "keep", "vs", "tls"]
+    )]
     endpoints: Vec<Endpoint>,
     /// With --endpoints: the pid file of a local node that the drill may freeze for 2.5 s.
     #[arg(long = "pid-file", value_name = "FILE", requires = "endpoints")]
@@ -81,7 +91,11 @@ pub struct DrillArgs {
     #[arg(long, requires = "endpoints")]
     i_mean_it: bool,
     /// Check a history saved by --keep, without running a drill.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["scenarios", "endpoints", "report", "vs", "list"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["scenarios", "endpoints", "report", "vs", "list"]
+    )]
     check: Option<PathBuf>,
     /// List the scenarios and exit.
     #[arg(long)]
@@ -118,24 +132,8 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
         std::fs::write(file, "").map_err(|error| cannot_write(file, &error))?;
     }
     let seed = args.seed.unwrap_or_else(rand::random);
-    if args.vs.is_some()
-        && (args.scenarios.is_empty() || args.scenarios.iter().any(|s| s.name != "kill-leader"))
-    {
-        let why = "only killed leaders are compared";
-        return Err(
-            Failure::new("cannot compare", why, "add `--scenario kill-leader`")
-                .with_exit(Exit::Usage),
-        );
-    }
-    if !args.endpoints.is_empty() && !args.i_mean_it {
-        let why =
-            "the drill would transfer its leadership and freeze the processes named by --pid-file";
-        let next = "add --i-mean-it to confirm, or omit --endpoints to drill a scratch cluster";
-        return Err(
-            Failure::new("drilling a cluster in use needs confirmation", why, next)
-                .with_exit(Exit::Usage),
-        );
-    }
+    check_flags(args)?;
+
     let scenarios = if args.scenarios.is_empty() {
         scenario::standard()
     } else {
@@ -151,10 +149,12 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     };
     let rival = match (args.vs, runs.first()) {
         (Some(Rival::Etcd), Some(run)) => {
-            Some(super::block_on(until_signal(against_etcd(args, run)))?.ok_or_else(interrupted)?)
+            let gap = super::block_on(until_signal(against_etcd(args, run)))?;
+            Some(gap.ok_or_else(interrupted)?)
         }
         _ => None,
     };
+
     if let Some(file) = &args.report {
         let about = About {
             program: format!("calamus {}", env!("CARGO_PKG_VERSION")),
@@ -171,6 +171,25 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
         show::table(&runs, rival, args.report.as_deref())
     };
     print(text, exit)
+}
+
+/// Checks the combinations of flags that clap does not.
+fn check_flags(args: &DrillArgs) -> Result<(), Failure> {
+    let only_kills_leaders =
+        !args.scenarios.is_empty() && args.scenarios.iter().all(|one| one.name == "kill-leader");
+    if args.vs.is_some() && !only_kills_leaders {
+        let why = "only killed leaders are compared";
+        let failure = Failure::new("cannot compare", why, "add `--scenario kill-leader`");
+        return Err(failure.with_exit(Exit::Usage));
+    }
+    if !args.endpoints.is_empty() && !args.i_mean_it {
+        let why =
+            "the drill would transfer its leadership and freeze the processes named by --pid-file";
+        let next = "add --i-mean-it to confirm, or omit --endpoints to drill a scratch cluster";
+        let failure = Failure::new("drilling a cluster in use needs confirmation", why, next);
+        return Err(failure.with_exit(Exit::Usage));
+    }
+    Ok(())
 }
 
 /// Runs `work`, or returns `None` if a signal arrives first. Dropping `work` resumes frozen
@@ -313,8 +332,8 @@ async fn run_all(
     let live = Live::new(!args.json, scenarios.len());
     let mut runs = Vec::new();
     let mut monitoring = Monitoring::default();
-    (monitoring.targets, monitoring.hold) =
-        (args.targets.clone(), Duration::from_secs(args.hold.into()));
+    monitoring.targets = args.targets.clone();
+    monitoring.hold = Duration::from_secs(args.hold.into());
     for scenario in scenarios {
         let settings = Settings {
             plan: plan.clone(),

@@ -14,7 +14,14 @@ pub(super) fn list(as_json: bool) -> String {
     if as_json {
         let all: Vec<Value> = scenario::all()
             .iter()
-            .map(|s| json!({ "scenario": s.name, "standard": s.standard, "rounds": s.rounds, "about": s.about }))
+            .map(|s| {
+                json!({
+                    "scenario": s.name,
+                    "standard": s.standard,
+                    "rounds": s.rounds,
+                    "about": s.about,
+                })
+            })
             .collect();
         return format!("{}\n", Value::from(all));
     }

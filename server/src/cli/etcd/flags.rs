@@ -45,7 +45,12 @@ pub(super) struct SourceFlags {
     #[arg(long, help_heading = "A running etcd", value_name = "FILE")]
     from_ca: Option<PathBuf>,
     /// The certificate to present to etcd.
-    #[arg(long, requires_all = ["from_ca", "from_key"], help_heading = "A running etcd", value_name = "FILE")]
+    #[arg(
+        long,
+        requires_all = ["from_ca", "from_key"],
+        help_heading = "A running etcd",
+        value_name = "FILE"
+    )]
     from_cert: Option<PathBuf>,
     /// The key of --from-cert.
     #[arg(

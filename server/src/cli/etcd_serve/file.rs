@@ -151,12 +151,15 @@ fn parse(text: &str) -> Result<Given, String> {
     let mut unknown = Vec::new();
     for (key, flag, value) in entries {
         let at = |why| format!("{key}: {why}");
+        let is_empty_list = value.as_array().is_some_and(Vec::is_empty);
+        if value.is_null() || *value == "" || is_empty_list {
+            continue;
+        }
         match flag {
-            _ if value.is_null() || *value == "" || value.as_array().is_some_and(Vec::is_empty) => {
+            Some((name, kind)) => {
+                let text = text_of(kind, value).map_err(at)?;
+                given.set(name, kind, &text).map_err(at)?;
             }
-            Some((name, kind)) => given
-                .set(name, kind, &text_of(kind, value).map_err(at)?)
-                .map_err(at)?,
             None if key == "client-transport-security.allowed-cn" => {
                 return Err(at(
                     "Calamus cannot limit clients by their common name; use users, or \

@@ -81,8 +81,8 @@ fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
             .or_else(|| argument.strip_prefix('-'))
             .filter(|flag| !flag.is_empty());
         let Some(flag) = flag else {
-            let why = "it is not a flag; a switch takes its value as in --flag=false, and there are no \
-                 subcommands";
+            let why = "it is not a flag; a switch takes its value as in --flag=false, and there \
+                       are no subcommands";
             return Err(invalid(&format!("`{}`", argument.escape_debug()), why));
         };
         let (name, attached) = match flag.split_once('=') {
@@ -167,8 +167,13 @@ impl Given {
 
     /// Fails if the number is negative.
     pub fn number(&self, name: &str) -> Result<Option<u64>, Failure> {
-        let number = self.text(name).map(str::parse).transpose();
-        number.map_err(|_| invalid(&format!("--{name}"), "it must not be negative"))
+        let Some(text) = self.text(name) else {
+            return Ok(None);
+        };
+        match text.parse() {
+            Ok(number) => Ok(Some(number)),
+            Err(_) => Err(invalid(&format!("--{name}"), "it must not be negative")),
+        }
     }
 
     /// `None` also for zero, with which etcd takes its default.

@@ -63,8 +63,10 @@ pub fn translate(
     let name = node_name(name(given)).map_err(|why| invalid("--name", why))?;
     out.set("name", &name);
     out.set("dir", directory(given));
-    let members = given.text("initial-cluster").map(members).transpose();
-    let members = members.map_err(|why| invalid("--initial-cluster", why))?;
+    let members = match given.text("initial-cluster") {
+        Some(text) => Some(members(text).map_err(|why| invalid("--initial-cluster", why))?),
+        None => None,
+    };
     let listed = members.iter().flatten().find(|member| member.name == name);
     let (address, peers_have_tls) = out.peer_urls(listed, stored)?;
     let clients_have_tls = out.client_urls()?;
@@ -207,11 +209,11 @@ impl Translator<'_> {
     }
 
     fn urls(&self, name: &str) -> Result<Option<Vec<Url>>, Failure> {
-        self.given
-            .text(name)
-            .map(Url::list)
-            .transpose()
-            .map_err(|why| invalid(&format!("--{name}"), why))
+        let Some(text) = self.given.text(name) else {
+            return Ok(None);
+        };
+        let urls = Url::list(text).map_err(|why| invalid(&format!("--{name}"), why))?;
+        Ok(Some(urls))
     }
 
     fn named(&self, flags: &[(&'static str, Kind)]) -> Vec<String> {
@@ -318,17 +320,14 @@ impl Translator<'_> {
     fn client_urls(&mut self) -> Result<bool, Failure> {
         let default = || vec![Url::parse(CLIENT_URL).expect("the default is valid")];
         let given = self.urls("listen-client-urls")?;
-        let advertised = self
-            .urls("advertise-client-urls")?
-            .or_else(|| given.is_none().then(default));
+        let mut advertised = self.urls("advertise-client-urls")?;
+        if advertised.is_none() && given.is_none() {
+            advertised = Some(default());
+        }
         let for_http = self.urls("listen-client-http-urls")?.unwrap_or_default();
         let mut clients = Vec::new();
-        for url in given
-            .unwrap_or_else(default)
-            .iter()
-            .chain(&for_http)
-            .map(Url::bound)
-        {
+        let listening = given.unwrap_or_else(default);
+        for url in listening.iter().chain(&for_http).map(Url::bound) {
             if !clients.contains(&url) {
                 clients.push(url);
             }
@@ -366,12 +365,11 @@ impl Translator<'_> {
                 );
                 return Err(failure.with_exit(Exit::Usage));
             }
+            let is_set = |name: &str| self.given.text(name).is_some_and(|value| value != "false");
+            let any_is_set = flags.iter().any(|(name, _)| is_set(name));
             if has_tls {
                 self.pass(flags);
-            } else if flags
-                .iter()
-                .any(|(name, _)| self.given.text(name).is_some_and(|value| value != "false"))
-            {
+            } else if any_is_set {
                 let named = self.named(flags).join(", ");
                 self.notes.push(format!(
                     "no {side} URL is https, so as in etcd, these protect nothing: {named}"

@@ -76,12 +76,9 @@ fn to_text(report: &DirectoryReport) -> String {
             pages.digest
         ));
     }
-    lines.extend(
-        report
-            .findings
-            .iter()
-            .map(|finding| format!("DAMAGE {finding}")),
-    );
+    for finding in &report.findings {
+        lines.push(format!("DAMAGE {finding}"));
+    }
     if report.unlisted > 0 {
         lines.push(format!(
             "DAMAGE and {} more findings in pages",
@@ -100,21 +97,23 @@ fn to_text(report: &DirectoryReport) -> String {
             ));
         }
     }
-    lines.push(
-        if report.is_clean() {
-            "clean"
-        } else {
-            "NOT clean"
-        }
-        .to_owned(),
-    );
+    let verdict = if report.is_clean() {
+        "clean"
+    } else {
+        "NOT clean"
+    };
+    lines.push(verdict.to_owned());
     lines.join("\n")
 }
 
 fn finding_json(finding: &Finding) -> serde_json::Value {
     json!({
-        "kind": finding.kind.word(), "file": finding.file.display().to_string(), "offset": finding.offset,
-        "page": finding.page.map(|page| page.0), "what": finding.what, "consequence": finding.kind.consequence(),
+        "kind": finding.kind.word(),
+        "file": finding.file.display().to_string(),
+        "offset": finding.offset,
+        "page": finding.page.map(|page| page.0),
+        "what": finding.what,
+        "consequence": finding.kind.consequence(),
         "next": finding.kind.next(),
     })
 }
@@ -122,21 +121,33 @@ fn finding_json(finding: &Finding) -> serde_json::Value {
 fn to_json(report: &DirectoryReport) -> serde_json::Value {
     let identity = report.meta.as_ref().map(|meta| &meta.identity);
     let findings: Vec<_> = report.findings.iter().map(finding_json).collect();
+    let vote = report
+        .vote
+        .map(|vote| json!({ "term": vote.term.0, "committed": vote.committed }));
+    let state = report.pages.as_ref().map(|pages| {
+        json!({
+            "txn_id": pages.superblock.as_ref().map(|superblock| superblock.txn_id.0),
+            "trees": pages.trees,
+            "entries": pages.entries,
+            "allocated_pages": pages.allocated_pages,
+            "free_pages": pages.free_pages,
+            "digest": pages.digest.to_string(),
+        })
+    });
     json!({
-        "clean": report.is_clean(), "findings": findings, "unlisted_findings": report.unlisted,
+        "clean": report.is_clean(),
+        "findings": findings,
+        "unlisted_findings": report.unlisted,
         "name": identity.map(|identity| identity.name.as_str()),
         "raft_id": identity.map(|identity| format!("{:016x}", identity.raft_id.0)),
         "cluster_id": identity.map(|identity| identity.cluster_id.to_string()),
         "generation": report.generation.map(|generation| generation.0),
         "frames": report.journal.as_ref().map(|journal| journal.frames),
-        "last_frame": log_id_json(report.last_frame()), "checked_at": log_id_json(report.checked_at),
+        "last_frame": log_id_json(report.last_frame()),
+        "checked_at": log_id_json(report.checked_at),
         "checkpoint": report.meta.as_ref().map(|meta| log_id_json(meta.checkpoint.log_id)),
         "target": report.meta.as_ref().map(|meta| log_id_json(meta.target.log_id)),
-        "vote": report.vote.map(|vote| json!({ "term": vote.term.0, "committed": vote.committed })),
-        "state": report.pages.as_ref().map(|pages| json!({
-            "txn_id": pages.superblock.as_ref().map(|superblock| superblock.txn_id.0), "trees": pages.trees,
-            "entries": pages.entries, "allocated_pages": pages.allocated_pages, "free_pages": pages.free_pages,
-            "digest": pages.digest.to_string(),
-        })),
+        "vote": vote,
+        "state": state,
     })
 }

@@ -28,19 +28,16 @@ pub struct PageArgs {
 
 pub fn run(args: &PageArgs) -> Result<Exit, Failure> {
     let what = format!("cannot show page {} of {}", args.number, args.dir.display());
-    let report = inspect_page(
-        &node_disk(&args.dir, &what)?,
-        &args.dir,
-        PageNumber(args.number),
-    )
-    .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?
-    .ok_or_else(|| {
-        Failure::new(
-            &what,
-            "the data file ends before it",
-            "pass a smaller page number",
-        )
-    })?;
+    let disk = node_disk(&args.dir, &what)?;
+    let report = inspect_page(&disk, &args.dir, PageNumber(args.number))
+        .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?
+        .ok_or_else(|| {
+            Failure::new(
+                &what,
+                "the data file ends before it",
+                "pass a smaller page number",
+            )
+        })?;
     print_report(
         if args.json {
             format!("{:#}", to_json(&report))
@@ -106,32 +103,29 @@ fn to_text(report: &PageReport) -> String {
         }
         PageContent::Bitmap(allocated) => lines.push(format!("{allocated} pages allocated")),
         PageContent::Leaf(entries) => {
-            lines.extend(entries.iter().enumerate().map(|(slot, entry)| {
-                let run = entry
-                    .run
-                    .map_or_else(String::new, |first| format!(" from page {first}"));
-                let many = entry
-                    .many
-                    .map_or_else(String::new, |count| match entry.many_root {
-                        Some(root) => format!(
-                            " (of a multi-value tree: {count} values, in a tree from page {root})"
-                        ),
-                        None => format!(" (of a multi-value tree: {count} values)"),
-                    });
-                format!(
-                    "{slot:>4}  {}  txn {}, {} bytes{run}{many}",
-                    short(&entry.key),
-                    entry.version,
-                    entry.value_bytes
-                )
-            }))
+            for (slot, entry) in entries.iter().enumerate() {
+                let key = short(&entry.key);
+                let mut line = format!(
+                    "{slot:>4}  {key}  txn {}, {} bytes",
+                    entry.version, entry.value_bytes
+                );
+                if let Some(first) = entry.run {
+                    line += &format!(" from page {first}");
+                }
+                if let Some(count) = entry.many {
+                    line += &format!(" (of a multi-value tree: {count} values");
+                    if let Some(root) = entry.many_root {
+                        line += &format!(", in a tree from page {root}");
+                    }
+                    line.push(')');
+                }
+                lines.push(line);
+            }
         }
         PageContent::Branch(children) => {
-            let slots = children.iter().enumerate();
-            lines
-                .extend(slots.map(|(slot, (key, child))| {
-                    format!("{slot:>4}  {}  page {child}", short(key))
-                }));
+            for (slot, (key, child)) in children.iter().enumerate() {
+                lines.push(format!("{slot:>4}  {}  page {child}", short(key)));
+            }
         }
         PageContent::Opaque => {}
     }
@@ -144,20 +138,36 @@ fn to_json(report: &PageReport) -> Value {
         PageContent::Leaf(entries) => entries
             .iter()
             .map(|entry| {
-                json!({ "key": short(&entry.key), "version": entry.version.0, "value_bytes": entry.value_bytes,
-                "run": entry.run.map(|first| first.0), "many": entry.many,
-                "many_root": entry.many_root.map(|root| root.0) })
+                json!({
+                    "key": short(&entry.key),
+                    "version": entry.version.0,
+                    "value_bytes": entry.value_bytes,
+                    "run": entry.run.map(|first| first.0),
+                    "many": entry.many,
+                    "many_root": entry.many_root.map(|root| root.0),
+                })
             })
             .collect(),
-        PageContent::Branch(children) => {
-            children.iter().map(|(key, child)| json!({ "key": short(key), "child": child.0 })).collect()
-        }
+        PageContent::Branch(children) => children
+            .iter()
+            .map(|(key, child)| {
+                json!({
+                    "key": short(key),
+                    "child": child.0,
+                })
+            })
+            .collect(),
         PageContent::Superblock(_) | PageContent::Bitmap(_) | PageContent::Opaque => Vec::new(),
     };
     json!({
-        "page": report.number.0, "offset": report.offset, "kind": kind_word(report.kind),
-        "checksum": format!("{:016x}", report.checksum), "computed": format!("{:016x}", report.computed),
-        "checksum_fits": report.checksum == report.computed, "checkpoint_under_way": report.checkpoint_under_way,
-        "damage": report.damage, "cells": cells,
+        "page": report.number.0,
+        "offset": report.offset,
+        "kind": kind_word(report.kind),
+        "checksum": format!("{:016x}", report.checksum),
+        "computed": format!("{:016x}", report.computed),
+        "checksum_fits": report.checksum == report.computed,
+        "checkpoint_under_way": report.checkpoint_under_way,
+        "damage": report.damage,
+        "cells": cells,
     })
 }

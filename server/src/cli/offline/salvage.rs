@@ -104,39 +104,33 @@ fn to_text(report: &SalvageReport) -> String {
             report.ownerless_value_pages
         ));
     }
-    lines.push(
-        if report.is_complete() {
-            "everything was copied"
-        } else {
-            "NOT everything was copied"
-        }
-        .to_owned(),
-    );
+    let verdict = if report.is_complete() {
+        "everything was copied"
+    } else {
+        "NOT everything was copied"
+    };
+    lines.push(verdict.to_owned());
     lines.join("\n")
 }
 
 fn lost_line(lost: &Lost) -> String {
     let mut line = format!("LOST {}", lost.tree.as_deref().unwrap_or("-"));
     let key = |key: &[u8]| format!("\"{}\"", key.escape_ascii());
-    line += &lost
-        .key
-        .as_ref()
-        .map_or(String::new(), |of| format!(" key {}, values", key(of)));
+    if let Some(of) = &lost.key {
+        line += &format!(" key {}, values", key(of));
+    }
     match (&lost.from, &lost.to) {
         (Some(from), Some(to)) if from == to => {
-            line += &format!(
-                " {}{}",
-                if lost.key.is_some() { "" } else { "key " },
-                key(from)
-            );
+            let label = if lost.key.is_some() { "" } else { "key " };
+            line += &format!(" {label}{}", key(from));
         }
         (from, to) => {
-            line += &from
-                .as_ref()
-                .map_or(String::new(), |from| format!(" from {}", key(from)));
-            line += &to
-                .as_ref()
-                .map_or(String::new(), |to| format!(" before {}", key(to)));
+            if let Some(from) = from {
+                line += &format!(" from {}", key(from));
+            }
+            if let Some(to) = to {
+                line += &format!(" before {}", key(to));
+            }
         }
     }
     if let Some(page) = lost.page {
@@ -149,18 +143,35 @@ fn to_json(report: &SalvageReport) -> Value {
     let hex = |key: &Option<Vec<u8>>| key.as_deref().map(to_hex);
     let lost = |lost: &Lost| {
         json!({
-            "tree": lost.tree, "key": hex(&lost.key), "from": hex(&lost.from), "to": hex(&lost.to),
-            "page": lost.page.map(|page| page.0), "reason": lost.reason,
+            "tree": lost.tree,
+            "key": hex(&lost.key),
+            "from": hex(&lost.from),
+            "to": hex(&lost.to),
+            "page": lost.page.map(|page| page.0),
+            "reason": lost.reason,
         })
     };
     let trees = report.trees.iter().map(|(name, tree)| {
-        let kind = if tree.kind == TreeKind::Multi { "multi" } else { "plain" };
-        json!({ "tree": name, "kind": kind, "entries": tree.entries, "values": tree.values, "bytes": tree.bytes })
+        let kind = if tree.kind == TreeKind::Multi {
+            "multi"
+        } else {
+            "plain"
+        };
+        json!({
+            "tree": name,
+            "kind": kind,
+            "entries": tree.entries,
+            "values": tree.values,
+            "bytes": tree.bytes,
+        })
     });
     json!({
-        "complete": report.is_complete(), "mixture": report.is_mixture, "txn_id": report.txn_id.0,
+        "complete": report.is_complete(),
+        "mixture": report.is_mixture,
+        "txn_id": report.txn_id.0,
         "state_at": table::log_id_json(report.state_at),
-        "trees": trees.collect::<Vec<_>>(), "lost": report.lost.iter().map(lost).collect::<Vec<_>>(),
+        "trees": trees.collect::<Vec<_>>(),
+        "lost": report.lost.iter().map(lost).collect::<Vec<_>>(),
         "ownerless_value_pages": report.ownerless_value_pages,
     })
 }

@@ -54,10 +54,8 @@ pub fn run(args: &TopArgs) -> Result<Exit, Failure> {
             return print(format!("{}\n", view::json(&first)), Exit::Done);
         }
         if args.once || !stdout().is_terminal() {
-            return print(
-                view::lines(&first, screen::size().0).join("\n") + "\n",
-                Exit::Done,
-            );
+            let lines = view::lines(&first, screen::size().0);
+            return print(lines.join("\n") + "\n", Exit::Done);
         }
         let mut interrupt = take(SignalKind::interrupt())?;
         let mut terminate = take(SignalKind::terminate())?;

@@ -40,12 +40,10 @@ impl Screen {
             modes.special_codes[SpecialCodeIndex::VMIN] = 1;
             let _ = tcsetattr(stdin(), OptionalActions::Now, &modes);
             std::thread::spawn(|| {
-                stdin()
-                    .lock()
-                    .bytes()
-                    .map_while(Result::ok)
-                    .find(|key| *key == b'q')
-                    .map(|_| pressed.send(()))
+                let mut keys = stdin().lock().bytes().map_while(Result::ok);
+                if keys.any(|key| key == b'q') {
+                    let _ = pressed.send(());
+                }
             });
         }
         quit
@@ -63,10 +61,9 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         let _ = write(LEAVE);
-        let _ = self
-            .modes
-            .as_ref()
-            .map(|modes| tcsetattr(stdin(), OptionalActions::Flush, modes));
+        if let Some(modes) = &self.modes {
+            let _ = tcsetattr(stdin(), OptionalActions::Flush, modes);
+        }
     }
 }
 

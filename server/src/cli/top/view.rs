@@ -30,27 +30,21 @@ pub fn lines(snapshot: &Snapshot, width: usize) -> Vec<String> {
         None if asked.leader.is_empty() => "no leader".to_owned(),
         None => format!("{} leads", asked.leader),
     };
-    let mut text = format!(
-        "{head}; {}\n",
-        status
-            .quorum
-            .as_ref()
-            .map(status::quorum_line)
-            .unwrap_or("\n".to_owned())
-    );
-    text += &columns(
-        [
-            "node", "role", "state", "lag", "data", "free", "memory", "conns",
-        ],
-        members.iter().map(|node| {
-            state_row(
-                node,
-                members,
-                activities.iter().find(|one| one.name == node.name),
-            )
-        }),
-        width,
-    );
+    let quorum = match &status.quorum {
+        Some(quorum) => status::quorum_line(quorum),
+        None => "\n".to_owned(),
+    };
+    let mut text = format!("{head}; {quorum}\n");
+
+    let header = [
+        "node", "role", "state", "lag", "data", "free", "memory", "conns",
+    ];
+    let states = members.iter().map(|node| {
+        let activity = activities.iter().find(|one| one.name == node.name);
+        state_row(node, members, activity)
+    });
+    text += &columns(header, states, width);
+
     let header = [
         "node", "txn/s", "p50", "p99", "get/s", "p99", "sync p99", "fail/s", "queue", "watches",
     ];
@@ -59,11 +53,10 @@ pub fn lines(snapshot: &Snapshot, width: usize) -> Vec<String> {
         columns(header, activities.iter().map(load_row), width)
     );
     let notes = notes(members, activities) + &status::backup_lines(status, &asked);
-    text += &if notes.is_empty() {
-        notes
-    } else {
-        rows::fold(&notes) + "\n"
-    };
+    if !notes.is_empty() {
+        text += &rows::fold(&notes);
+        text.push('\n');
+    }
     if let Some(source) = leader.or(activities.first()) {
         let frames = source.frames.iter().rev().take(FRAMES_SHOWN).map(frame_row);
         text += &columns(
@@ -102,11 +95,8 @@ fn columns<const N: usize>(
         .chain(rows)
         .collect();
     let widths: [usize; N] = std::array::from_fn(|at| {
-        all.iter()
-            .map(|row| row[at].chars().count())
-            .max()
-            .unwrap_or(0)
-            + 2
+        let widest = all.iter().map(|row| row[at].chars().count()).max();
+        widest.unwrap_or(0) + 2
     });
     let fitting = (1..=N)
         .rfind(|count| widths[..*count].iter().sum::<usize>() <= width + 2)
@@ -141,7 +131,9 @@ fn state_row(
 }
 
 fn load_row(node: &NodeActivity) -> [String; 10] {
-    let [txns, gets, syncs] = [node.txns, node.gets, node.syncs].map(Option::unwrap_or_default);
+    let txns = node.txns.unwrap_or_default();
+    let gets = node.gets.unwrap_or_default();
+    let syncs = node.syncs.unwrap_or_default();
     let measured = |seconds: f64| time((seconds > 0.0).then_some(seconds));
     [
         node.name.clone(),
@@ -177,15 +169,15 @@ fn frame_row(frame: &FrameWay) -> [String; 6] {
 /// A line for each thing that needs attention, or takes a while.
 fn notes(members: &[NodeStatus], activities: &[NodeActivity]) -> String {
     let mut text: String = members.iter().map(rows::remarks).collect();
-    for NodeActivity {
-        name,
-        not_ready,
-        followers,
-        backup,
-        long_calls,
-        ..
-    } in activities
-    {
+    for activity in activities {
+        let NodeActivity {
+            name,
+            not_ready,
+            followers,
+            backup,
+            long_calls,
+            ..
+        } = activity;
         if !not_ready.is_empty() {
             text += &format!("{name} is not ready: {not_ready}\n");
         }
@@ -253,21 +245,38 @@ pub fn json(snapshot: &Snapshot) -> Value {
         json!({ "per_second": per_second, "p50_seconds": p50_seconds, "p99_seconds": p99_seconds })
     };
     let node = |node: &NodeActivity| {
-        let followers = node
-            .followers
-            .iter()
-            .map(|lag| json!({ "name": lag.name, "entries": lag.entries, "bytes": lag.bytes, "seconds": lag.seconds }));
-        let long_calls = node
-            .long_calls
-            .iter()
-            .map(|call| json!({ "call": call.call, "who": call.who, "from": call.from, "seconds": call.seconds }));
+        let followers = node.followers.iter().map(|lag| {
+            json!({
+                "name": lag.name,
+                "entries": lag.entries,
+                "bytes": lag.bytes,
+                "seconds": lag.seconds,
+            })
+        });
+        let long_calls = node.long_calls.iter().map(|call| {
+            json!({
+                "call": call.call,
+                "who": call.who,
+                "from": call.from,
+                "seconds": call.seconds,
+            })
+        });
         json!({
-            "name": node.name, "ready": node.not_ready.is_empty(), "uptime_seconds": node.uptime_seconds,
-            "commits_per_second": node.commits_per_second, "failures_per_second": node.failures_per_second,
-            "txns": latency(node.txns), "gets": latency(node.gets), "syncs": latency(node.syncs),
-            "waiting_txns": node.waiting_txns, "connections": node.connections, "watchers": node.watchers,
-            "sessions": node.sessions, "memory_bytes": node.memory_bytes,
-            "followers": Value::from_iter(followers), "long_calls": Value::from_iter(long_calls),
+            "name": node.name,
+            "ready": node.not_ready.is_empty(),
+            "uptime_seconds": node.uptime_seconds,
+            "commits_per_second": node.commits_per_second,
+            "failures_per_second": node.failures_per_second,
+            "txns": latency(node.txns),
+            "gets": latency(node.gets),
+            "syncs": latency(node.syncs),
+            "waiting_txns": node.waiting_txns,
+            "connections": node.connections,
+            "watchers": node.watchers,
+            "sessions": node.sessions,
+            "memory_bytes": node.memory_bytes,
+            "followers": Value::from_iter(followers),
+            "long_calls": Value::from_iter(long_calls),
         })
     };
     json!({ "nodes": Value::from_iter(snapshot.activities.iter().map(node)) })

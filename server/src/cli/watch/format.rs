@@ -22,14 +22,8 @@ fn changes(
     let mut befores = previous.then(|| txn.changes_with_previous().map(|(.., before)| before));
     messages.map(move |(tree, change)| {
         let applies = matches!(change.kind, Some(Kind::Put(_) | Kind::Delete(_)));
-        (
-            tree.as_str(),
-            change,
-            befores
-                .as_mut()
-                .and_then(Iterator::next)
-                .filter(|_| applies),
-        )
+        let before = befores.as_mut().and_then(Iterator::next);
+        (tree.as_str(), change, if applies { before } else { None })
     })
 }
 
@@ -39,16 +33,11 @@ pub(super) fn text(txn: &WatchedTxn, hex: bool, keys_only: bool, previous: bool)
     let show = if hex { to_hex } else { escape };
     let bounds = |range: &Option<KeyBounds>| {
         let range = range.clone().unwrap_or_default();
-        let start = format!(
-            "{}{}",
-            if range.start_excluded { "(" } else { "[" },
-            show(&range.start)
-        );
+        let open = if range.start_excluded { "(" } else { "[" };
+        let close = if range.end_included { "]" } else { ")" };
+        let start = show(&range.start);
         let end = range.end.as_deref().map(show).unwrap_or_default();
-        format!(
-            "{start}, {end}{}",
-            if range.end_included { "]" } else { ")" }
-        )
+        format!("{open}{start}, {end}{close}")
     };
     let mut text = String::new();
     for (tree, WatchChange { kind, .. }, before) in changes(txn, previous) {

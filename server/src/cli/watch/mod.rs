@@ -57,7 +57,12 @@ pub struct WatchArgs {
     #[arg(long)]
     hex: bool,
     /// How long nodes may be unreachable, in seconds, before the command gives up.
-    #[arg(long, default_value_t = 60.0, value_parser = super::data::seconds, value_name = "SECONDS")]
+    #[arg(
+        long,
+        default_value_t = 60.0,
+        value_parser = super::data::seconds,
+        value_name = "SECONDS"
+    )]
     timeout: f64,
     #[command(flatten)]
     client: ClientArgs,
@@ -71,18 +76,7 @@ pub fn run(args: &WatchArgs) -> Result<Exit, Failure> {
 }
 
 async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
-    let saved = args
-        .position
-        .as_deref()
-        .map(position_file::load)
-        .transpose()?
-        .flatten();
-    let from = match (saved, args.from_txn) {
-        (Some(position), _) => WatchFrom::After(position),
-        (None, Some(txn_id)) => WatchFrom::After(Position::after_txn(txn_id)),
-        (None, None) if args.from_oldest => WatchFrom::Oldest,
-        (None, None) => WatchFrom::Now,
-    };
+    let from = start(args)?;
     if args.prefix.as_deref() == Some("") {
         super::credentials::warn(super::data::args::EMPTY_PREFIX);
     }
@@ -96,8 +90,8 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     };
     let client = connect(args).await?;
     if let WatchFrom::After(position) = &options.from {
-        let advice = "nothing is shown before it; to start with the next commit, omit --from-txn and \
-             --position";
+        let advice = "nothing is shown before it; to start with the next commit, omit --from-txn \
+                      and --position";
         tokio::spawn(say_if_not_there_yet(
             client.clone(),
             position.txn_id,
@@ -110,11 +104,13 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     } else {
         watch
     };
+
     let mut warns = args.previous;
     let mut saved = None;
     let mut left = args.count;
     while left != Some(0) {
-        if let WatchEvent::Txn(txn) = watch.next_event().await.map_err(|error| failed(&error))? {
+        let event = watch.next_event().await.map_err(|error| failed(&error))?;
+        if let WatchEvent::Txn(txn) = event {
             if warns && let Some(tree) = lacks_previous(&txn) {
                 warns = false;
                 let advice =
@@ -125,9 +121,10 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
                     txn.txn_id
                 );
             }
-            let text = match args.client.json {
-                true => format::json(&txn, args.hex, args.previous),
-                false => format::text(&txn, args.hex, args.keys_only, args.previous),
+            let text = if args.client.json {
+                format::json(&txn, args.hex, args.previous)
+            } else {
+                format::text(&txn, args.hex, args.keys_only, args.previous)
             };
             match print(&text) {
                 Ok(()) => {}
@@ -150,14 +147,29 @@ async fn watch(args: &WatchArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
+/// Where the watch starts. A saved position overrides the flags.
+fn start(args: &WatchArgs) -> Result<WatchFrom, Failure> {
+    let saved = match &args.position {
+        Some(path) => position_file::load(path)?,
+        None => None,
+    };
+    Ok(match (saved, args.from_txn) {
+        (Some(position), _) => WatchFrom::After(position),
+        (None, Some(txn_id)) => WatchFrom::After(Position::after_txn(txn_id)),
+        (None, None) if args.from_oldest => WatchFrom::Oldest,
+        (None, None) => WatchFrom::Now,
+    })
+}
+
 /// The tree of the first put or delete that came without its previous value.
 fn lacks_previous(txn: &WatchedTxn) -> Option<&str> {
-    txn.changes_with_previous()
-        .find_map(|(tree, change, previous)| {
-            (previous == Previous::Unknown
-                && matches!(change, Change::Put { .. } | Change::Delete { .. }))
-            .then_some(tree)
-        })
+    for (tree, change, previous) in txn.changes_with_previous() {
+        let replaces = matches!(change, Change::Put { .. } | Change::Delete { .. });
+        if replaces && previous == Previous::Unknown {
+            return Some(tree);
+        }
+    }
+    None
 }
 
 fn print(text: &str) -> io::Result<()> {

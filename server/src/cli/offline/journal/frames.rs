@@ -33,11 +33,8 @@ pub fn write(
         if let Some(Err(error)) = &record {
             eprintln!("calamus: frame {}: {error}", frame.log_id());
         }
-        return writeln!(
-            out,
-            "{}",
-            to_json(args, frame, position, record.and_then(Result::ok))
-        );
+        let line = to_json(args, frame, position, record.and_then(Result::ok));
+        return writeln!(out, "{line}");
     }
     let committed = table::or_dash(frame.commit());
     let (txns, pages) = match &record {
@@ -64,10 +61,12 @@ pub fn write(
         frame_hash(frame)
     )?;
     match &record {
-        Some(Ok(record)) if args.operations => record
-            .operations
-            .iter()
-            .try_for_each(|operation| writeln!(out, "{}", describe(record, operation))),
+        Some(Ok(record)) if args.operations => {
+            for operation in record.operations.iter() {
+                writeln!(out, "{}", describe(record, operation))?;
+            }
+            Ok(())
+        }
         Some(Err(error)) => writeln!(out, "    {error}"),
         _ => Ok(()),
     }
@@ -80,23 +79,37 @@ fn to_json(
     record: Option<Record>,
 ) -> Value {
     let mut line = json!({
-        "term": frame.log_id().term.0, "index": frame.log_id().index.0, "kind": kind_word(frame.kind()),
-        "position": position.0, "bytes": frame.frame_bytes(), "committed": frame.commit().map(|index| index.0),
-        "chain": format!("{:016x}", frame.chain()), "hash": format!("{:016x}", frame_hash(frame)),
+        "term": frame.log_id().term.0,
+        "index": frame.log_id().index.0,
+        "kind": kind_word(frame.kind()),
+        "position": position.0,
+        "bytes": frame.frame_bytes(),
+        "committed": frame.commit().map(|index| index.0),
+        "chain": format!("{:016x}", frame.chain()),
+        "hash": format!("{:016x}", frame_hash(frame)),
     });
     let Some(record) = record else { return line };
     let header = &record.header;
     line["record"] = json!({
-        "first_txn": header.first_txn.0, "last_txn": header.last_txn.0, "builds_on": header.builds_on.0,
-        "timeline": header.timeline.0, "wall_time_micros": header.wall_time_micros,
-        "digest": header.digest.to_string(), "freed_runs": record.freed.len(), "full_images": record.full.len(),
-        "diffs": record.diffs.len(), "operations": record.operations.len(),
+        "first_txn": header.first_txn.0,
+        "last_txn": header.last_txn.0,
+        "builds_on": header.builds_on.0,
+        "timeline": header.timeline.0,
+        "wall_time_micros": header.wall_time_micros,
+        "digest": header.digest.to_string(),
+        "freed_runs": record.freed.len(),
+        "full_images": record.full.len(),
+        "diffs": record.diffs.len(),
+        "operations": record.operations.len(),
     });
     if args.operations {
         let operation = |it: &OperationView| {
             json!({
-                "txn": header.first_txn.0 + u64::from(it.txn), "kind": operation_word(it.kind),
-                "tree": record.trees[usize::from(it.tree)], "key": to_hex(&it.key), "value_bytes": value_bytes(it),
+                "txn": header.first_txn.0 + u64::from(it.txn),
+                "kind": operation_word(it.kind),
+                "tree": record.trees[usize::from(it.tree)],
+                "key": to_hex(&it.key),
+                "value_bytes": value_bytes(it),
             })
         };
         line["operations"] = record.operations.iter().map(operation).collect();
@@ -143,7 +156,11 @@ fn describe(record: &Record, operation: &OperationView) -> String {
         (OperationKind::RenameTree, ValueAt::Inline(name)) => {
             line += &format!(" to \"{}\"", name.escape_ascii())
         }
-        _ => line.extend(value_bytes(operation).map(|bytes| format!(" {}", table::bytes(bytes)))),
+        _ => {
+            if let Some(bytes) = value_bytes(operation) {
+                line += &format!(" {}", table::bytes(bytes));
+            }
+        }
     }
     line
 }

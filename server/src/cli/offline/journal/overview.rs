@@ -22,9 +22,8 @@ pub fn write(
         "segment", "first", "last", "frames", "bytes", "epoch", "header",
     ]);
     for segment in &found.segments {
-        let (first, last) = segment.range.map_or(("-".into(), "-".into()), |(a, b)| {
-            (a.to_string(), b.to_string())
-        });
+        let first = or_dash(segment.range.map(|range| range.0));
+        let last = or_dash(segment.range.map(|range| range.1));
         let epoch = or_dash(segment.header.as_ref().ok().map(|header| header.epoch));
         let header = segment
             .header
@@ -96,10 +95,14 @@ fn end(found: &Survey) -> String {
 fn segment(segment: &SegmentInfo) -> Value {
     let header = segment.header.as_ref();
     json!({
-        "number": segment.number, "file": segment.file.display().to_string(), "bytes": segment.bytes,
-        "frames": segment.frames, "first": segment.range.map(|range| log_id_json(range.0)),
+        "number": segment.number,
+        "file": segment.file.display().to_string(),
+        "bytes": segment.bytes,
+        "frames": segment.frames,
+        "first": segment.range.map(|range| log_id_json(range.0)),
         "last": segment.range.map(|range| log_id_json(range.1)),
-        "epoch": header.ok().map(|header| header.epoch), "first_group": header.ok().map(|header| header.first_group),
+        "epoch": header.ok().map(|header| header.epoch),
+        "first_group": header.ok().map(|header| header.first_group),
         "previous": header.ok().and_then(|header| header.start.previous).map(log_id_json),
         "bad_header": header.err(),
     })
@@ -111,14 +114,23 @@ fn document(journal: &Path, found: &Survey) -> Value {
         .iter()
         .map(|it| json!({ "file": it.file.display().to_string(), "bytes": it.bytes }));
     let damage = found.damage.iter().map(|it| {
-json!({ "file": it.file.display().to_string(), "offset": it.offset, "index": it.index.0, "what": it.what })
-});
+        json!({
+            "file": it.file.display().to_string(),
+            "offset": it.offset,
+            "index": it.index.0,
+            "what": it.what,
+        })
+    });
     json!({
         "journal": journal.display().to_string(),
         "segments": found.segments.iter().map(segment).collect::<Vec<_>>(),
         "spares": spares.collect::<Vec<_>>(),
-        "frames": found.frames, "last": found.last.map(log_id_json), "end": found.end.0, "attested": found.attested.0,
-        "unfinished_bytes": found.unfinished_bytes, "highest_commit": found.commit.map(|index| index.0),
+        "frames": found.frames,
+        "last": found.last.map(log_id_json),
+        "end": found.end.0,
+        "attested": found.attested.0,
+        "unfinished_bytes": found.unfinished_bytes,
+        "highest_commit": found.commit.map(|index| index.0),
         "frames_behind_damage": found.frames_behind_damage,
         "damage": damage.collect::<Vec<_>>(),
     })
