@@ -146,10 +146,12 @@ impl Drop for BackgroundThreads {
 }
 
 fn join(name: &str, thread: Option<JoinHandle<()>>) {
-    if let Some(thread) = thread
-        && thread.thread().id() != std::thread::current().id()
-        && thread.join().is_err()
-    {
+    let Some(thread) = thread else { return };
+    if thread.thread().id() == std::thread::current().id() {
+        return;
+    }
+    let ended = thread.join();
+    if ended.is_err() {
         tracing::error!("the {name} thread panicked");
     }
 }
@@ -171,11 +173,7 @@ fn run(core: &Core) {
 fn checkpoint_when_due(core: &Core) {
     tend_space(core);
     let mut short = false;
-    while core.bell.wait(if core.needs_polling() {
-        POLL_INTERVAL
-    } else {
-        Duration::MAX
-    }) {
+    while core.bell.wait(core.longest_sleep()) {
         tend_space(core);
         while core.checkpoint_due(&core.store()) {
             let speed = if core.wants_room(&core.store()) {
@@ -185,9 +183,10 @@ fn checkpoint_when_due(core: &Core) {
             };
             match core.checkpoint_at(speed) {
                 Ok(_) => {
-                    if std::mem::take(&mut short) {
+                    if short {
                         tracing::warn!("there is space again: the checkpoint is finished");
                     }
+                    short = false;
                     break;
                 }
                 Err(error) if core.failed.lock().is_some() => {
@@ -196,9 +195,13 @@ fn checkpoint_when_due(core: &Core) {
                 }
                 Err(error) => {
                     // Log only the first attempt.
-                    if !std::mem::replace(&mut short, true) {
-                        tracing::warn!(%error, "a checkpoint finds no space; retrying until space is free");
+                    if !short {
+                        tracing::warn!(
+                            %error,
+                            "a checkpoint finds no space; retrying until space is free"
+                        );
                     }
+                    short = true;
                     if !core.bell.pause(RETRY_DELAY) {
                         return;
                     }
@@ -254,10 +257,23 @@ impl Core {
         } else {
             self.sizes().checkpoint_bytes
         };
-        target > checkpointed.previous
-            && (store.versions.bytes() >= self.options.version_bytes_limit / 2
-                || self.is_short_of_space(store)
-                || journal_distance(store, checkpointed.next_index(), target) >= Some(distance))
+        if target <= checkpointed.previous {
+            return false;
+        }
+        let is_short_of_memory = store.versions.bytes() >= self.options.version_bytes_limit / 2;
+        if is_short_of_memory || self.is_short_of_space(store) {
+            return true;
+        }
+        journal_distance(store, checkpointed.next_index(), target) >= Some(distance)
+    }
+
+    /// How long the thread may sleep if the bell does not ring.
+    fn longest_sleep(&self) -> Duration {
+        if self.needs_polling() {
+            POLL_INTERVAL
+        } else {
+            Duration::MAX
+        }
     }
 
     /// The thread polls while free space matters, and while a checkpoint would be due without

@@ -90,12 +90,14 @@ impl Core {
         }
     }
 
+    /// The sizes of the options, fitted to a disk with this usage.
+    fn sizes_for(&self, usage: Usage) -> Sizes {
+        self.options.sizes().fit(self.options.fitted_sizes(), usage)
+    }
+
     /// Measures the disk, and fits the sizes to it.
     pub(super) fn fit_sizes(&self, store: &Store) {
-        let sizes = self
-            .options
-            .sizes()
-            .fit(self.options.fitted_sizes(), self.usage(store));
+        let sizes = self.sizes_for(self.usage(store));
         *self.sizes.lock() = sizes;
         self.reserve.set_wanted(sizes.space.reserve_bytes);
         store.journal.limit_room(sizes.segment_bytes);
@@ -109,12 +111,7 @@ impl Core {
             reserve: 0,
             ..usage
         };
-        let fitting = self
-            .options
-            .sizes()
-            .fit(self.options.fitted_sizes(), without_reserve)
-            .space
-            .reserve_bytes;
+        let fitting = self.sizes_for(without_reserve).space.reserve_bytes;
         if usage.reserve > 2 * fitting {
             self.reserve.shrink(usage.reserve - fitting);
         }
@@ -170,9 +167,10 @@ impl Core {
             .readers
             .checkpoint_snapshot()
             .and_then(|snapshot| snapshot.applied.log_id);
-        journal_distance(store, next, reachable) >= Some(LEAST_CHECKPOINT_BYTES)
-            || store
-                .journal
-                .can_shrink(self.with_purge_bound(store, |bound| bound))
+        if journal_distance(store, next, reachable) >= Some(LEAST_CHECKPOINT_BYTES) {
+            return true;
+        }
+        let bound = self.with_purge_bound(store, |bound| bound);
+        store.journal.can_shrink(bound)
     }
 }

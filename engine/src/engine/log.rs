@@ -150,10 +150,9 @@ impl Engine {
     pub(crate) fn stable_end(&self) -> LogIndex {
         self.core.store.with(|store| {
             let applied = store.head.lock().view.applied.log_id;
-            let stays = applied
-                .map(|applied| applied.index)
-                .min(store.journal.durable().map(|durable| durable.index));
-            stays.map_or(LogIndex(0), LogIndex::next)
+            let applied = applied.map(|applied| applied.index);
+            let durable = store.journal.durable().map(|durable| durable.index);
+            applied.min(durable).map_or(LogIndex(0), LogIndex::next)
         })
     }
 

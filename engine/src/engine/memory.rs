@@ -20,12 +20,10 @@ impl Engine {
             return Err(error.into());
         }
         store.relieve();
-        let held = self
-            .core
-            .brake
-            .lock()
-            .as_ref()
-            .is_some_and(|brake| brake.holds(store.versions.bytes(), Instant::now()));
+        let held = match &*self.core.brake.lock() {
+            Some(brake) => brake.holds(store.versions.bytes(), Instant::now()),
+            None => false,
+        };
         Ok(!held && store.has_memory() && !self.core.is_making_room(store))
     }
 

@@ -105,6 +105,14 @@ impl Pinned {
     fn holds_in(&self, store: &Store) -> bool {
         self.generation == store.generation && self.lost.is_none()
     }
+
+    /// Fails if the pin was lost.
+    fn check(&self) -> Result<(), PinError> {
+        match &self.lost {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
+    }
 }
 
 type PinsById = BTreeMap<u64, Pinned>;
@@ -137,17 +145,15 @@ impl Pins {
         if from < oldest {
             return Err(PinError::Purged { name, from, oldest });
         }
-        Ok(self.add(
-            &mut all,
-            Pinned {
-                name,
-                generation: store.generation,
-                migrates,
-                from,
-                max_bytes,
-                lost: None,
-            },
-        ))
+        let pinned = Pinned {
+            name,
+            generation: store.generation,
+            migrates,
+            from,
+            max_bytes,
+            lost: None,
+        };
+        Ok(self.add(&mut all, pinned))
     }
 
     /// Marks the pins over their limit as lost, then calls `purge` with the first pinned frame.
@@ -175,23 +181,20 @@ impl Pins {
                 pinned.lost = Some(error);
             }
         }
-        purge(
-            all.values()
-                .filter(|pinned| pinned.holds_in(store))
-                .map(|pinned| pinned.from)
-                .min(),
-        )
+
+        let holding = all.values().filter(|pinned| pinned.holds_in(store));
+        let first_pinned = holding.map(|pinned| pinned.from).min();
+        purge(first_pinned)
     }
 
     /// Moves the pins to a new generation. The caller prevents concurrent changes to both journals.
     pub(crate) fn migrate(&self, from: Generation, to: &Store) {
         let oldest = to.journal.first_kept().next_index();
-        for pinned in self
-            .0
-            .lock()
-            .values_mut()
-            .filter(|pinned| pinned.migrates && pinned.generation == from)
-        {
+        let mut all = self.0.lock();
+        for pinned in all.values_mut() {
+            if !pinned.migrates || pinned.generation != from {
+                continue;
+            }
             pinned.generation = to.generation;
             if pinned.from < oldest && pinned.lost.is_none() {
                 pinned.lost = Some(PinError::Replaced {
@@ -252,10 +255,7 @@ impl Pin {
     /// # Errors
     /// If the pin was lost.
     pub fn check(&self) -> Result<(), PinError> {
-        self.pins.0.lock()[&self.id]
-            .lost
-            .clone()
-            .map_or(Ok(()), Err)
+        self.pins.0.lock()[&self.id].check()
     }
 
     /// The first pinned frame.
@@ -274,7 +274,7 @@ impl Pin {
             .get_mut(&self.id)
             .expect("registered until the pin is dropped");
         pinned.from = pinned.from.max(from);
-        pinned.lost.clone().map_or(Ok(()), Err)
+        pinned.check()
     }
 }
 
@@ -361,17 +361,18 @@ impl Engine {
 impl Core {
     /// Recycles the journal segments that are no longer needed.
     pub(crate) fn purge_journal(&self, store: &Store) -> Result<(), StorageError> {
-        let unlimited = self
-            .standalone
-            .load(Ordering::Relaxed)
-            .then_some(LogIndex(u64::MAX));
-        let Some(allowed) = unlimited.or(self.purge_allowed.lock().map(|last| last.index)) else {
-            return Ok(());
+        let is_standalone = self.standalone.load(Ordering::Relaxed);
+        let last_allowed = *self.purge_allowed.lock();
+        let allowed = match last_allowed {
+            _ if is_standalone => LogIndex(u64::MAX),
+            Some(last) => last.index,
+            None => return Ok(()),
         };
-        self.with_purge_bound(store, |bound| {
-            store.journal.purge(bound.min(allowed)).map(drop)
-        })
-        .unwrap_or(Ok(()))
+        let purged = self.with_purge_bound(store, |bound| store.journal.purge(bound.min(allowed)));
+        match purged {
+            Some(result) => result.map(drop),
+            None => Ok(()),
+        }
     }
 
     /// Calls `purge` with the last frame that neither the checkpoint, a pin nor the retention
@@ -392,9 +393,8 @@ impl Core {
         let kept = retained_from(store, checkpointed.index, retention)?;
         self.pins.while_held(store, checkpointed, |pinned| {
             let kept = pinned.map_or(kept, |pinned| kept.min(pinned));
-            kept.0
-                .checked_sub(1)
-                .map(|before| purge(LogIndex(before).min(checkpointed.index)))
+            let before = LogIndex(kept.0.checked_sub(1)?);
+            Some(purge(before.min(checkpointed.index)))
         })
     }
 }

@@ -104,7 +104,8 @@ impl Engine {
     /// database.write(|txn| txn.put("birds", b"heron", b"grey"))?;
     /// closer.close();
     /// let position = reader.join().expect("no panic")?;
-    /// assert!(position == LogIndex(1) || position == LogIndex(2), "it may have been closed before it had read it");
+    /// // The tail may have been closed before it read the second frame.
+    /// assert!(position == LogIndex(1) || position == LogIndex(2));
     /// # Ok(())
     /// # }
     /// ```

@@ -103,10 +103,11 @@ impl Engine {
         writer: Drainer,
         put: impl FnOnce(&Journal) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let journal = self
-            .core
-            .store
-            .with(|store| put(&store.journal).map(|()| store.journal.clone()))?;
+        let put_in_current = |store: &Store| -> Result<Journal, StorageError> {
+            put(&store.journal)?;
+            Ok(store.journal.clone())
+        };
+        let journal = self.core.store.with(put_in_current)?;
         journal.dispatch(writer);
         Ok(())
     }
@@ -132,6 +133,7 @@ impl Engine {
         let store = self.core.store();
         let applied = store.apply(frame)?;
         store.journal.note_committed(frame.log_id().index);
+
         // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per
         // interval.
         let Core {
@@ -141,10 +143,9 @@ impl Engine {
             ..
         } = &*self.core;
         let bytes = frame.frame_bytes() as u64;
-        if applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
-            >= self.core.sizes().checkpoint_bytes / 8
-            || store.versions.bytes() >= options.version_bytes_limit / 2
-        {
+        let since_ring = applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let journal_has_grown = since_ring >= self.core.sizes().checkpoint_bytes / 8;
+        if journal_has_grown || store.versions.bytes() >= options.version_bytes_limit / 2 {
             applied_bytes.store(0, Ordering::Relaxed);
             bell.ring();
         }
@@ -163,7 +164,10 @@ impl Engine {
     #[must_use]
     pub fn short_of_space(&self, in_flight: u64) -> Option<DiskFull> {
         let space = self.core.space_with(&self.core.store(), in_flight);
-        (space.level != SpaceLevel::Normal).then(|| self.core.disk_full(&space))
+        if space.level == SpaceLevel::Normal {
+            return None;
+        }
+        Some(self.core.disk_full(&space))
     }
 
     /// Whether the disk has space for `bytes` of frames, in addition to all accepted writes. An
@@ -203,9 +207,14 @@ impl Engine {
     /// # Errors
     /// If space is short. The engine then starts a checkpoint, which may free some.
     pub fn admit(&self, footprint: Footprint, bytes: u64) -> Result<(), DiskFull> {
-        if footprint == Footprint::Nothing || self.core.space_budget.lock().try_spend(bytes) {
+        if footprint == Footprint::Nothing {
             return Ok(());
         }
+        let is_in_budget = self.core.space_budget.lock().try_spend(bytes);
+        if is_in_budget {
+            return Ok(());
+        }
+
         let store = self.core.store();
         let mut space = self.core.space(&store);
         if self.core.options.background && space.level == SpaceLevel::Normal {
@@ -213,6 +222,7 @@ impl Engine {
             *self.core.space_budget.lock() =
                 SpaceBudget::new(&space, &self.core.sizes().space, segments);
         }
+
         space.needed_bytes = self.core.needed(&store, bytes);
         if self.core.free_and_reserve() < space.needed_bytes {
             space.level = SpaceLevel::Full;
@@ -324,10 +334,10 @@ impl SpaceBudget {
         let fresh = self
             .measured_at
             .is_some_and(|at| at.elapsed() < BUDGET_LIFETIME);
-        let Some(left) = self.left.checked_sub(bytes).filter(|_| fresh) else {
+        if !fresh || bytes > self.left {
             return false;
-        };
-        self.left = left;
+        }
+        self.left -= bytes;
         true
     }
 }

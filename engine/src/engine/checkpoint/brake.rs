@@ -30,8 +30,11 @@ pub(crate) struct Brake {
 impl Brake {
     /// Returns `None` if no memory is left to hand out.
     pub(super) fn new(used: usize, limit: usize, now: Instant) -> Option<Self> {
-        // Below half the limit, memory is not short.
-        (used < limit).then_some(Self {
+        if used >= limit {
+            return None;
+        }
+        Some(Self {
+            // Below half the limit, memory is not short.
             start: used.max(limit / 2),
             limit,
             earned_percent: 0,

@@ -136,16 +136,15 @@ impl Core {
             let result = loop {
                 match self.run_protocol(&store, speed) {
                     Ok(report) => {
-                        break self
-                            .purge_journal(&store)
-                            .map(|()| report)
-                            .map_err(Unfinished::Failed);
+                        let purged = self.purge_journal(&store).map_err(Unfinished::Failed);
+                        break purged.map(|()| report);
                     }
                     // Retry with space from the reserve, which covers all accepted writes.
                     Err(Unfinished::Short(error)) if self.reserve.release_for(&error, 0) => {}
                     failed => break failed,
                 }
             };
+
             let found_no_space =
                 matches!(&result, Err(Unfinished::Short(error)) if error.wants_space());
             self.checkpoint_found_no_space
@@ -301,25 +300,25 @@ pub(crate) fn write_pages(
             all,
         })
     };
-    let zero = |pages: std::ops::Range<u32>| {
+    let zero = |pages: std::ops::Range<u32>| -> Result<(), StorageError> {
         if fail_points.is_set("checkpoint.free_pages_not_zeroed") {
             return Ok(());
         }
-        pages
-            .clone()
-            .step_by(PAGES_PER_ZEROING as usize)
-            .try_for_each(|first| {
-                let count = PAGES_PER_ZEROING.min(pages.end - first);
-                store.data.zero_run(PageNumber(first), count)?;
-                wrote(count as usize)
-            })
+        for first in pages.clone().step_by(PAGES_PER_ZEROING as usize) {
+            let count = PAGES_PER_ZEROING.min(pages.end - first);
+            store.data.zero_run(PageNumber(first), count)?;
+            wrote(count as usize)?;
+        }
+        Ok(())
     };
+
     // Adjacent pages are written or zeroed in one run.
     let mut run: Vec<Arc<Page>> = Vec::new();
     let mut run_start = PageNumber(0);
     let mut free = 0..0;
     for (number, image) in within {
-        if run_start.0 as usize + run.len() != number.0 as usize || matches!(image, Image::Free) {
+        let is_adjacent = run_start.0 as usize + run.len() == number.0 as usize;
+        if !is_adjacent || matches!(image, Image::Free) {
             store.data.write_run(run_start, &run, &wrote)?;
             run.clear();
             run_start = *number;
@@ -338,6 +337,7 @@ pub(crate) fn write_pages(
     }
     store.data.write_run(run_start, &run, &wrote)?;
     zero(free)?;
+
     if fail_points.is_set("checkpoint.pages_freed_early") {
         for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
             if matches!(image, Image::Free) && number.0 < page_count {
@@ -349,6 +349,7 @@ pub(crate) fn write_pages(
     if !fail_points.is_set("checkpoint.no_data_sync") {
         store.data.sync()?;
     }
+
     // A truncated page counts as free.
     let checksum = |number: PageNumber, image: &Image| {
         if number.0 < page_count {

@@ -93,20 +93,17 @@ impl Pacer {
             .version_bytes
             .saturating_sub(self.start.version_bytes) as u64;
         let bound = self.limits.version_bytes as u64 * VERSIONS_PERMILLE / 1000;
-        share(journal, self.limits.interval_bytes * SHARE_PERMILLE / 1000)
-            .max(share(
-                versions,
-                bound.saturating_sub(self.start.version_bytes as u64),
-            ))
-            .max(share(
-                sample.time.as_millis() as u64,
-                LONGEST.as_millis() as u64,
-            ))
-            .max(if sample.version_bytes as u64 >= bound {
-                1000
-            } else {
-                0
-            })
+        if sample.version_bytes as u64 >= bound {
+            return 1000;
+        }
+
+        let by_journal = share(journal, self.limits.interval_bytes * SHARE_PERMILLE / 1000);
+        let by_versions = share(
+            versions,
+            bound.saturating_sub(self.start.version_bytes as u64),
+        );
+        let by_time = share(sample.time.as_millis() as u64, LONGEST.as_millis() as u64);
+        by_journal.max(by_versions).max(by_time)
     }
 
     /// How long to pause after `written` of `all` pages; `None` to continue. Call it again after
@@ -124,11 +121,16 @@ impl Pacer {
             return None;
         }
         let due = self.due(sample);
+        if due >= 1000 {
+            return None;
+        }
+
         let done = written as u64 * 1000 / all.max(1) as u64;
-        let slow = sample.sync > self.start.sync * SLOW_PERCENT / 100;
         let ahead = done >= due;
-        let may_lag = due < 1000 && due - done.min(due) < LAG_PERMILLE;
-        (ahead && due < 1000 || slow && may_lag).then_some(PAUSE)
+        let slow = sample.sync > self.start.sync * SLOW_PERCENT / 100;
+        let may_lag = due.saturating_sub(done) < LAG_PERMILLE;
+        let relieves_journal = slow && may_lag;
+        (ahead || relieves_journal).then_some(PAUSE)
     }
 }
 
@@ -176,8 +178,10 @@ impl<'a> WriteThrottle<'a> {
             interval_bytes: core.sizes().checkpoint_bytes,
             version_bytes: core.options.version_bytes_limit,
         };
-        throttle.pacer =
-            (speed == Speed::Spread).then(|| RefCell::new(Pacer::new(limits, throttle.sample())));
+        if speed == Speed::Spread {
+            let pacer = Pacer::new(limits, throttle.sample());
+            throttle.pacer = Some(RefCell::new(pacer));
+        }
         core.checkpointing.store(true, Ordering::Relaxed);
         if core.options.background {
             *core.brake.lock() =
@@ -203,13 +207,9 @@ impl<'a> WriteThrottle<'a> {
         } else {
             PAGES_PER_SYNC
         };
-        if progress.written - self.synced.get() >= pages_per_sync
-            && !self
-                .core
-                .options
-                .fail_points
-                .is_set("checkpoint.no_data_sync")
-        {
+        let sync_is_due = progress.written - self.synced.get() >= pages_per_sync;
+        let fail_points = &self.core.options.fail_points;
+        if sync_is_due && !fail_points.is_set("checkpoint.no_data_sync") {
             self.store.data.sync()?;
             self.synced.set(progress.written);
         }

@@ -79,9 +79,10 @@ fn page_count_before(
 ) -> Result<Option<u32>, StorageError> {
     let number = PageNumber(0);
     let decode = |page: &Page| {
-        checksum::verify(number, page)
-            .then(|| Superblock::decode(page).ok())
-            .flatten()
+        if !checksum::verify(number, page) {
+            return None;
+        }
+        Superblock::decode(page).ok()
     };
     let superblock = match images.get(&number) {
         Some(Image::Page(page)) => decode(page),
@@ -100,12 +101,12 @@ fn free_runs(
 ) -> Result<(), StorageError> {
     let end_of_file = u32::try_from(data.bytes()?.div_ceil(PAGE_BYTES as u64)).unwrap_or(u32::MAX);
     for (first, count) in runs {
-        let (first, end) = (first.0, first.0 + count);
+        let first = first.0;
+        let end = first + count;
         let beyond = first.max(end_of_file);
         if beyond < end {
-            images
-                .extract_if(PageNumber(beyond)..PageNumber(end), |_, _| true)
-                .for_each(drop);
+            let removed = images.extract_if(PageNumber(beyond)..PageNumber(end), |_, _| true);
+            removed.for_each(drop);
         }
         for number in first..end.min(end_of_file) {
             images.insert(PageNumber(number), Image::Free);

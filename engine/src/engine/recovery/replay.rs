@@ -152,16 +152,16 @@ pub(crate) fn replay_blindly(
         let bad = |error: RecordError| {
             StorageError::corrupted(data.path(), 0, format!("frame {}: {error}", frame.log_id()))
         };
-        match advance(&mut state, timeline, frame).map_err(bad)? {
-            Some(record) => replay
-                .put(&record, frame.payload().bytes(), fail_points)
-                .map_err(|error| match error {
-                    PutError::Storage(error) => error,
-                    PutError::Record(error) => bad(error),
-                }),
-            None => Ok(()),
-        }
+        let Some(record) = advance(&mut state, timeline, frame).map_err(bad)? else {
+            return Ok(());
+        };
+        let put = replay.put(&record, frame.payload().bytes(), fail_points);
+        put.map_err(|error| match error {
+            PutError::Storage(error) => error,
+            PutError::Record(error) => bad(error),
+        })
     })?;
+
     let BlindReplay {
         images, flushed, ..
     } = replay;
@@ -172,19 +172,21 @@ pub(crate) fn replay_blindly(
         );
         return Err(StorageError::corrupted(data.path(), 0, what));
     }
+
     for (number, image) in &images {
         if let Image::Page(page) = image {
             verify_replayed(data, *number, page)?;
         }
     }
-    for number in flushed
-        .into_iter()
-        .filter(|number| !images.contains_key(number))
-    {
+    for number in flushed {
+        if images.contains_key(&number) {
+            continue;
+        }
         if let Some(page) = data.read_unverified(number)? {
             verify_replayed(data, number, &page)?;
         }
     }
+
     let superblock = match images.get(&PageNumber(0)) {
         Some(Image::Page(page)) => Superblock::decode(page),
         _ => Superblock::decode(&*data.read(PageNumber(0))?),
@@ -194,13 +196,11 @@ pub(crate) fn replay_blindly(
         membership: state.membership,
         ..target.clone()
     };
-    Ok((
-        View {
-            applied,
-            superblock,
-        },
-        images,
-    ))
+    let view = View {
+        applied,
+        superblock,
+    };
+    Ok((view, images))
 }
 
 pub(crate) fn verify_replayed(
@@ -226,16 +226,13 @@ fn keep_stale_bytes(
     record: &Record,
 ) -> Result<(), StorageError> {
     for (number, _) in &record.full {
-        let (Some(Image::Page(page)), Some(stale)) =
-            (images.get_mut(number), data.read_unverified(*number)?)
-        else {
+        let image = images.get_mut(number);
+        let stale = data.read_unverified(*number)?;
+        let (Some(Image::Page(page)), Some(stale)) = (image, stale) else {
             continue;
         };
-        for (byte, stale) in Arc::make_mut(page)
-            .bytes_mut()
-            .iter_mut()
-            .zip(stale.bytes())
-        {
+        let bytes = Arc::make_mut(page).bytes_mut();
+        for (byte, stale) in bytes.iter_mut().zip(stale.bytes()) {
             if *byte == 0 {
                 *byte = *stale;
             }

@@ -74,11 +74,8 @@ impl ScrubPace {
             return None;
         }
         let due_at = self.due_at(done_bytes);
-        if let Some(early) = due_at
-            .checked_sub(sample.time)
-            .filter(|early| !early.is_zero())
-        {
-            return Some(early);
+        if sample.time < due_at {
+            return Some(due_at - sample.time);
         }
         let lag = sample.time - due_at;
         let may_lag = lag.as_nanos() < self.length.as_nanos() * u128::from(LAG_PERMILLE) / 1000;

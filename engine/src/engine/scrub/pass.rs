@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogIndex, PageNumber};
+use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
 
 use super::ScrubReport;
 use super::repair::zero_free_pages;
@@ -64,7 +64,8 @@ fn pause_or_cancel(
     pause: Pause<'_>,
     bytes: u64,
 ) -> Result<(), PassError> {
-    if pause(bytes) && core.store().generation == store.generation {
+    let may_continue = pause(bytes);
+    if may_continue && core.store().generation == store.generation {
         Ok(())
     } else {
         Err(PassError::Cancelled)
@@ -152,6 +153,7 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else {
         return Ok(false);
     };
+
     let (_, unknown) = store.data.checksums().digest(page_count, PROOF_PAGES);
     for number in unknown {
         verify_single_page(store, number);
@@ -160,6 +162,7 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     if !unknown.is_empty() {
         return Ok(false);
     }
+
     if digest == meta.checkpoint.digest {
         store
             .data
@@ -183,10 +186,7 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
 
 /// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is
 /// damaged or belongs to another state.
-pub(super) fn page_count(
-    store: &Store,
-    checkpointed: calamus_disk::ids::TxnId,
-) -> Result<Option<u32>, StorageError> {
+pub(super) fn page_count(store: &Store, checkpointed: TxnId) -> Result<Option<u32>, StorageError> {
     if store.data.register().has_page(PageNumber(0)) {
         return Ok(None);
     }
@@ -272,16 +272,14 @@ fn slots(core: &Core, store: &Store) -> Result<(), StorageError> {
             Err(error) => return Err(error),
         }
     }
-    found
-        .iter()
-        .for_each(|slot| note_repaired_slot(store, slot, FoundBy::Scrub));
+    for slot in &found {
+        note_repaired_slot(store, slot, FoundBy::Scrub);
+    }
     Ok(())
 }
 
 pub(crate) fn note_repaired_slot(store: &Store, slot: &SlotDamage, found_by: FoundBy) {
     let error = StorageError::corrupted(&slot.file, slot.offset, &slot.what);
-    store
-        .data
-        .register()
-        .note_repaired(&Damage::new(DamagedPart::Slot, &error, found_by));
+    let damage = Damage::new(DamagedPart::Slot, &error, found_by);
+    store.data.register().note_repaired(&damage);
 }

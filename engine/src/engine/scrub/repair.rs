@@ -33,6 +33,7 @@ use crate::journal::Frame;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamageCounts, DamagedPart};
 use crate::store::versions::Image;
+use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
 /// Why a repair failed. Nothing was written, except possibly after a disk error.
@@ -118,12 +119,11 @@ impl Engine {
         if !store.data.register().has_page(number) {
             return Err(RepairError::NotDamaged(part));
         }
-        let page = bytes
-            .first_chunk::<PAGE_BYTES>()
-            .filter(|_| bytes.len() == PAGE_BYTES)
+
+        let whole = <&[u8; PAGE_BYTES]>::try_from(bytes)
+            .ok()
             .map(Page::from_ref);
-        let page = page.filter(|page| checksum::verify(number, page));
-        let Some(page) = page else {
+        let Some(page) = whole.filter(|page| checksum::verify(number, page)) else {
             return Err(RepairError::NotThePage {
                 page: number,
                 bytes: bytes.len(),
@@ -152,15 +152,13 @@ impl Engine {
         if store.data.register().get(part).is_none() {
             return Err(RepairError::NotDamaged(part));
         }
-        if !store.journal.repair_frame(frame)? {
+        let is_same_frame = store.journal.repair_frame(frame)?;
+        if !is_same_frame {
             return Err(RepairError::OtherFrame);
         }
         let index = frame.log_id().index;
-        let bad = store
-            .journal
-            .scrub_from(index, 1)?
-            .map(|piece| piece.bad)
-            .unwrap_or_default();
+        let piece = store.journal.scrub_from(index, 1)?;
+        let bad = piece.map(|piece| piece.bad).unwrap_or_default();
         if let Some(bad) = bad.into_iter().find(|bad| bad.part == part) {
             return Err(bad.error.into());
         }
@@ -212,12 +210,12 @@ impl Engine {
 }
 
 fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), StorageError> {
-    store.data.repair(number, page).inspect_err(|error| {
-        if let StorageError::Io { .. } = error {
-            // A failed write or sync is not retried, and nothing is written to the file after it.
-            core.fail(error);
-        }
-    })
+    let repaired = store.data.repair(number, page);
+    if let Err(error @ StorageError::Io { .. }) = &repaired {
+        // A failed write or sync is not retried, and nothing is written to the file after it.
+        core.fail(error);
+    }
+    repaired
 }
 
 /// Repairs a page with an unknown checksum, once this copy and the earlier ones complete the
@@ -225,36 +223,31 @@ fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
 fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), RepairError> {
     let meta = core.meta.lock().value;
     let not_known = Err(RepairError::NotKnownYet(number));
+    let other_version = Err(RepairError::OtherVersion {
+        page: number,
+        found: page.checksum(),
+    });
     if meta.checkpoint_running() || meta.generation != store.generation {
         return not_known;
     }
+
     // The page count is in page 0. If that is the damaged page, take the count from the copy.
     let page_count = match pass::page_count(store, meta.checkpoint.txn_id)? {
         Some(page_count) => page_count,
-        None if number == PageNumber(0) => {
-            match crate::tree::page::superblock::Superblock::decode(page) {
-                Ok(superblock) if superblock.txn_id == meta.checkpoint.txn_id => {
-                    superblock.page_count
-                }
-                _ => {
-                    return Err(RepairError::OtherVersion {
-                        page: number,
-                        found: page.checksum(),
-                    });
-                }
-            }
-        }
+        None if number == PageNumber(0) => match Superblock::decode(page) {
+            Ok(superblock) if superblock.txn_id == meta.checkpoint.txn_id => superblock.page_count,
+            _ => return other_version,
+        },
         None => return not_known,
     };
+
     let damaged = store.data.register().counts().open as usize;
     let (mut digest, unknown) = store.data.checksums().digest(page_count, damaged + 1);
-    if !unknown.contains(&number)
-        || unknown
-            .iter()
-            .any(|number| !store.data.register().has_page(*number))
-    {
+    let is_damaged = |number: &PageNumber| store.data.register().has_page(*number);
+    if !unknown.contains(&number) || !unknown.iter().all(is_damaged) {
         return not_known;
     }
+
     let mut offers = store.data.offers();
     offers.retain(|number, _| unknown.contains(number));
     offers.insert(number, Box::new(page.clone()));
@@ -266,15 +259,14 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
     }
     if digest != meta.checkpoint.digest {
         offers.remove(&number);
-        return Err(RepairError::OtherVersion {
-            page: number,
-            found: page.checksum(),
-        });
+        return other_version;
     }
+
     let proven = std::mem::take(&mut *offers);
-    Ok(proven
-        .iter()
-        .try_for_each(|(number, page)| write(core, store, *number, page))?)
+    for (number, page) in &proven {
+        write(core, store, *number, page)?;
+    }
+    Ok(())
 }
 
 /// Repairs damaged free pages. They must be zero, so no copy is needed.
