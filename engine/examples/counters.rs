@@ -59,21 +59,28 @@ impl Counters {
         let mut found = Vec::new();
         for entry in snapshot.tree(TREE)?.prefix(prefix)? {
             let entry = entry?;
-            found.push((
-                String::from_utf8_lossy(entry.key()).into_owned(),
-                decode(&entry.value().to_vec()?),
-            ));
+            let name = String::from_utf8_lossy(entry.key()).into_owned();
+            let count = decode(&entry.value().to_vec()?);
+            found.push((name, count));
         }
         Ok(found)
     }
 }
 
 fn decode(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(
-        bytes
-            .try_into()
-            .expect("a counter has 8 bytes: only `add` writes them"),
-    )
+    let bytes = bytes
+        .try_into()
+        .expect("a counter has 8 bytes: only `add` writes them");
+    u64::from_be_bytes(bytes)
+}
+
+/// Counts each visit twice: for its page, and for all pages.
+fn visit(counters: &Counters, page: u64, visits: u64) -> Result<(), AddError> {
+    for _ in 0..visits {
+        counters.add("visits/all", 1)?;
+        counters.add(&format!("visits/page {page}"), 1)?;
+    }
+    Ok(())
 }
 
 fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
@@ -86,20 +93,14 @@ fn run(directory: &Path) -> Result<(), Box<dyn Error>> {
         .map_or(0, |(_, count)| *count);
     std::thread::scope(|scope| {
         let counters = &counters;
-        let threads: Vec<_> = (0..THREADS)
-            .map(|page| {
-                scope.spawn(move || {
-                    for _ in 0..VISITS {
-                        counters.add("visits/all", 1)?;
-                        counters.add(&format!("visits/page {page}"), 1)?;
-                    }
-                    Ok::<(), AddError>(())
-                })
-            })
-            .collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().expect("no panic"))
+        let mut threads = Vec::new();
+        for page in 0..THREADS {
+            threads.push(scope.spawn(move || visit(counters, page, VISITS)));
+        }
+        for thread in threads {
+            thread.join().expect("no panic")?;
+        }
+        Ok::<(), AddError>(())
     })?;
     assert!(
         matches!(

@@ -85,19 +85,16 @@ impl Posting {
 fn postings(document: u64, text: &str) -> BTreeMap<String, Posting> {
     let words = words(text);
     let length = words.values().sum();
-    words
-        .into_iter()
-        .map(|(word, count)| {
-            (
-                word,
-                Posting {
-                    document,
-                    count,
-                    length,
-                },
-            )
-        })
-        .collect()
+    let mut postings = BTreeMap::new();
+    for (word, count) in words {
+        let posting = Posting {
+            document,
+            count,
+            length,
+        };
+        postings.insert(word, posting);
+    }
+    postings
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -107,10 +104,8 @@ fn number(bytes: &[u8]) -> u64 {
 /// Adds to one of the totals. A total of 0 is deleted.
 fn add_to_total(txn: &mut Txn<'_>, name: &str, change: i64) -> Result<(), WriteError> {
     let before = number_or_zero(txn.tree(TOTALS)?.get(name)?)?;
-    match before
-        .checked_add_signed(change)
-        .expect("a total is never negative")
-    {
+    let after = before.checked_add_signed(change);
+    match after.expect("a total is never negative") {
         0 => txn.delete(TOTALS, name).map(drop),
         after => txn.put(TOTALS, name, after.to_le_bytes()).map(drop),
     }
@@ -170,9 +165,8 @@ impl Index {
         let Some(entry) = snapshot.tree(TEXTS)?.get(document.to_be_bytes())? else {
             return Ok(None);
         };
-        Ok(Some(
-            String::from_utf8_lossy(&entry.value.to_vec()?).into_owned(),
-        ))
+        let text = entry.value.to_vec()?;
+        Ok(Some(String::from_utf8_lossy(&text).into_owned()))
     }
 
     /// The best matches for a query, in descending order of score. Reads from a single snapshot.
@@ -180,7 +174,9 @@ impl Index {
         let snapshot = self.database.snapshot();
         let totals = snapshot.tree(TOTALS)?;
         let total = |name: &str| number_or_zero(totals.get(name)?);
-        let (texts, all_words): (f64, f64) = (total("texts")? as f64, total("words")? as f64);
+        let texts = total("texts")? as f64;
+        let all_words = total("words")? as f64;
+
         let mut scores: BTreeMap<u64, f64> = BTreeMap::new();
         for word in words(query).keys() {
             let mut postings = snapshot.tree(POSTINGS)?.values(word)?;
@@ -202,6 +198,7 @@ impl Index {
                     rarity * count * (SATURATION + 1.0) / (count + SATURATION * norm);
             }
         }
+
         let mut hits: Vec<Hit> = scores
             .into_iter()
             .map(|(document, score)| Hit { document, score })
@@ -217,16 +214,16 @@ impl Index {
 
     /// The number of keys and pages of a tree. Needs no scan.
     fn size(&self, tree: &str) -> Result<(u64, u64), ReadError> {
-        Ok(self
-            .database
-            .snapshot()
-            .tree_info(tree)?
-            .map_or((0, 0), |tree| (tree.entries, tree.pages)))
+        let info = self.database.snapshot().tree_info(tree)?;
+        Ok(info.map_or((0, 0), |info| (info.entries, info.pages)))
     }
 }
 
 fn number_or_zero(entry: Option<Entry<'_>>) -> Result<u64, ReadError> {
-    entry.map_or(Ok(0), |entry| Ok(number(&entry.value.to_vec()?)))
+    match entry {
+        Some(entry) => Ok(number(&entry.value.to_vec()?)),
+        None => Ok(0),
+    }
 }
 
 const BIRDS: [(u64, &str); 5] = [

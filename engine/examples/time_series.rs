@@ -107,9 +107,10 @@ impl Series {
     /// Stores measurements and updates their rollups, atomically.
     fn record(&self, sensor: &str, samples: &[Sample]) -> Result<(), WriteError> {
         self.database.transact(|txn| {
-            samples
-                .iter()
-                .try_for_each(|sample| Self::record_one(txn, sensor, *sample))
+            for sample in samples {
+                Self::record_one(txn, sensor, *sample)?;
+            }
+            Ok::<(), WriteError>(())
         })?;
         Ok(())
     }
@@ -138,16 +139,13 @@ impl Series {
     ) -> Result<Vec<T>> {
         let snapshot = self.database.snapshot();
         let mut found = Vec::new();
-        for entry in snapshot
-            .tree(tree)?
-            .range(key(sensor, times.start)..key(sensor, times.end))?
-        {
+        let keys = key(sensor, times.start)..key(sensor, times.end);
+        for entry in snapshot.tree(tree)?.range(keys)? {
             let entry = entry?;
             // Short values are read in place.
-            found.push(decode(
-                time_of(entry.key()),
-                entry.value().as_slice().expect("a short value is inline"),
-            ));
+            let value = entry.value();
+            let bytes = value.as_slice().expect("a short value is inline");
+            found.push(decode(time_of(entry.key()), bytes));
         }
         Ok(found)
     }
@@ -171,9 +169,10 @@ impl Series {
         let mut samples = snapshot
             .tree(RAW)?
             .range(key(sensor, 0)..=key(sensor, u64::MAX))?;
-        let Some(entry) = samples.next_back().transpose()? else {
+        let Some(entry) = samples.next_back() else {
             return Ok(None);
         };
+        let entry = entry?;
         let value = entry.value().to_vec()?;
         let value = f64::from_le_bytes(value.try_into().expect("a measurement has 8 bytes"));
         Ok(Some(Sample {
@@ -208,16 +207,12 @@ fn run(directory: &Path) -> Result<()> {
         .collect();
     for hour in samples.chunks(60) {
         series.record("roof", hour)?;
-        series.record(
-            "cellar",
-            &hour
-                .iter()
-                .map(|sample| Sample {
-                    value: 11.0,
-                    ..*sample
-                })
-                .collect::<Vec<_>>(),
-        )?;
+        let cool = |sample: &Sample| Sample {
+            value: 11.0,
+            ..*sample
+        };
+        let cellar: Vec<Sample> = hour.iter().map(cool).collect();
+        series.record("cellar", &cellar)?;
     }
 
     for (time, day) in series.rollups("by day", "roof", 0..u64::MAX)? {
