@@ -62,26 +62,26 @@ impl Children {
         };
         let program = Command::new(std::env::current_exe().map_err(cannot)?);
         let mut command = serve::command(program, SERVE, &self.layout.node_dir(name));
-        command
-            .args(["--log", &self.log_filter])
-            .args(self.layout.has_etcd.then_some("--etcd"));
+        command.args(["--log", &self.log_filter]);
+        if self.layout.has_etcd {
+            command.arg("--etcd");
+        }
         if !self.layout.has_database(name) {
             command.args(serve::first_start(name, address, join));
         }
         if let Some(dir) = self.layout.certs() {
             command.arg("--certs").arg(dir.join(name));
         }
-        for variable in FLAG_VARIABLES
+        let variables = FLAG_VARIABLES
             .into_iter()
             .chain(CertificateFlags::VARIABLES)
-            .chain(["CALAMUS_ETCD_LISTEN", "CALAMUS_ETCD_ADVERTISE"])
-        {
+            .chain(["CALAMUS_ETCD_LISTEN", "CALAMUS_ETCD_ADVERTISE"]);
+        for variable in variables {
             command.env_remove(variable);
         }
-        self.running.insert(
-            name.clone(),
-            Process::spawn(command, &self.layout.log(name)).map_err(cannot)?,
-        );
+
+        let child = Process::spawn(command, &self.layout.log(name)).map_err(cannot)?;
+        self.running.insert(name.clone(), child);
         Ok(())
     }
 

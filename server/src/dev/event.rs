@@ -93,11 +93,8 @@ fn hints(layout: &Layout) -> String {
     let defaults = (DEFAULT_FIRST_PORT..)
         .take(3)
         .map(|port| format!("127.0.0.1:{port}"));
-    let on_default_ports = defaults.eq(layout
-        .nodes
-        .iter()
-        .take(3)
-        .map(|node| node.address.as_str()));
+    let addresses = layout.nodes.iter().map(|node| node.address.as_str());
+    let on_default_ports = defaults.eq(addresses.take(3));
     let endpoints = if on_default_ports {
         String::new()
     } else {
@@ -120,10 +117,9 @@ fn hints(layout: &Layout) -> String {
         let password = shell_path(&dir.join(super::secure::PASSWORD_FILE));
         let ann = format!("--certs {certs} --user ann --password-file {password}{endpoints}");
         text += "The user ann has a password, and may use only that tree:\n";
-        text.extend(
-            ["auth whoami", "get greetings hello"]
-                .map(|command| format!("  {} {command} {ann}\n", program())),
-        );
+        for command in ["auth whoami", "get greetings hello"] {
+            text += &format!("  {} {command} {ann}\n", program());
+        }
     }
     if layout.has_etcd {
         let tls = layout.certs().map(|dir| {
@@ -160,8 +156,9 @@ fn hints(layout: &Layout) -> String {
     }
     let dir = short(&layout.dir);
     format!(
-        "{text}\nLogs are in {dir}/*.log. Ctrl-C stops the cluster and keeps its data for the \
-         next start.\n"
+        "{text}\n\
+         Logs are in {dir}/*.log. Ctrl-C stops the cluster and keeps its data for the next \
+         start.\n"
     )
 }
 

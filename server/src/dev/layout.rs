@@ -147,28 +147,13 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
         ));
     }
     disk.create_dir_all(dir).map_err(|error| cannot(&error))?;
-    let lock = disk
-        .lock(dir)
-        .map_err(|error| cannot(&error))?
-        .ok_or_else(|| {
-            let pid = small_file::read(&disk, dir, PID_FILE)
-                .ok()
-                .flatten()
-                .and_then(|pid| String::from_utf8(pid).ok());
-            let end = pid.map_or_else(String::new, |pid| format!(" with `kill {}`", pid.trim()));
-            Failure::new(
-                format!("{} is in use", dir.display()),
-                "another `calamus dev` runs on it",
-                format!("stop it{end}, or give another --dir"),
-            )
-        })?;
-    // The file only serves the message above, so a full disk must not prevent the start.
-    let _ = small_file::write(
-        &disk,
-        dir,
-        PID_FILE,
-        format!("{}\n", std::process::id()).as_bytes(),
-    );
+    let Some(lock) = disk.lock(dir).map_err(|error| cannot(&error))? else {
+        return Err(in_use(&disk, dir));
+    };
+    // The file only serves the message of `in_use`, so a full disk must not prevent the start.
+    let pid = format!("{}\n", std::process::id());
+    let _ = small_file::write(&disk, dir, PID_FILE, pid.as_bytes());
+
     let kept = match small_file::read(&disk, dir, FILE).map_err(|error| cannot(&error))? {
         None => Vec::new(),
         Some(bytes) => {
@@ -180,20 +165,33 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
     };
     let nodes = grow(kept.clone(), options)?;
     if nodes != kept {
-        let bytes = serde_json::to_vec_pretty(&SavedLayout {
+        let saved = SavedLayout {
             nodes: nodes.clone(),
-        })
-        .expect("strings are always JSON");
+        };
+        let bytes = serde_json::to_vec_pretty(&saved).expect("strings are always JSON");
         small_file::write(&disk, dir, FILE, &bytes).map_err(|error| cannot(&error))?;
     }
-    Ok((
-        Layout {
-            dir: dir.clone(),
-            nodes,
-            has_etcd: false,
-        },
-        lock,
-    ))
+    let layout = Layout {
+        dir: dir.clone(),
+        nodes,
+        has_etcd: false,
+    };
+    Ok((layout, lock))
+}
+
+/// The failure for a directory that another `dev` has locked.
+fn in_use(disk: &RealDisk, dir: &Path) -> Failure {
+    let bytes = small_file::read(disk, dir, PID_FILE).ok().flatten();
+    let pid = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+    let end = match pid {
+        Some(pid) => format!(" with `kill {}`", pid.trim()),
+        None => String::new(),
+    };
+    Failure::new(
+        format!("{} is in use", dir.display()),
+        "another `calamus dev` runs on it",
+        format!("stop it{end}, or give another --dir"),
+    )
 }
 
 /// Validates the file, which may have been edited. A node's name becomes a path.
@@ -207,14 +205,11 @@ fn check(nodes: &[DevNode]) -> Result<(), String> {
 
 fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, Failure> {
     let had = nodes.len();
-    let wanted = options.nodes.map_or(
-        if had == 0 {
-            usize::from(DEFAULT_NODES)
-        } else {
-            had
-        },
-        usize::from,
-    );
+    let wanted = match options.nodes {
+        Some(count) => usize::from(count),
+        None if had == 0 => usize::from(DEFAULT_NODES),
+        None => had,
+    };
     if wanted < had {
         return Err(Failure::new(
             format!("{} has {had} nodes, not {wanted}", options.dir.display()),
@@ -232,10 +227,10 @@ fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, F
             "stop the programs that use them",
         )
     })?;
-    nodes.extend((had + 1..).zip(addresses).map(|(number, address)| DevNode {
-        name: format!("n{number}"),
-        address,
-    }));
+    for (number, address) in (had + 1..).zip(addresses) {
+        let name = format!("n{number}");
+        nodes.push(DevNode { name, address });
+    }
     Ok(nodes)
 }
 
@@ -243,16 +238,20 @@ fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, F
 /// in a later block.
 fn free_addresses(first: u16, nodes: std::ops::Range<usize>) -> std::io::Result<Vec<String>> {
     let try_port = |port: usize| {
-        TcpListener::bind(("127.0.0.1", u16::try_from(port).ok()?))
-            .ok()
-            .map(|_| format!("127.0.0.1:{port}"))
+        let port = u16::try_from(port).ok()?;
+        TcpListener::bind(("127.0.0.1", port)).ok()?;
+        Some(format!("127.0.0.1:{port}"))
     };
-    let mut blocks = (usize::from(first)..)
-        .step_by(BLOCK_STEP)
-        .take(if first == 0 { 0 } else { BLOCKS });
-    let preferred =
-        blocks.find_map(|start| nodes.clone().map(|node| try_port(start + node)).collect());
-    preferred.map_or_else(|| nodes.map(|_| free_address()).collect(), Ok)
+    let blocks = if first == 0 { 0 } else { BLOCKS };
+    for block in 0..blocks {
+        let start = usize::from(first) + block * BLOCK_STEP;
+        let addresses: Option<Vec<String>> =
+            nodes.clone().map(|node| try_port(start + node)).collect();
+        if let Some(addresses) = addresses {
+            return Ok(addresses);
+        }
+    }
+    nodes.map(|_| free_address()).collect()
 }
 
 /// Formats a path relative to the current directory, if it is inside that directory.

@@ -72,11 +72,12 @@ pub(crate) struct Extras {
 }
 
 pub(crate) fn run_with(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
-    output::start(if options.json {
+    let describe_loss = if options.json {
         lost_events
     } else {
         lost_lines
-    })?;
+    };
+    output::start(describe_loss)?;
     parent::tie();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -175,7 +176,8 @@ impl DevSignals {
                 _ = self.interrupt.recv() => return,
                 _ = self.terminate.recv() => return,
                 name = self.harmless.next() => {
-                    self.printer.print(&Event::Signal { name, end: format!("kill {}", std::process::id()) });
+                    let end = format!("kill {}", std::process::id());
+                    self.printer.print(&Event::Signal { name, end });
                 }
             }
         }

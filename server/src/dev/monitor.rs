@@ -189,23 +189,24 @@ impl Monitor {
             .iter()
             .filter_map(NodeProbe::status)
             .filter(|status| status.role() == Role::Leader);
-        let Some(leader) = leaders
-            .max_by_key(|status| status.term)
-            .map(|node| (node.name.clone(), node.term))
-        else {
+        let Some(newest) = leaders.max_by_key(|status| status.term) else {
             self.leaderless += 1;
-            let announce = self.leaderless == LEADERLESS_POLLS;
-            if announce {
-                self.leader = None;
+            if self.leaderless != LEADERLESS_POLLS {
+                return None;
             }
-            return announce.then_some(Event::NoLeader);
+            self.leader = None;
+            return Some(Event::NoLeader);
         };
+
         self.leaderless = 0;
-        let announce = self.leader.as_ref() != Some(&leader);
-        self.leader = Some(leader.clone());
-        announce.then_some(Event::Leader {
-            name: leader.0,
-            term: leader.1,
+        let leader = Some((newest.name.clone(), newest.term));
+        if self.leader == leader {
+            return None;
+        }
+        self.leader = leader;
+        Some(Event::Leader {
+            name: newest.name.clone(),
+            term: newest.term,
         })
     }
 }

@@ -55,15 +55,11 @@ pub async fn create_users(layout: &Layout) -> Result<(), Failure> {
     )
     .await;
     let cluster = client.map_err(|error| failed(&error))?.cluster();
-    if !cluster
-        .access()
-        .await
-        .map_err(|error| failed(&error))?
-        .users
-        .is_empty()
-    {
+    let listed = cluster.access().await.map_err(|error| failed(&error))?;
+    if !listed.users.is_empty() {
         return Ok(());
     }
+
     let text = Alphanumeric.sample_string(&mut rand::rng(), 20);
     pki::write(
         &dir.join(PASSWORD_FILE),

@@ -37,17 +37,19 @@ pub async fn shut_down(
 ) -> Result<(), Failure> {
     printer.print(&Event::Ending);
     let ours = live(children, monitor).await;
-    join_all(
-        ours.iter()
-            .map(|node| peer::freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT)),
-    )
-    .await;
-    printer.print(&converge(children, monitor).await);
+    let freezes = ours
+        .iter()
+        .map(|node| peer::freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT));
+    join_all(freezes).await;
+    let converged = converge(children, monitor).await;
+    printer.print(&converged);
+
     let mut order = live(children, monitor).await;
     order.sort_by_key(|status| status.role() == Role::Leader);
     let mut killed = Vec::new();
     for status in &order {
-        if !stop(children, status).await {
+        let is_clean = stop(children, status).await;
+        if !is_clean {
             killed.push(status.name.clone());
         }
     }
@@ -135,19 +137,24 @@ async fn converge(children: &Children, monitor: &Monitor) -> Event {
 /// Asks a node to exit. Returns `false` if it fails or does not exit in time.
 async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
     if let Some(child) = children.running.get_mut(&node.name) {
-        let clean = child.signal(Signal::USR1).is_ok()
-            && child
-                .end(EXIT_TIMEOUT)
-                .await
-                .is_ok_and(|exit| exit.success());
+        let clean = match child.signal(Signal::USR1) {
+            Ok(()) => {
+                let ended = child.end(EXIT_TIMEOUT).await;
+                ended.is_ok_and(|exit| exit.success())
+            }
+            Err(_) => false,
+        };
         children.running.remove(&node.name);
         return clean;
     }
     let Some(pid) = i32::try_from(node.process_id).ok().and_then(Pid::from_raw) else {
         return false;
     };
-    kill_process(pid, Signal::USR1).is_ok()
-        && wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
+    if kill_process(pid, Signal::USR1).is_err() {
+        return false;
+    }
+
+    wait_for_exit(&children.layout, &node.name, EXIT_TIMEOUT).await
 }
 
 /// The process that holds the lock of a node's directory. This finds a node that was started by
@@ -155,11 +162,16 @@ async fn stop(children: &mut Children, node: &NodeStatus) -> bool {
 fn lock_holder(layout: &Layout, name: &str) -> Option<Pid> {
     let disk = RealDisk::new();
     let directory = layout.node_dir(name);
-    if !layout.has_database(name) || disk.lock(&directory).ok()?.is_some() {
+    if !layout.has_database(name) {
         return None;
     }
-    let text = small_file::read(&disk, &directory, PID_FILE).ok()??;
-    Pid::from_raw(std::str::from_utf8(&text).ok()?.trim().parse().ok()?)
+    let is_unlocked = disk.lock(&directory).ok()?.is_some();
+    if is_unlocked {
+        return None;
+    }
+    let bytes = small_file::read(&disk, &directory, PID_FILE).ok()??;
+    let text = std::str::from_utf8(&bytes).ok()?;
+    Pid::from_raw(text.trim().parse().ok()?)
 }
 
 /// Waits until a node's directory is unlocked. Returns `false` on timeout.

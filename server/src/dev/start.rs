@@ -58,8 +58,8 @@ async fn wait_for_voters(
     count: usize,
 ) -> Result<Vec<NodeProbe>, Failure> {
     let is_up = |node: &&NodeStatus| {
-        node.role() == Role::Leader
-            || node.role() == Role::Follower && node.voter && !node.leader.is_empty()
+        let follows = node.role() == Role::Follower && node.voter && !node.leader.is_empty();
+        node.role() == Role::Leader || follows
     };
     loop {
         let probes = monitor.probe(children).await;
@@ -67,13 +67,8 @@ async fn wait_for_voters(
         if let Some(exit) = children.take_exit() {
             return Err(exited(&children.layout, &exit));
         }
-        if probes
-            .iter()
-            .filter_map(NodeProbe::status)
-            .filter(is_up)
-            .count()
-            == count
-        {
+        let statuses = probes.iter().filter_map(NodeProbe::status);
+        if statuses.filter(is_up).count() == count {
             return Ok(probes);
         }
         wait.pause().await.map_err(|timeout| {
