@@ -197,15 +197,14 @@ impl StorageError {
                 ..
             }
         );
-        self.is_no_space()
-            && !permanent
-            && !matches!(
-                self,
-                Self::Io {
-                    operation: "sync" | "sync directory",
-                    ..
-                }
-            )
+        let is_sync = matches!(
+            self,
+            Self::Io {
+                operation: "sync" | "sync directory",
+                ..
+            }
+        );
+        self.is_no_space() && !permanent && !is_sync
     }
 }
 

@@ -71,10 +71,11 @@ impl Distribution {
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let mut rank = share * self.count() as f64;
-        for (bucket, count) in (0..)
-            .zip(self.buckets.map(|count| count as f64))
-            .filter(|(_, count)| *count > 0.0)
-        {
+        for (bucket, count) in (0..).zip(self.buckets) {
+            if count == 0 {
+                continue;
+            }
+            let count = count as f64;
             if rank <= count {
                 return Some(2f64.powi(bucket - 1) * (1.0 + rank / count));
             }

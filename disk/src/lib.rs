@@ -226,9 +226,10 @@ fn write_zeros_in_parts(
     length: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    (0..length)
-        .step_by(ZERO_PIECE_BYTES)
-        .try_for_each(|done| write_at(&[zeros(length - done)], offset + done))
+    for done in (0..length).step_by(ZERO_PIECE_BYTES) {
+        write_at(&[zeros(length - done)], offset + done)?;
+    }
+    Ok(())
 }
 
 fn write_in_folios(
@@ -236,10 +237,11 @@ fn write_in_folios(
     offset: u64,
     write_at: impl Fn(&[IoSlice<'_>], u64) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut folios = (offset..)
-        .step_by(FOLIO_BYTES)
-        .zip(bytes.chunks(FOLIO_BYTES));
-    folios.try_for_each(|(at, folio)| write_at(&[IoSlice::new(folio)], at))
+    let offsets = (offset..).step_by(FOLIO_BYTES);
+    for (at, folio) in offsets.zip(bytes.chunks(FOLIO_BYTES)) {
+        write_at(&[IoSlice::new(folio)], at)?;
+    }
+    Ok(())
 }
 
 /// Appends `parts` to `directory`.
@@ -272,11 +274,12 @@ pub fn create_dir_durable(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
             continue;
         };
         // The parent of a one-component relative path is the current directory.
-        match disk.sync_dir(if parent.as_os_str().is_empty() {
+        let parent = if parent.as_os_str().is_empty() {
             Path::new(".")
         } else {
             parent
-        }) {
+        };
+        match disk.sync_dir(parent) {
             // An existing mount point may have a parent that is inaccessible or read-only.
             Err(StorageError::Io {
                 kind:

@@ -53,7 +53,10 @@ impl Entry {
         let sequence = self.sequence.load(SeqCst);
         let range = self.start.load(SeqCst)..self.end.load(SeqCst);
         let is_valid = sequence % 2 == 1 && self.sequence.load(SeqCst) == sequence;
-        (is_valid && range.contains(&address)).then(|| address - range.start)
+        if !is_valid || !range.contains(&address) {
+            return None;
+        }
+        Some(address - range.start)
     }
 }
 
@@ -94,12 +97,8 @@ pub(crate) fn describe(address: usize, buffer: &mut [u8; LINE_BYTES]) -> Option<
     let mut line = Cursor::new(&mut buffer[..]);
     // The buffer fits the longest message.
     let _ = write!(line, "calamus: ERROR page {} of ", offset / PAGE_BYTES);
-    for byte in entry
-        .path
-        .iter()
-        .map(|byte| byte.load(SeqCst))
-        .take_while(|byte| *byte != 0)
-    {
+    let path = entry.path.iter().map(|byte| byte.load(SeqCst));
+    for byte in path.take_while(|byte| *byte != 0) {
         let _ = line.write(&[byte]);
     }
     let _ = writeln!(

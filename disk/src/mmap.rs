@@ -91,7 +91,8 @@ fn handle_bus_errors() {
         // SAFETY: all zeros is a valid `sigaction`, with an empty mask. The pointers are to locals,
         // or null where that is allowed. The handler has the signature that `SA_SIGINFO` asks for.
         unsafe {
-            let (mut former, mut action): (libc::sigaction, libc::sigaction) = std::mem::zeroed();
+            let mut former: libc::sigaction = std::mem::zeroed();
+            let mut action: libc::sigaction = std::mem::zeroed();
             libc::sigaction(libc::SIGBUS, std::ptr::null(), &raw mut former);
             FORMER.get_or_init(|| former);
             action.sa_sigaction = on_bus_error as *const () as usize;
@@ -127,11 +128,13 @@ extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *
             libc::_exit(libc::EXIT_FAILURE);
         }
     }
+
     type Plain = extern "C" fn(c_int);
     type WithInfo = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
-    let (handler, flags) = FORMER.get().map_or((libc::SIG_DFL, 0), |former| {
-        (former.sa_sigaction, former.sa_flags)
-    });
+    let (handler, flags) = match FORMER.get() {
+        Some(former) => (former.sa_sigaction, former.sa_flags),
+        None => (libc::SIG_DFL, 0),
+    };
     // SAFETY: a handler other than the two constants is a function, and its flags determine its
     // signature.
     unsafe {

@@ -17,9 +17,9 @@
 //! aligned buffer. Cached reads stay coherent, because the kernel invalidates the written range. If
 //! a file system rejects direct I/O, cached I/O is used instead.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Error, ErrorKind, IoSlice};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -64,14 +64,13 @@ impl RealDisk {
         } else {
             None
         };
-        let (past_cache, write_past_cache) = Default::default();
         Ok(RealFile {
             file,
             path: path.to_path_buf(),
             may_write,
             direct,
-            past_cache,
-            write_past_cache,
+            past_cache: OnceLock::new(),
+            write_past_cache: OnceLock::new(),
         })
     }
 }
@@ -117,14 +116,11 @@ impl Disk for RealDisk {
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(path).map_err(failed(path, "list"))? {
+            let entry = entry.map_err(failed(path, "list"))?;
             // Calamus only creates UTF-8 names.
-            names.extend(
-                entry
-                    .map_err(failed(path, "list"))?
-                    .file_name()
-                    .into_string()
-                    .ok(),
-            );
+            if let Ok(name) = entry.file_name().into_string() {
+                names.push(name);
+            }
         }
         names.sort();
         Ok(names)
@@ -157,11 +153,8 @@ impl Disk for RealDisk {
             .read(true)
             .write(true)
             .open(&path);
-        flock(
-            file.map_err(failed(&path, "lock"))?,
-            &path,
-            FlockOperation::NonBlockingLockExclusive,
-        )
+        let file = file.map_err(failed(&path, "lock"))?;
+        flock(file, &path, FlockOperation::NonBlockingLockExclusive)
     }
 
     /// If the lock file is not writable, a shared lock keeps nodes out just as well. If it is
@@ -247,14 +240,18 @@ impl RealFile {
         StorageError::io(&self.path, offset, operation, error)
     }
 
+    fn metadata(&self) -> Result<Metadata, StorageError> {
+        self.file
+            .metadata()
+            .map_err(|error| self.failed(0, "stat", &error))
+    }
+
     /// A handle for direct writes, unless this one is read-only or the path now names another file.
     fn reopen_direct(&self) -> Option<DirectFile> {
-        let direct = if self.may_write {
-            DirectFile::open(&self.path)
-        } else {
-            None
-        };
-        direct.filter(|direct| same_file(&direct.file, &self.file))
+        if !self.may_write {
+            return None;
+        }
+        DirectFile::open(&self.path).filter(|direct| same_file(&direct.file, &self.file))
     }
 
     /// Handles the result of a punch. Writes zeros if the file system does not support holes.
@@ -282,7 +279,6 @@ impl RealFile {
 }
 
 fn identity(file: &File) -> io::Result<(u64, u64)> {
-    use std::os::unix::fs::MetadataExt;
     let metadata = file.metadata()?;
     Ok((metadata.dev(), metadata.ino()))
 }
@@ -319,23 +315,24 @@ impl DiskFile for RealFile {
     /// Falls back to a cached read if the path now names another file, such as a recycled segment.
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         let open = || open_direct_reader(&self.path).filter(|file| same_file(file, &self.file));
-        if let Some(file) = self.past_cache.get_or_init(open)
-            && let Some(got) = read_direct(file, buffer, offset)
-                .map_err(|error| self.failed(offset, "read", &error))?
-        {
-            return Ok(got);
+        if let Some(file) = self.past_cache.get_or_init(open) {
+            let read = read_direct(file, buffer, offset);
+            if let Some(got) = read.map_err(|error| self.failed(offset, "read", &error))? {
+                return Ok(got);
+            }
         }
         self.read_at(buffer, offset)
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        if let Some(direct) = &self.direct
-            && direct
-                .write_at(parts, offset)
-                .map_err(|error| self.failed(offset, "write", &error))?
-        {
-            return Ok(());
+        if let Some(direct) = &self.direct {
+            let result = direct.write_at(parts, offset);
+            let is_written = result.map_err(|error| self.failed(offset, "write", &error))?;
+            if is_written {
+                return Ok(());
+            }
         }
+
         let some = |parts: &[IoSlice<'_>], offset| {
             let parts = &parts[..parts.len().min(PARTS_PER_WRITE)];
             rustix::io::pwritev(&self.file, parts, offset).map_err(io::Error::from)
@@ -346,12 +343,12 @@ impl DiskFile for RealFile {
     /// Falls back to cached writes if the path now names another file. A read-only handle also
     /// falls back, and then fails.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        if let Some(direct) = self.write_past_cache.get_or_init(|| self.reopen_direct())
-            && direct
-                .write_at(&[IoSlice::new(bytes)], offset)
-                .map_err(|error| self.failed(offset, "write", &error))?
-        {
-            return Ok(());
+        if let Some(direct) = self.write_past_cache.get_or_init(|| self.reopen_direct()) {
+            let result = direct.write_at(&[IoSlice::new(bytes)], offset);
+            let is_written = result.map_err(|error| self.failed(offset, "write", &error))?;
+            if is_written {
+                return Ok(());
+            }
         }
         write_in_folios(bytes, offset, |parts, at| self.write_at(parts, at))
     }
@@ -362,23 +359,13 @@ impl DiskFile for RealFile {
     }
 
     fn len(&self) -> Result<u64, StorageError> {
-        Ok(self
-            .file
-            .metadata()
-            .map_err(|error| self.failed(0, "stat", &error))?
-            .len())
+        Ok(self.metadata()?.len())
     }
 
     fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
         /// The unit of `st_blocks`, on every file system.
         const STAT_BLOCK_BYTES: u64 = 512;
-        let metadata = self
-            .file
-            .metadata()
-            .map_err(|error| self.failed(0, "stat", &error))?;
-        Ok(Some(
-            std::os::unix::fs::MetadataExt::blocks(&metadata) * STAT_BLOCK_BYTES,
-        ))
+        Ok(Some(self.metadata()?.blocks() * STAT_BLOCK_BYTES))
     }
 
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
@@ -397,9 +384,9 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        match retry_on_intr(|| {
-            rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, length)
-        }) {
+        let flags = FallocateFlags::empty();
+        let allocated = retry_on_intr(|| rustix::fs::fallocate(&self.file, flags, offset, length));
+        match allocated {
             Ok(()) => Ok(()),
             Err(error) if is_unsupported(error) => self.write_zeros(offset, length),
             Err(error) => Err(self.failed(offset, "allocate", &error.into())),
@@ -415,12 +402,12 @@ impl DiskFile for RealFile {
             while done < length {
                 let piece = &aligned[..(length - done).min(CALL_BYTES as u64) as usize];
                 let at = offset + done;
-                let write = || {
-                    direct
-                        .write(piece, at)
-                        .map_err(|error| self.failed(at, "write", &error))
-                };
-                if !direct.accepts(at, piece.len()) || !write()? {
+                if !direct.accepts(at, piece.len()) {
+                    break;
+                }
+                let result = direct.write(piece, at);
+                let is_written = result.map_err(|error| self.failed(at, "write", &error))?;
+                if !is_written {
                     break;
                 }
                 done += piece.len() as u64;
@@ -498,7 +485,8 @@ fn aligned_zeros() -> Option<&'static [u8]> {
         let _ = ZEROS.set(map_buffer()?);
     }
     let buffer = ZEROS.get()?;
-    Some(&buffer[buffer.as_ptr().align_offset(CALL_BYTES)..][..CALL_BYTES])
+    let start = buffer.as_ptr().align_offset(CALL_BYTES);
+    Some(&buffer[start..start + CALL_BYTES])
 }
 
 /// A second handle to a file, for direct writes.
@@ -590,16 +578,22 @@ impl DirectFile {
             while !rest.is_empty() {
                 let (now, later) = rest.split_at(rest.len().min(capacity - filled));
                 bytes[filled..filled + now.len()].copy_from_slice(now);
-                (filled, rest) = (filled + now.len(), later);
+                filled += now.len();
+                rest = later;
                 if filled == capacity {
-                    if !self.write(&bytes[..filled], offset)? {
+                    let is_written = self.write(&bytes[..filled], offset)?;
+                    if !is_written {
                         return Ok(false);
                     }
-                    (offset, filled) = (offset + filled as u64, 0);
+                    offset += filled as u64;
+                    filled = 0;
                 }
             }
         }
-        Ok(filled == 0 || self.write(&bytes[..filled], offset)?)
+        if filled == 0 {
+            return Ok(true);
+        }
+        self.write(&bytes[..filled], offset)
     }
 
     /// Writes one aligned buffer. Returns `false` if the file rejects direct writes.

@@ -74,7 +74,10 @@ impl WriteBehind {
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             self.failed = written.err();
         }
-        self.failed.clone().map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -82,10 +85,11 @@ impl Thread {
     fn start(file: Arc<dyn DiskFile>) -> Result<Self, StorageError> {
         let path = file.path().to_path_buf();
         let (pieces, queue) = sync_channel::<Piece>(WAITING);
-        let write = move || {
-            queue
-                .iter()
-                .try_for_each(|(bytes, offset)| file.write_past_cache(&bytes, offset))
+        let write = move || -> Result<(), StorageError> {
+            for (bytes, offset) in queue {
+                file.write_past_cache(&bytes, offset)?;
+            }
+            Ok(())
         };
         let started = std::thread::Builder::new()
             .name("write-behind".into())

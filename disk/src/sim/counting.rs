@@ -183,14 +183,14 @@ impl FileInFront for CountingFile {
         &*self.inner
     }
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        self.inner
-            .write_at(parts, offset)
-            .map(|()| self.count_write(parts.iter().map(|part| part.len() as u64).sum()))
+        self.inner.write_at(parts, offset)?;
+        self.count_write(parts.iter().map(|part| part.len() as u64).sum());
+        Ok(())
     }
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        self.inner
-            .write_past_cache(bytes, offset)
-            .map(|()| self.count_write(bytes.len() as u64))
+        self.inner.write_past_cache(bytes, offset)?;
+        self.count_write(bytes.len() as u64);
+        Ok(())
     }
     fn sync_data(&self) -> Result<(), StorageError> {
         self.inner.sync_data()?;
@@ -198,9 +198,9 @@ impl FileInFront for CountingFile {
         Ok(())
     }
     fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
-        self.inner
-            .write_zeros(offset, length)
-            .map(|()| self.count_write(length))
+        self.inner.write_zeros(offset, length)?;
+        self.count_write(length);
+        Ok(())
     }
     fn allocate(&self, offset: u64, length: u64) -> Result<(), StorageError> {
         self.inner.allocate(offset, length)

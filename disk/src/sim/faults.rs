@@ -122,12 +122,11 @@ impl Trouble {
 
     /// Counts a call of the matching kind. Returns whether the fault fires.
     fn fires(&mut self, path: &Path, random: &mut SplitMix) -> bool {
-        if self.times == 0
-            || self
-                .place
-                .as_ref()
-                .is_some_and(|part| path.iter().all(|found| found != part))
-        {
+        let is_elsewhere = self
+            .place
+            .as_ref()
+            .is_some_and(|part| path.iter().all(|found| found != part));
+        if self.times == 0 || is_elsewhere {
             return false;
         }
         if self.after > 0 {
@@ -167,10 +166,8 @@ impl FaultPlan {
 
     /// The fault to inject into this call, if any.
     pub fn fire(&mut self, call: Call, path: &Path) -> Option<Fault> {
-        self.fire_first(path, |fault| {
-            fault.is_some_and(|fault| fault.applies_to(call))
-        })?
-        .fault
+        let applies = |fault: Option<Fault>| fault.is_some_and(|fault| fault.applies_to(call));
+        self.fire_first(path, applies)?.fault
     }
 
     /// Fires the first planned fault that `applies` and is due.
@@ -180,11 +177,17 @@ impl FaultPlan {
         applies: impl Fn(Option<Fault>) -> bool,
     ) -> Option<&Trouble> {
         self.planned.retain(|trouble| trouble.times > 0);
-        let fires =
-            |trouble: &mut Trouble| applies(trouble.fault) && trouble.fires(path, &mut self.random);
-        let index = self.planned.iter_mut().position(fires)?;
-        self.fired += 1;
-        self.planned.get(index)
+        for trouble in &mut self.planned {
+            if !applies(trouble.fault) {
+                continue;
+            }
+            let fires = trouble.fires(path, &mut self.random);
+            if fires {
+                self.fired += 1;
+                return Some(trouble);
+            }
+        }
+        None
     }
 
     pub fn blocks(&self, call: Call, path: &Path) -> bool {

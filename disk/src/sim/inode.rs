@@ -119,11 +119,13 @@ impl Inode {
 
     /// A failed sync marks the units clean without writing them. Length changes stay pending.
     pub fn fail_sync(&mut self) {
-        let (lengths, units) = std::mem::take(&mut self.unsynced)
-            .into_iter()
-            .partition(|it| it.unit().is_none());
-        self.unsynced = lengths;
-        self.abandoned.extend::<Vec<Unsynced>>(units);
+        let changes = std::mem::take(&mut self.unsynced);
+        for change in changes {
+            match change.change {
+                Change::Length(_) => self.unsynced.push(change),
+                Change::Unit { .. } => self.abandoned.push(change),
+            }
+        }
     }
 
     /// The file after a power cut. `keeps` decides for each unsynced change whether it survives.
@@ -180,13 +182,10 @@ fn apply<'a>(
         {
             let at = number * unit_bytes;
             let from = at % BLOCK_BYTES;
-            image.write(
-                at,
-                unit_bytes,
-                block
-                    .as_ref()
-                    .map(|block| &block.bytes[from..from + unit_bytes]),
-            );
+            let bytes = block
+                .as_ref()
+                .map(|block| &block.bytes[from..from + unit_bytes]);
+            image.write(at, unit_bytes, bytes);
         }
     }
     image.set_len(length);

@@ -114,7 +114,10 @@ impl LosingDisk {
         }
         let file = RealDisk::open_file(path, OpenMode::Read)?;
         let overlay = self.shared.overlays.lock().remove(&file.identity()?);
-        let taken = overlay.map_or_else(|| taken_by(&file), |overlay| Ok(overlay.lock().taken))?;
+        let taken = match overlay {
+            Some(overlay) => overlay.lock().taken,
+            None => taken_by(&file)?,
+        };
         self.shared.give_back(taken);
         Ok(())
     }
@@ -164,13 +167,10 @@ impl LosingState {
 
     /// Injects read delays and hangs.
     fn before_read(&self, path: &Path) {
-        let delay = self
-            .injected
-            .lock()
-            .read_delay
-            .as_ref()
-            .filter(|(below, _)| path.starts_with(below))
-            .map(|it| it.1);
+        let delay = match &self.injected.lock().read_delay {
+            Some((below, delay)) if path.starts_with(below) => Some(*delay),
+            _ => None,
+        };
         if let Some(delay) = delay {
             std::thread::sleep(delay);
         }
@@ -196,9 +196,8 @@ impl LosingState {
         while injected.syncs_hang {
             self.injected_changed.wait(&mut injected);
         }
-        if injected.syncs_fail
-            || (injected.data_syncs_fail && FileClass::of(path) == FileClass::Data)
-        {
+        let data_sync_fails = injected.data_syncs_fail && FileClass::of(path) == FileClass::Data;
+        if injected.syncs_fail || data_sync_fails {
             return Err(StorageError::io(
                 path,
                 0,
@@ -254,12 +253,8 @@ impl DiskInFront for LosingDisk {
 
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let real = self.real.free_bytes(path)?;
-        Ok(self
-            .shared
-            .injected
-            .lock()
-            .space_left
-            .map_or(real, |left| left.min(real)))
+        let space_left = self.shared.injected.lock().space_left;
+        Ok(space_left.map_or(real, |left| left.min(real)))
     }
 }
 
@@ -423,11 +418,8 @@ impl Overlay {
         let buffer = &mut buffer[..got as usize];
         self.read_real(real, buffer, offset)?;
         for (block, within, at) in pieces(offset, got) {
-            match self
-                .blocks
-                .get(&block)
-                .or_else(|| self.abandoned.get(&block))
-            {
+            let changed = self.blocks.get(&block);
+            match changed.or_else(|| self.abandoned.get(&block)) {
                 Some(Some(content)) => buffer[at].copy_from_slice(&content[within]),
                 Some(None) => buffer[at].fill(0),
                 None => {}
@@ -472,9 +464,10 @@ impl Overlay {
     ) -> Result<(), StorageError> {
         let length = self.length.saturating_sub(offset).min(length);
         for (block, within, at) in pieces(offset, length) {
-            if within.start == 0
-                && (within.end as u64 == BLOCK_BYTES || offset + at.end as u64 == self.length)
-            {
+            let ends_block = within.end as u64 == BLOCK_BYTES;
+            let ends_file = offset + at.end as u64 == self.length;
+            let is_whole = within.start == 0 && (ends_block || ends_file);
+            if is_whole {
                 self.abandoned.remove(&block);
                 self.blocks.insert(block, None);
             } else {
@@ -508,7 +501,9 @@ impl Overlay {
         if self.length != self.real_valid {
             real.set_len(self.length)?;
         }
-        (self.real_length, self.real_valid) = (self.length, self.length);
+        self.real_length = self.length;
+        self.real_valid = self.length;
+
         let mut blocks = std::mem::take(&mut self.blocks).into_iter().peekable();
         while let Some((first, content)) = blocks.next() {
             let written = content.is_some();
@@ -520,6 +515,7 @@ impl Overlay {
             }) {
                 run.push(content);
             }
+
             let offset = first * BLOCK_BYTES;
             let length = (run.len() as u64 * BLOCK_BYTES).min(self.length - offset);
             if !written {

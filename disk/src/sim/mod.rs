@@ -135,12 +135,12 @@ impl Stall {
 
 impl Drop for Stall {
     fn drop(&mut self) {
-        self.shared
-            .state
-            .lock()
+        let mut state = self.shared.state.lock();
+        state
             .faults
             .stalls
             .retain(|(number, ..)| *number != self.number);
+        drop(state);
         self.shared.stalls.notify_all();
     }
 }
@@ -348,7 +348,8 @@ impl Disk for SimDisk {
     fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
         let mut state = self.shared.state.lock();
         state.powered(path)?;
-        if !state.locks.insert(path.to_path_buf()) {
+        let was_free = state.locks.insert(path.to_path_buf());
+        if !was_free {
             return Ok(None);
         }
         Ok(Some(Box::new(SimLock {

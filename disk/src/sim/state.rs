@@ -327,10 +327,10 @@ impl SimState {
                 &Error::other("injected"),
             ));
         }
-        for (_, change) in self
+        let synced = self
             .name_changes
-            .extract_if(.., |(_, change)| change.is_in(path))
-        {
+            .extract_if(.., |(_, change)| change.is_in(path));
+        for (_, change) in synced {
             change.apply(&mut self.durable_names);
         }
         Ok(())
@@ -357,10 +357,9 @@ impl SimState {
             hasher.update(path.as_os_str().as_encoded_bytes());
             hasher.update(&[0]);
             if let Node::File(inode) = node {
-                self.inodes[inode]
-                    .durable
-                    .hashes()
-                    .for_each(|hash| hasher.update(&hash.to_le_bytes()));
+                for hash in self.inodes[inode].durable.hashes() {
+                    hasher.update(&hash.to_le_bytes());
+                }
             }
         }
         hasher.digest128()
