@@ -48,12 +48,8 @@ fn header(id: &[u8], salt: &[u8]) -> Vec<u8> {
 fn object_key(key: &Key, salt: &[u8], name: &str) -> LessSafeKey {
     let secret = Salt::new(HKDF_SHA256, salt).extract(key);
     let info = [b"calamus backup object ", name.as_bytes()];
-    LessSafeKey::new(
-        secret
-            .expand(&info, &AES_256_GCM)
-            .expect("a key is short")
-            .into(),
-    )
+    let material = secret.expand(&info, &AES_256_GCM).expect("a key is short");
+    LessSafeKey::new(material.into())
 }
 
 fn nonce(number: u64, is_last: bool) -> Nonce {
@@ -79,8 +75,8 @@ impl EncryptedStore {
         let found = self.inner.read(name, 0, HEADER_BYTES)?;
         // The manifest and the progress are JSON, and one of them is read before any part.
         if found.starts_with(b"{") {
-            let text = "these backups are not encrypted; omit the key to read them, and give encrypted \
-                 backups a location of their own";
+            let text = "these backups are not encrypted; omit the key to read them, and give \
+                        encrypted backups a location of their own";
             return Err(StoreError::Key(text.to_owned()));
         }
         if found.len() < HEADER_BYTES || found != header(&found[8..16], &found[16..48]) {
@@ -91,23 +87,28 @@ impl EncryptedStore {
         }
         let id = &found[8..16];
         let salt = &found[16..48];
-        let key = self.keys.iter().find(|key| key_id(key) == id).ok_or_else(|| {
-            let given: Vec<String> = self.keys.iter().map(|key| hex::encode(key_id(key))).collect();
-            StoreError::Key(format!(
-                "the key is wrong: {name} is encrypted with the key whose id is {}, not with {}; \
-                 use that key, or add it as a further line",
-                hex::encode(id),
-                given.join(" or ")
-            ))
-        })?;
-        Ok(object_key(key, salt, name))
+        if let Some(key) = self.keys.iter().find(|key| key_id(key) == id) {
+            return Ok(object_key(key, salt, name));
+        }
+
+        let given: Vec<String> = self
+            .keys
+            .iter()
+            .map(|key| hex::encode(key_id(key)))
+            .collect();
+        Err(StoreError::Key(format!(
+            "the key is wrong: {name} is encrypted with the key whose id is {}, not with {}; use \
+             that key, or add it as a further line",
+            hex::encode(id),
+            given.join(" or ")
+        )))
     }
 
     fn read_plain(&self, name: &str, offset: u64, length: usize) -> Result<Vec<u8>, StoreError> {
         let bytes = self.inner.read(name, offset, length)?;
         if offset == 0 && bytes.starts_with(MAGIC) {
-            let text = "these backups are encrypted; give their key with --key-file or --key-command, or \
-                 with key_file or key_command in a node's target";
+            let text = "these backups are encrypted; give their key with --key-file or \
+                        --key-command, or with key_file or key_command in a node's target";
             return Err(StoreError::Key(text.to_owned()));
         }
         Ok(bytes)
@@ -154,15 +155,23 @@ impl BackupStore for EncryptedStore {
             HEADER_BYTES as u64 + first * SEALED_BYTES as u64,
             count * SEALED_BYTES,
         )?;
+
         let mut opened = 0;
         let mut has_end = false;
         for (at, number) in (0..bytes.len()).step_by(SEALED_BYTES).zip(first..) {
             let sealed = at..bytes.len().min(at + SEALED_BYTES);
             has_end = sealed.len() < SEALED_BYTES;
-            let plain = key.open_in_place(nonce(number, has_end), Aad::empty(), &mut bytes[sealed]).map_err(|_| {
-                let what = format!("its chunk {number} fails authentication: it was changed, moved or cut short");
-                StoreError::Damaged { name: name.to_owned(), what }
-            })?;
+            let Ok(plain) =
+                key.open_in_place(nonce(number, has_end), Aad::empty(), &mut bytes[sealed])
+            else {
+                let what = format!(
+                    "its chunk {number} fails authentication: it was changed, moved or cut short"
+                );
+                return Err(StoreError::Damaged {
+                    name: name.to_owned(),
+                    what,
+                });
+            };
             let plain_bytes = plain.len();
             bytes.copy_within(at..at + plain_bytes, opened);
             opened += plain_bytes;
@@ -173,6 +182,7 @@ impl BackupStore for EncryptedStore {
                 what: "it was cut short".to_owned(),
             });
         }
+
         bytes.truncate(opened.min(skipped + length));
         bytes.drain(..skipped.min(opened));
         Ok(bytes)
@@ -180,7 +190,10 @@ impl BackupStore for EncryptedStore {
 
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         let mut objects = self.inner.list(prefix)?;
-        for object in objects.iter_mut().filter(|_| !self.keys.is_empty()) {
+        if self.keys.is_empty() {
+            return Ok(objects);
+        }
+        for object in &mut objects {
             let sealed = object.bytes.saturating_sub(HEADER_BYTES as u64);
             let full = sealed / SEALED_BYTES as u64;
             let rest = sealed % SEALED_BYTES as u64;

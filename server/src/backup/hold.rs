@@ -65,7 +65,8 @@ pub(crate) async fn keep(
     loop {
         let advancing = futures::future::join_all(holds.into_iter().map(JournalHold::keep));
         let mut advancing = std::pin::pin!(async {
-            (advancing.await, std::future::pending::<Infallible>().await).1
+            advancing.await;
+            std::future::pending::<Infallible>().await
         });
         tokio::select! {
             never = &mut advancing => match never {},
@@ -108,9 +109,11 @@ impl JournalHold {
     }
 
     fn pin_from(&self, from: LogIndex) -> Option<Pin> {
+        if !self.has_space(from) {
+            return None;
+        }
         let name = format!("next backup to {}", self.target);
-        self.has_space(from)
-            .then(|| self.engine.pin(&name, from, self.max_bytes).ok())?
+        self.engine.pin(&name, from, self.max_bytes).ok()
     }
 
     fn has_space(&self, from: LogIndex) -> bool {
@@ -122,10 +125,8 @@ impl JournalHold {
     async fn watch_space_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            if self
-                .pin
-                .as_ref()
-                .is_some_and(|pin| !self.has_space(pin.from()))
+            if let Some(pin) = &self.pin
+                && !self.has_space(pin.from())
             {
                 warn!(
                     backup_target = self.target,

@@ -86,20 +86,14 @@ fn run(command: &str) -> Result<Vec<u8>, String> {
         .name("backup-key".into())
         .spawn(move || {
             let mut bytes = Vec::new();
-            sender
-                .send(
-                    stdout
-                        .take(MAX_OUTPUT_BYTES)
-                        .read_to_end(&mut bytes)
-                        .map(|_| bytes),
-                )
-                .ok()
+            let read = stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes);
+            let _ = sender.send(read.map(|_| bytes));
         });
+
     let began = Instant::now();
-    let output = reader
-        .ok()
-        .and_then(|_| output.recv_timeout(COMMAND_LIMIT).ok());
-    if let Some(output) = output {
+    if reader.is_ok()
+        && let Ok(output) = output.recv_timeout(COMMAND_LIMIT)
+    {
         while began.elapsed() < COMMAND_LIMIT {
             match child.try_wait().map_err(|error| error.to_string())? {
                 Some(status) if status.success() => {
@@ -110,7 +104,9 @@ fn run(command: &str) -> Result<Vec<u8>, String> {
             }
         }
     }
-    let _ = (child.kill(), child.wait());
+
+    let _ = child.kill();
+    let _ = child.wait();
     Err(format!(
         "it did not finish within {} s",
         COMMAND_LIMIT.as_secs()
@@ -122,10 +118,9 @@ fn parse(bytes: &[u8]) -> Result<Vec<Key>, String> {
     for (line, number) in decode_text(bytes)?.lines().zip(1..) {
         let digits = line.split('#').next().unwrap_or_default().trim();
         if !digits.is_empty() {
-            keys.push(
-                hex::FromHex::from_hex(digits)
-                    .map_err(|_| format!("line {number} is not a key"))?,
-            );
+            let key: Key = hex::FromHex::from_hex(digits)
+                .map_err(|_| format!("line {number} is not a key"))?;
+            keys.push(key);
         }
     }
     if keys.is_empty() {

@@ -40,10 +40,12 @@ impl Listings {
     ) -> Option<Result<Catalog, RunError>> {
         let answered = Arc::new(Notify::new());
         let silence = async {
-            while tokio::time::timeout(patience, answered.notified())
-                .await
-                .is_ok()
-            {}
+            loop {
+                let answer = tokio::time::timeout(patience, answered.notified()).await;
+                if answer.is_err() {
+                    break;
+                }
+            }
         };
         tokio::select! {
             listed = self.list_notifying(targets, target, answered.clone()) => Some(listed),

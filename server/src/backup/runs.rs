@@ -136,6 +136,7 @@ impl Runs {
                 target: other.status.target.clone(),
             });
         }
+
         let target = target.to_owned();
         let status = BackupRun {
             target: target.clone(),
@@ -330,8 +331,12 @@ impl BackupJob<'_> {
         if report.found_leftovers
             && let Err(error) = self.backups.expire(Keep::default(), false)
         {
-            tracing::warn!(why = %error, "cannot remove an interrupted backup; the next backup tries again");
+            tracing::warn!(
+                why = %error,
+                "cannot remove an interrupted backup; the next backup tries again"
+            );
         }
+
         let done = describe::done(&report);
         self.run.done(done.clone());
         (self.notify)(Event::Done(done));

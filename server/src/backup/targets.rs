@@ -150,12 +150,10 @@ impl PlaceUrl {
     /// # Errors
     /// If the key cannot be had. For a bucket, if the environment lacks a valid S3 configuration.
     pub fn open(&self) -> Result<Arc<dyn BackupStore>, Failure> {
-        let keys = self
-            .key
-            .as_ref()
-            .map(KeySource::load)
-            .transpose()?
-            .unwrap_or_default();
+        let keys = match &self.key {
+            Some(source) => source.load()?,
+            None => Vec::new(),
+        };
         let store: Arc<dyn BackupStore> = match &self.kind {
             StoreKind::Directory(path) => {
                 Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))
@@ -220,11 +218,8 @@ impl StoreKind {
             };
         };
         let url = Url::parse(text).map_err(|error| error.to_string())?;
-        if url.query().is_some()
-            || url.fragment().is_some()
-            || !url.username().is_empty()
-            || url.password().is_some()
-        {
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if has_credentials || url.query().is_some() || url.fragment().is_some() {
             return Err("it has more than a path; credentials belong in the environment".into());
         }
         match scheme {
@@ -233,10 +228,9 @@ impl StoreKind {
                     .map_err(|()| "its path is not on this machine")?,
             )),
             "s3" => {
-                let bucket = url
-                    .host_str()
-                    .filter(|_| url.port().is_none())
-                    .ok_or("it has no valid bucket name")?;
+                let (Some(bucket), None) = (url.host_str(), url.port()) else {
+                    return Err("it has no valid bucket name".into());
+                };
                 let prefix = url.path().trim_matches('/');
                 if prefix.contains("//") || prefix.contains('%') {
                     return Err(

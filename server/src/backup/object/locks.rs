@@ -52,7 +52,8 @@ pub(super) fn take(
     let held = store.runtime.block_on(Held::write(store, &own))?;
     let others = store.runtime.block_on(other_live_locks(store, &own))?;
     let is_in_the_way = |other: &String| {
-        other.starts_with(&exclusive) || (mode == LockMode::Exclusive && other.starts_with(&shared))
+        let is_excluded_sharer = mode == LockMode::Exclusive && other.starts_with(&shared);
+        other.starts_with(&exclusive) || is_excluded_sharer
     };
     if others.iter().any(is_in_the_way) {
         return Ok(None);

@@ -76,14 +76,12 @@ struct StoreRuntime(Option<Runtime>);
 
 impl StoreRuntime {
     fn new() -> std::io::Result<Self> {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        Ok(Self(Some(
-            builder
-                .worker_threads(1)
-                .thread_name("object-store")
-                .enable_all()
-                .build()?,
-        )))
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("object-store")
+            .enable_all()
+            .build()?;
+        Ok(Self(Some(runtime)))
     }
 
     /// Blocks until `future` completes.
@@ -148,7 +146,8 @@ impl BucketStore {
         };
         // Objects are removed one by one, and not every service has DeleteObjects.
         let builder = builder.with_disable_bulk_delete(true);
-        let built = builder.with_bucket_name(bucket).with_retry(retry).build().map_err(|error| {
+        let builder = builder.with_bucket_name(bucket).with_retry(retry);
+        let built = builder.build().map_err(|error| {
             let next = "check the environment: AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID, \
                  AWS_SECRET_ACCESS_KEY";
             Failure::new(format!("cannot use the bucket {bucket}"), error, next)
@@ -160,13 +159,8 @@ impl BucketStore {
                 "choose another one",
             )
         })?;
-        let runtime = StoreRuntime::new().map_err(|error| {
-            Failure::new(
-                "cannot start a thread",
-                error,
-                "check the limits of this user (`ulimit -a`)",
-            )
-        })?;
+        let runtime = StoreRuntime::new()
+            .map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
         Ok(Self {
             runtime: Arc::new(runtime),
             bucket: Arc::new(built),
@@ -196,13 +190,8 @@ impl BucketStore {
 
     fn name_of(&self, path: &Path) -> Option<String> {
         let parts: Vec<_> = path.prefix_match(&self.prefix)?.collect();
-        Some(
-            parts
-                .iter()
-                .map(AsRef::as_ref)
-                .collect::<Vec<_>>()
-                .join("/"),
-        )
+        let names: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
+        Some(names.join("/"))
     }
 }
 
@@ -220,10 +209,9 @@ impl BackupStore for BucketStore {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
-        let put = self.runtime.block_on(
-            self.bucket
-                .put(&self.path(name), Bytes::copy_from_slice(bytes).into()),
-        );
+        let path = self.path(name);
+        let payload = Bytes::copy_from_slice(bytes).into();
+        let put = self.runtime.block_on(self.bucket.put(&path, payload));
         put.map(|_| ())
             .map_err(|error| failed("upload", name, &error))
     }

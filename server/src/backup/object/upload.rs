@@ -91,19 +91,16 @@ impl Upload {
         let path = self.store.path(&self.name);
         let id = multipart.id.clone();
         let piece = PutPayload::from(std::mem::take(&mut self.piece));
-        multipart.under_way.push_back(tokio::spawn(async move {
-            bucket.put_part(&path, &id, number, piece).await
-        }));
+        let sending = tokio::spawn(async move { bucket.put_part(&path, &id, number, piece).await });
+        multipart.under_way.push_back(sending);
         Ok(())
     }
 
     async fn complete(&mut self) -> Result<(), Error> {
         let path = self.store.path(&self.name);
         if self.multipart.is_none() {
-            self.store
-                .bucket
-                .put(&path, std::mem::take(&mut self.piece).into())
-                .await?;
+            let whole = PutPayload::from(std::mem::take(&mut self.piece));
+            self.store.bucket.put(&path, whole).await?;
             return Ok(());
         }
         if !self.piece.is_empty() {
@@ -152,15 +149,17 @@ impl Drop for Upload {
         let Some(multipart) = self.multipart.take() else {
             return;
         };
-        multipart.under_way.iter().for_each(JoinHandle::abort);
-        let aborted = self.store.runtime.block_on(abort(
-            &self.store,
-            &self.name,
-            &multipart.id,
-            &multipart.note,
-        ));
+        for sending in &multipart.under_way {
+            sending.abort();
+        }
+        let aborting = abort(&self.store, &self.name, &multipart.id, &multipart.note);
+        let aborted = self.store.runtime.block_on(aborting);
         if let Err(error) = aborted {
-            tracing::warn!(%error, object = self.name, "cannot abort an upload; the next backup tries again");
+            tracing::warn!(
+                %error,
+                object = self.name,
+                "cannot abort an upload; the next backup tries again"
+            );
         }
     }
 }
@@ -195,13 +194,8 @@ pub(super) async fn discard(
         };
         if is_abandoned(name) {
             let id = store.bucket.get(&note.location).await?.bytes().await?;
-            abort(
-                store,
-                name,
-                &String::from_utf8_lossy(&id).into_owned(),
-                &note.location,
-            )
-            .await?;
+            let id = String::from_utf8_lossy(&id).into_owned();
+            abort(store, name, &id, &note.location).await?;
         }
     }
     Ok(())

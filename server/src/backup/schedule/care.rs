@@ -74,16 +74,10 @@ pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
         .filter(|found| found.cluster_id == cluster_id)
         .unwrap_or_default();
     if care.test_every.is_none() {
-        let Results {
-            expiry_error,
-            expired_after_micros,
-            waits_since_micros,
-            ..
-        } = results;
         results = Results {
-            expiry_error,
-            expired_after_micros,
-            waits_since_micros,
+            expiry_error: results.expiry_error,
+            expired_after_micros: results.expired_after_micros,
+            waits_since_micros: results.waits_since_micros,
             ..Results::default()
         };
     }
@@ -138,7 +132,7 @@ pub(super) fn clear_scratch(node: &Node, parent: &Path) {
 }
 
 /// Tests the newest chain if `is_test_due`, removes old chains, and records the results. Returns
-/// `None` if the work did not begin, was cut short, or could not be recorded.
+/// `false` if the work did not begin, was cut short, or could not be recorded.
 pub(super) async fn look_after(
     node: &Node,
     home: &Path,
@@ -146,15 +140,20 @@ pub(super) async fn look_after(
     target: &str,
     known: VersionedRecord,
     is_test_due: bool,
-) -> Option<()> {
+) -> bool {
     let targets = current.borrow().clone();
     let current = current.clone();
-    let plan = targets
-        .plan(target)
-        .filter(|plan| is_test_due || plan.care.expires())?
-        .clone();
+    let Some(plan) = targets.plan(target).cloned() else {
+        return false;
+    };
+    if !is_test_due && !plan.care.expires() {
+        return false;
+    }
+
     let newest_micros = known.record.success_micros;
-    let mut turn = Turn::claim(node, target, known).await?;
+    let Some(mut turn) = Turn::claim(node, target, known).await else {
+        return false;
+    };
     // The claim was guarded by the release of the last turn, so this node has applied that turn's
     // results.
     let before = local(node.engine(), target, &plan.care);
@@ -171,16 +170,17 @@ pub(super) async fn look_after(
         care: plan.care,
         is_over: Box::new(is_over),
     };
+
     let results = before.clone();
     let work = move || {
-        let after = job.run(
-            targets
-                .open(&job.target, plan.schedule.bytes_per_second)
-                .map_err(text),
-            results,
-        );
-        (!(job.is_over)()).then_some(after)
+        let backups = targets.open(&job.target, plan.schedule.bytes_per_second);
+        let after = job.run(backups.map_err(text), results);
+        if (job.is_over)() {
+            return None;
+        }
+        Some(after)
     };
+
     let is_done = match turn.hold_during(work).await {
         Some(Some(after)) => after == before || store(node, target, &after).await,
         Some(None) => false,
@@ -188,7 +188,7 @@ pub(super) async fn look_after(
         None => true,
     };
     turn.release(|_| ()).await;
-    is_done.then_some(())
+    is_done
 }
 
 /// Whether an expiry is due although this node has not just taken a backup. `since_own` is the time
@@ -202,8 +202,8 @@ pub(super) fn is_expiry_due(
     if record.success_micros.is_none() {
         return false;
     }
-    if results.expired_after_micros != record.success_micros || results.waits_since_micros.is_some()
-    {
+    let has_new_backup = results.expired_after_micros != record.success_micros;
+    if has_new_backup || results.waits_since_micros.is_some() {
         return has_paused(READER_RETRY);
     }
     !results.expiry_error.is_empty() && has_paused(RETEST)
@@ -217,13 +217,12 @@ pub(super) fn is_due(
     now_micros: u64,
     own: Option<Instant>,
 ) -> bool {
-    let passed = |age| {
-        age >= if results.test_error.is_empty() {
-            every
-        } else {
-            every.min(RETEST)
-        }
+    let interval = if results.test_error.is_empty() {
+        every
+    } else {
+        every.min(RETEST)
     };
+    let passed = |age: Duration| age >= interval;
     match results.tested_micros.map(|at| clock::age(at, now_micros)) {
         Some(Some(age)) if !passed(age) => false,
         Some(_) => own.is_none_or(|at| passed(at.elapsed())),
@@ -243,7 +242,11 @@ async fn store(node: &Node, target: &str, results: &Results) -> bool {
     let began = Instant::now();
     while let Err(error) = notes::write(node, target, results).await {
         if began.elapsed() >= RELEASE_TIMEOUT {
-            warn!(backup_target = target, why = %error, "the result of a test restore or an expiry could not be recorded");
+            warn!(
+                backup_target = target,
+                why = %error,
+                "the result of a test restore or an expiry could not be recorded"
+            );
             return false;
         }
         tokio::time::sleep(RELEASE_RETRY).await;
@@ -285,10 +288,11 @@ impl Job {
                 ),
                 Err(why) => warn!(backup_target = target, why, "the test restore failed"),
             }
-            (results.tested_micros, results.tested_by) =
-                (Some(clock::now_micros()), self.engine.identity().name);
+            results.tested_micros = Some(clock::now_micros());
+            results.tested_by = self.engine.identity().name;
             results.test_error = tested.err().unwrap_or_default();
         }
+
         if self.care.expires() {
             let expired = backups.and_then(|backups| self.expire(&backups, &mut results));
             results.expired_after_micros = self.newest_micros;
@@ -340,24 +344,21 @@ impl Job {
             advertise: "",
             membership: None,
         };
-        match backups.restore(
-            &disk,
-            scratch,
-            node,
-            &RestoreOptions::default(),
-            &mut on_progress,
-        ) {
+        let options = RestoreOptions::default();
+        match backups.restore(&disk, scratch, node, &options, &mut on_progress) {
             Err(_) if self.is_short_of_space() => {
                 return Err("the node's disk ran short; set `test_dir`".to_owned());
             }
             restored => restored.map_err(text)?,
         };
+
         let findings = check_directory(&disk, scratch, &mut |_| {})
             .map_err(text)?
             .findings;
-        findings.first().map_or(Ok(()), |finding| {
-            Err(format!("the restored database fails the check: {finding}"))
-        })
+        match findings.first() {
+            Some(finding) => Err(format!("the restored database fails the check: {finding}")),
+            None => Ok(()),
+        }
     }
 
     fn expire(&self, backups: &Backups, results: &mut Results) -> Result<(), String> {
@@ -372,9 +373,8 @@ impl Job {
                 "old backups stay until a restore, verification or seeding has ended"
             );
         }
-        let since = *results
-            .waits_since_micros
-            .insert(waited_since.unwrap_or(now_micros));
+        let since = waited_since.unwrap_or(now_micros);
+        results.waits_since_micros = Some(since);
         if clock::age(since, now_micros).is_some_and(|age| age >= READER_LIMIT) {
             return Err(
                 "a restore, verification or seeding has been reading them for a day; end it"
@@ -387,12 +387,14 @@ impl Job {
     /// Returns whether a due chain stays because it is being read.
     fn remove_due_chains(&self, backups: &Backups, is_unsound: bool) -> Result<bool, String> {
         let mut keep = Keep::default();
-        (keep.chains, keep.age) = (self.care.keep_chains.map(usize::from), self.care.keep_for);
+        keep.chains = self.care.keep_chains.map(usize::from);
+        keep.age = self.care.keep_for;
         let expire = |dry_run| {
             backups
                 .expire_by_period(keep, self.period, dry_run)
                 .map_err(text)
         };
+
         let planned = expire(true)?;
         if planned.kept.is_empty() && self.newest_micros.is_some() {
             return Err(
@@ -410,6 +412,7 @@ impl Job {
                     .to_owned(),
             );
         }
+
         // Reading the newest chain takes long, and is in vain while nothing may be removed.
         let oldest = backups
             .list()
@@ -417,11 +420,13 @@ impl Job {
             .chains
             .first()
             .map(|chain| chain.full().backup_id());
-        if let Some(oldest) = oldest.filter(|oldest| planned.removed.contains(oldest))
+        if let Some(oldest) = oldest
+            && planned.removed.contains(&oldest)
             && backups.is_being_read(&oldest).map_err(text)?
         {
             return Ok(true);
         }
+
         let read = backups.verify_newest(&mut |at| self.proceed(at));
         read.map_err(|error| {
             format!("the newest chain cannot be read, so the older ones stay: {error}")
@@ -430,6 +435,7 @@ impl Job {
         if (self.is_over)() || expire(true)?.kept != planned.kept {
             return Ok(false);
         }
+
         let done = expire(false)?;
         if !done.removed.is_empty() {
             let backups = done.removed.len();

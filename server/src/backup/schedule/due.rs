@@ -37,7 +37,8 @@ impl OwnTurns {
     pub(super) fn note(&mut self, kind: RunKind, began: Instant, result: &Result<(), RunError>) {
         match result {
             Ok(()) if kind == RunKind::Full => {
-                (self.full, self.success) = (Some(began), Some(began))
+                self.full = Some(began);
+                self.success = Some(began);
             }
             Ok(()) => self.success = Some(began),
             Err(RunError::Busy { .. } | RunError::Ending) => {}
@@ -64,16 +65,17 @@ pub(super) fn kind_due(
     if record.failed_micros > 0 && !passed(Some(record.failed_micros), own.failed, RETRY) {
         return None;
     }
-    if schedule
-        .full_every
-        .is_some_and(|every| passed(record.full_micros, own.full, every))
+    if let Some(every) = schedule.full_every
+        && passed(record.full_micros, own.full, every)
     {
         return Some(RunKind::Full);
     }
-    let due = schedule
-        .incremental_every
-        .is_some_and(|every| passed(record.success_micros, own.success, every));
-    due.then_some(RunKind::Incremental)
+    if let Some(every) = schedule.incremental_every
+        && passed(record.success_micros, own.success, every)
+    {
+        return Some(RunKind::Incremental);
+    }
+    None
 }
 
 /// Whether this node may claim a due backup.

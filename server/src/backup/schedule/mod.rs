@@ -199,6 +199,7 @@ impl TargetTimers {
         if runs.is_busy(target, targets.place(target).ok()?) {
             return None;
         }
+
         if let Chore::Backup(kind) = chore {
             let began = Instant::now();
             let turn = Turn::claim(node, target, known).await?;
@@ -221,14 +222,19 @@ impl TargetTimers {
             }
             // A follower must first apply the release of its own claim.
             node.read(Consistency::Linearizable).await.ok()?;
-            known = VersionedRecord::read(node, target)
-                .await
-                .filter(|known| known.record.running.is_none())?;
+            known = VersionedRecord::read(node, target).await?;
+            if known.record.running.is_some() {
+                return None;
+            }
         }
+
         let is_test_due = self.is_test_due(node, target, plan, &known.record);
         let began = std::time::Instant::now();
         // Work that was cut short, or whose result is lost, stays due.
-        care::look_after(node, home, current, target, known, is_test_due).await?;
+        let is_done = care::look_after(node, home, current, target, known, is_test_due).await;
+        if !is_done {
+            return None;
+        }
         self.expired = Some(Instant::now());
         if is_test_due {
             self.tested = Some(began);
@@ -256,12 +262,14 @@ impl TargetTimers {
         if known.record.success_micros.is_some() {
             let all = targets.clone();
             let name = target.to_owned();
-            let listed =
-                tokio::task::spawn_blocking(move || all.open(&name, None).ok()?.list().ok())
-                    .await
-                    .ok()?;
-            // At a start, an unreadable place is more likely down than new.
-            if listed.map_or(self.place.is_some(), |catalog| catalog.chains.is_empty()) {
+            let list = move || all.open(&name, None).ok()?.list().ok();
+            let listed = tokio::task::spawn_blocking(list).await.ok()?;
+            let is_new_place = match listed {
+                Some(catalog) => catalog.chains.is_empty(),
+                // At a start, an unreadable place is more likely down than new.
+                None => self.place.is_some(),
+            };
+            if is_new_place {
                 let cleared = Record {
                     cluster_id: known.record.cluster_id.clone(),
                     ..Record::default()
@@ -279,22 +287,24 @@ impl TargetTimers {
                 return None;
             }
         }
-        if self.place.replace(place.clone()).is_some() {
-            (self.own, self.tested) = Default::default();
+
+        if self.place.is_some() {
+            self.own = OwnTurns::default();
+            self.tested = None;
         }
+        self.place = Some(place.clone());
         Some(known)
     }
 
     fn is_test_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
-        let is_due = |every| {
-            care::is_due(
-                &care::local(node.engine(), target, &plan.care),
-                every,
-                now_micros(),
-                self.tested,
-            )
+        let Some(every) = plan.care.test_every else {
+            return false;
         };
-        record.success_micros.is_some() && plan.care.test_every.is_some_and(is_due)
+        if record.success_micros.is_none() {
+            return false;
+        }
+        let results = care::local(node.engine(), target, &plan.care);
+        care::is_due(&results, every, now_micros(), self.tested)
     }
 
     fn is_care_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
@@ -313,17 +323,18 @@ impl TargetTimers {
         known: &VersionedRecord,
         unchanged_for: Duration,
     ) -> Option<Chore> {
-        let backup =
-            kind_due(plan.schedule, &known.record, now_micros(), self.own).map(Chore::Backup);
-        let due = backup.or_else(|| {
-            self.is_care_due(node, target, plan, &known.record)
-                .then_some(Chore::Care)
-        })?;
-        self.due_since
-            .take_if(|(version, _)| *version != known.version);
-        let (_, due_since) = *self
-            .due_since
-            .get_or_insert((known.version, Instant::now()));
+        let due = match kind_due(plan.schedule, &known.record, now_micros(), self.own) {
+            Some(kind) => Chore::Backup(kind),
+            None if self.is_care_due(node, target, plan, &known.record) => Chore::Care,
+            None => return None,
+        };
+
+        let due_since = match self.due_since {
+            Some((version, since)) if version == known.version => since,
+            _ => Instant::now(),
+        };
+        self.due_since = Some((known.version, due_since));
+
         let claimant = Claimant {
             raft_id: node.engine().identity().raft_id.0,
             leads_others: matches!(*node.leadership().borrow(), Leadership::Leading { .. })
@@ -331,6 +342,9 @@ impl TargetTimers {
             unchanged_for,
             due_for: due_since.elapsed(),
         };
-        may_claim(&known.record, claimant).then_some(due)
+        if !may_claim(&known.record, claimant) {
+            return None;
+        }
+        Some(due)
     }
 }

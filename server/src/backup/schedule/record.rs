@@ -124,8 +124,12 @@ impl VersionedRecord {
             }],
             ..TxnRequest::default()
         };
+
         let response = node.system_txn(request).await?;
-        Ok(response.guards_held.then_some(Self {
+        if !response.guards_held {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             record,
             version: response.txn_id,
         }))
@@ -168,6 +172,7 @@ pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
     let Ok(Some(mut cursor)) = txn.cursor(TREE) else {
         return found;
     };
+
     let mut at_entry = cursor.first();
     while let Ok(true) = at_entry {
         let record = cursor
@@ -175,11 +180,11 @@ pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
             .to_vec()
             .ok()
             .and_then(|value| decode(&value));
-        if let Some(record) = record.filter(|record| record.cluster_id == cluster_id) {
-            found.push(to_message(
-                String::from_utf8_lossy(cursor.key()).into_owned(),
-                record,
-            ));
+        if let Some(record) = record
+            && record.cluster_id == cluster_id
+        {
+            let target = String::from_utf8_lossy(cursor.key()).into_owned();
+            found.push(to_message(target, record));
         }
         at_entry = cursor.next();
     }

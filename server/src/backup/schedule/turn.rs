@@ -52,17 +52,11 @@ impl<'t> Turn<'t> {
             name: identity.name,
             renewed: 0,
         });
-        match known
-            .replace(
-                node,
-                target,
-                Record {
-                    running,
-                    ..known.record.clone()
-                },
-            )
-            .await
-        {
+        let record = Record {
+            running,
+            ..known.record.clone()
+        };
+        match known.replace(node, target, record).await {
             Ok(claimed) => Some(Self {
                 node,
                 target,
@@ -72,7 +66,11 @@ impl<'t> Turn<'t> {
                 is_lost: Arc::default(),
             }),
             Err(error) => {
-                warn!(backup_target = target, why = %error, "cannot claim a scheduled backup; retrying");
+                warn!(
+                    backup_target = target,
+                    why = %error,
+                    "cannot claim a scheduled backup; retrying"
+                );
                 None
             }
         }
@@ -92,18 +90,20 @@ impl<'t> Turn<'t> {
         self.release(|record| match &result {
             Ok(full) => {
                 record.success_micros = Some(began_micros);
-                record.full_micros = if *full {
-                    Some(began_micros)
-                } else {
-                    record.full_micros
-                };
+                if *full {
+                    record.full_micros = Some(began_micros);
+                }
                 record.made_by.clone_from(&name);
-                (record.failed_micros, record.error) = (0, String::new());
+                record.failed_micros = 0;
+                record.error = String::new();
             }
             // A manual run was first, or the node is shutting down. Neither is a failure of the
             // target.
             Err(RunError::Busy { .. } | RunError::Ending) => {}
-            Err(error) => (record.failed_micros, record.error) = (now_micros(), error.to_string()),
+            Err(error) => {
+                record.failed_micros = now_micros();
+                record.error = error.to_string();
+            }
         })
         .await;
         result.map(|_| ())
@@ -116,12 +116,8 @@ impl<'t> Turn<'t> {
         kind: RunKind,
         rate: Option<u64>,
     ) -> TurnResult {
-        let mut run = runs.begin_in(
-            self.target,
-            targets.place(self.target)?,
-            kind,
-            self.is_over(),
-        )?;
+        let place = targets.place(self.target)?;
+        let mut run = runs.begin_in(self.target, place, kind, self.is_over())?;
         let engine = self.node.engine().clone();
         let targets = targets.clone();
         let target = self.target.to_owned();
@@ -145,7 +141,10 @@ impl<'t> Turn<'t> {
                     &mut notify,
                 )
             });
-            result.inspect_err(|error| run.failed(error)).map(|()| full)
+            if let Err(error) = &result {
+                run.failed(error);
+            }
+            result.map(|()| full)
         };
         self.hold_during(back_up)
             .await
@@ -193,7 +192,8 @@ impl<'t> Turn<'t> {
             tokio::time::timeout(RENEW, self.known.replace(self.node, self.target, record));
         match renewing.await {
             Ok(Ok(Some(known))) => {
-                (self.known, self.renewed_at) = (known, asked_at);
+                self.known = known;
+                self.renewed_at = asked_at;
                 true
             }
             // Either another node took over, or an earlier renewal with an unknown outcome was
@@ -206,19 +206,15 @@ impl<'t> Turn<'t> {
     /// Reads the record again after a version conflict.
     async fn is_still_ours(&mut self) -> bool {
         let own = self.node.engine().identity().raft_id.0;
-        match VersionedRecord::read(self.node, self.target).await {
-            Some(known)
-                if known
-                    .record
-                    .running
-                    .as_ref()
-                    .is_some_and(|running| running.raft_id == own) =>
-            {
-                self.known = known;
-                self.renewed_at.elapsed() < GIVE_UP
-            }
-            _ => false,
+        let Some(known) = VersionedRecord::read(self.node, self.target).await else {
+            return false;
+        };
+        let holder = known.record.running.as_ref().map(|claim| claim.raft_id);
+        if holder != Some(own) {
+            return false;
         }
+        self.known = known;
+        self.renewed_at.elapsed() < GIVE_UP
     }
 
     /// Releases the claim. `note` writes the result into the record.
@@ -231,9 +227,12 @@ impl<'t> Turn<'t> {
             };
             note(&mut record);
             let recorded = self.known.replace(self.node, self.target, record).await;
-            if matches!(recorded, Ok(Some(_)))
-                || (matches!(recorded, Ok(None)) && !self.is_still_ours().await)
-            {
+            let is_settled = match recorded {
+                Ok(Some(_)) => true,
+                Ok(None) => !self.is_still_ours().await,
+                Err(_) => false,
+            };
+            if is_settled {
                 return;
             }
             if Instant::now() >= until {
