@@ -39,16 +39,40 @@ pub(crate) struct EtcdConfig {
     #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
     pub etcd_retention: Option<Retention>,
     /// The interval of progress notifications for idle watchers that ask for them, in milliseconds.
-    #[arg(long, env = "CALAMUS_ETCD_PROGRESS_MS", default_value_t = DEFAULT_PROGRESS_MS, value_parser = value_parser!(u32).range(100..), value_name = "MS")]
+    #[arg(
+        long,
+        env = "CALAMUS_ETCD_PROGRESS_MS",
+        default_value_t = DEFAULT_PROGRESS_MS,
+        value_parser = value_parser!(u32).range(100..),
+        value_name = "MS"
+    )]
     pub etcd_progress_ms: u32,
     /// The largest request, in KiB.
-    #[arg(long, env = "CALAMUS_ETCD_REQUEST_KIB", default_value_t = DEFAULT_REQUEST_KIB, value_parser = value_parser!(u32).range(1..=i64::from(MAX_REQUEST_KIB)), value_name = "KIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_ETCD_REQUEST_KIB",
+        default_value_t = DEFAULT_REQUEST_KIB,
+        value_parser = value_parser!(u32).range(1..=i64::from(MAX_REQUEST_KIB)),
+        value_name = "KIB"
+    )]
     pub etcd_request_kib: u32,
     /// The most compares, and operations in each branch, of a transaction.
-    #[arg(long, env = "CALAMUS_ETCD_TXN_OPS", default_value_t = DEFAULT_TXN_OPS, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
+    #[arg(
+        long,
+        env = "CALAMUS_ETCD_TXN_OPS",
+        default_value_t = DEFAULT_TXN_OPS,
+        value_parser = value_parser!(u32).range(1..=10_000),
+        value_name = "N"
+    )]
     pub etcd_txn_ops: u32,
     /// Refuse `etcdctl member add --learner` while the cluster has this many learners.
-    #[arg(long, env = "CALAMUS_ETCD_MAX_LEARNERS", default_value_t = DEFAULT_MAX_LEARNERS, value_parser = value_parser!(u32).range(0..=64), value_name = "N")]
+    #[arg(
+        long,
+        env = "CALAMUS_ETCD_MAX_LEARNERS",
+        default_value_t = DEFAULT_MAX_LEARNERS,
+        value_parser = value_parser!(u32).range(0..=64),
+        value_name = "N"
+    )]
     pub etcd_max_learners: u32,
 }
 

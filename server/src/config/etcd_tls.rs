@@ -21,16 +21,30 @@ pub struct ClientPortFlags {
     #[arg(long, env = "CALAMUS_TRUSTED_CA_FILE", help_heading = HEADING, value_name = "FILE")]
     pub trusted_ca_file: Option<PathBuf>,
     /// Take the common name of a client's certificate as its user. Needs --trusted-ca-file.
-    #[arg(long, env = "CALAMUS_CLIENT_CERT_AUTH", help_heading = HEADING, value_name = "BOOL", action = ArgAction::Set,
-        num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true",
-        value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        env = "CALAMUS_CLIENT_CERT_AUTH",
+        help_heading = HEADING,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value = "false",
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new()
+    )]
     pub client_cert_auth: bool,
     /// Refuse the clients whose certificates are on this revocation list, in PEM or DER.
     #[arg(long, env = "CALAMUS_CLIENT_CRL_FILE", help_heading = HEADING, value_name = "FILE")]
     pub client_crl_file: Option<PathBuf>,
     /// Take only clients whose certificates are valid for one of these hosts, separated by commas.
-    #[arg(long, env = "CALAMUS_CLIENT_CERT_ALLOWED_HOSTNAME", help_heading = HEADING, value_name = "HOSTS",
-        value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "CALAMUS_CLIENT_CERT_ALLOWED_HOSTNAME",
+        help_heading = HEADING,
+        value_name = "HOSTS",
+        value_delimiter = ','
+    )]
     pub client_cert_allowed_hostname: Vec<String>,
 }
 
@@ -68,14 +82,28 @@ pub struct PeerFlags {
         value_delimiter = ',')]
     pub peer_cert_allowed_cn: Vec<String>,
     /// Take only peers whose certificates are valid for one of these hosts, separated by commas.
-    #[arg(long, env = "CALAMUS_PEER_CERT_ALLOWED_HOSTNAME", help_heading = HEADING, value_name = "HOSTS",
-        value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "CALAMUS_PEER_CERT_ALLOWED_HOSTNAME",
+        help_heading = HEADING,
+        value_name = "HOSTS",
+        value_delimiter = ','
+    )]
     pub peer_cert_allowed_hostname: Vec<String>,
     /// Take a peer that connects from an address that its certificate does not name, as it does
     /// through NAT.
-    #[arg(long, env = "CALAMUS_PEER_SKIP_CLIENT_SAN_VERIFICATION", help_heading = HEADING, value_name = "BOOL",
-        action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        env = "CALAMUS_PEER_SKIP_CLIENT_SAN_VERIFICATION",
+        help_heading = HEADING,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value = "false",
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new()
+    )]
     pub peer_skip_client_san_verification: bool,
 }
 
@@ -92,7 +120,13 @@ pub struct ProtocolFlags {
     tls_max_version: VersionName,
     /// The cipher suites of TLS 1.2, separated by commas. Those with CBC, RC4 or RSA key exchange
     /// are never used.
-    #[arg(long, env = "CALAMUS_CIPHER_SUITES", help_heading = HEADING, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "CALAMUS_CIPHER_SUITES",
+        help_heading = HEADING,
+        value_name = "NAMES",
+        value_delimiter = ','
+    )]
     pub cipher_suites: Vec<String>,
 }
 
@@ -169,7 +203,8 @@ impl ClientPortFlags {
                 ("--client-cert-auth", self.client_cert_auth),
             ];
             refuse_without("--cert-file", &checks)?;
-            return self.check_authority().map(|()| None);
+            self.check_authority()?;
+            return Ok(None);
         };
         self.check_authority()?;
         Ok(Some(files_of(
@@ -215,7 +250,8 @@ impl PeerFlags {
                 ("--peer-client-cert-file", caller.is_some()),
             ];
             refuse_without("--peer-cert-file", &checks)?;
-            return self.check_authority().map(|()| None);
+            self.check_authority()?;
+            return Ok(None);
         };
         self.check_authority()?;
         let files = files_of(own, &self.peer_trusted_ca_file, &self.peer_crl_file);
@@ -260,8 +296,8 @@ impl ProtocolFlags {
         let min = version(self.tls_min_version);
         let max = version(self.tls_max_version);
         Protocols::new(min, max, &items(&self.cipher_suites)).map_err(|why| {
-            let next = "check --tls-min-version, --tls-max-version and --cipher-suites; a suite is named \
-                 like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+            let next = "check --tls-min-version, --tls-max-version and --cipher-suites; a suite is \
+                        named like TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
             misfit(why, next)
         })
     }

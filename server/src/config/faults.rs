@@ -58,13 +58,10 @@ pub fn raft_id_is_kept() -> bool {
 #[must_use]
 pub fn split_percent() -> Option<u8> {
     let text = node_fault("CALAMUS_PLANTED_SPLIT_PERCENT")?;
-    let percent = text
-        .parse()
-        .ok()
-        .filter(|percent| (10..=90).contains(percent));
-    Some(percent.unwrap_or_else(|| {
-        panic!("CALAMUS_PLANTED_SPLIT_PERCENT=`{text}` is not a number from 10 to 90")
-    }))
+    match text.parse::<u8>() {
+        Ok(percent @ 10..=90) => Some(percent),
+        _ => panic!("CALAMUS_PLANTED_SPLIT_PERCENT=`{text}` is not a number from 10 to 90"),
+    }
 }
 
 fn node_fault(variable: &str) -> Option<String> {
@@ -88,11 +85,10 @@ pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
         )
     };
     let enabled = gate == FaultGate::Open || cfg!(feature = "fault-door");
-    let disk = match std::env::var("CALAMUS_DISK")
-        .ok()
-        .filter(|_| enabled)
-        .as_deref()
-    {
+    if !enabled {
+        return Ok(Arc::new(RealDisk::new()));
+    }
+    let disk = match std::env::var("CALAMUS_DISK").ok().as_deref() {
         None => return Ok(Arc::new(RealDisk::new())),
         Some("losing") => LosingDisk::new(),
         Some(other) => {
@@ -101,12 +97,10 @@ pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
             )));
         }
     };
-    let number = |name| {
-        std::env::var(name)
-            .ok()
-            .map(|text| parse(name, &text))
-            .transpose()
-            .map_err(invalid)
+
+    let number = |name: &str| match std::env::var(name) {
+        Ok(text) => parse(name, &text).map(Some).map_err(invalid),
+        Err(_) => Ok(None),
     };
     let faults = DiskFaults {
         sync_delay: Duration::from_millis(number("CALAMUS_DISK_SYNC_DELAY_MS")?.unwrap_or(0)),

@@ -135,20 +135,16 @@ impl TryFrom<WrittenTarget> for WholeTarget {
 
     fn try_from(written: WrittenTarget) -> Result<Self, Self::Error> {
         let WrittenTarget {
-            keep_chains,
-            keep_for,
-            test_every,
-            test_dir,
-            ..
-        } = written;
-        let WrittenTarget {
             mut url,
             key_file,
             key_command,
             full_every,
             incremental_every,
             limit_mib_s,
-            ..
+            keep_chains,
+            keep_for,
+            test_every,
+            test_dir,
         } = written;
         let care = CareSettings {
             keep_chains,
@@ -156,11 +152,9 @@ impl TryFrom<WrittenTarget> for WholeTarget {
             test_every,
             test_dir,
         };
-        if [&key_file, &care.test_dir]
-            .into_iter()
-            .flatten()
-            .any(|path| path.is_relative())
-        {
+
+        let mut paths = key_file.iter().chain(&care.test_dir);
+        if paths.any(|path| path.is_relative()) {
             return Err(
                 "key_file or test_dir is relative to the working directory; use an absolute path",
             );
@@ -170,6 +164,7 @@ impl TryFrom<WrittenTarget> for WholeTarget {
                 "expiry and tests follow scheduled backups; add full_every or incremental_every",
             );
         }
+
         url.key = KeySource::of(key_file, key_command)?;
         Ok(WholeTarget(
             TargetSettings {
@@ -246,7 +241,8 @@ impl Settings {
     /// If the file is unreadable or invalid.
     pub fn read(file: Option<&Path>) -> Result<Settings, Failure> {
         let file = ConfigFile::read(file)?;
-        file.check_keys().map(|()| file.settings)
+        file.check_keys()?;
+        Ok(file.settings)
     }
 }
 
@@ -277,16 +273,22 @@ impl ConfigFile {
                     "check the path given to --config, and its permissions",
                 )
             })?;
+
         let text = if bytes.len() > MAX_BYTES {
             Err("it has more than 1 MiB".to_owned())
         } else {
             decode_text(&bytes)
         };
-        text.and_then(|text| ConfigFile::parse(&text)).map_err(|why| {
-            let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, as in \
-                 the lines `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; see \
-                 docs/operations/configuration.md";
-            Failure::new(format!("the configuration {} is invalid", file.display()), why, next)
+        let parsed = text.and_then(|text| ConfigFile::parse(&text));
+        parsed.map_err(|why| {
+            let next = "correct the file: first flags, as in `checkpoint_mib = 512`, then targets, \
+                        as in the lines `[backup.targets.cold]` and `url = \"s3://cold/calamus\"`; \
+                        see docs/operations/configuration.md";
+            Failure::new(
+                format!("the configuration {} is invalid", file.display()),
+                why,
+                next,
+            )
         })
     }
 
@@ -305,6 +307,7 @@ impl ConfigFile {
             flags: flags::read(written)?,
             ..ConfigFile::default()
         };
+
         for (name, WholeTarget(settings, care)) in targets_in(text)? {
             node_name(&name).map_err(|why| {
                 format!(
@@ -316,21 +319,19 @@ impl ConfigFile {
             file.care.insert(name, care);
         }
         for (name, entries) in targets_in::<BTreeMap<String, Spanned<Value>>>(text)? {
-            file.target_lines
-                .extend(entries.into_iter().map(|(key, value)| {
-                    // A command may hold a secret.
-                    let shown = if key == "key_command" {
-                        Some("(not shown)".into())
-                    } else {
-                        flags::scalar(value.get_ref())
-                    };
-                    let source = flags::in_file(line_at(text, value.span().start));
-                    Setting {
-                        name: format!("backup.targets.{name}.{key}"),
-                        value: shown.unwrap_or_default(),
-                        source,
-                    }
-                }));
+            for (key, value) in entries {
+                // A command may hold a secret.
+                let shown = if key == "key_command" {
+                    Some("(not shown)".into())
+                } else {
+                    flags::scalar(value.get_ref())
+                };
+                file.target_lines.push(Setting {
+                    name: format!("backup.targets.{name}.{key}"),
+                    value: shown.unwrap_or_default(),
+                    source: flags::in_file(line_at(text, value.span().start)),
+                });
+            }
         }
         Ok(file)
     }
@@ -346,8 +347,9 @@ impl ConfigFile {
             .filter_map(|target| target.url.key.as_ref());
         for key in keys.filter(|key| matches!(key, KeySource::File(_))) {
             key.load()?;
-            key.exposure()
-                .inspect(|warning| tracing::warn!("{warning}"));
+            if let Some(warning) = key.exposure() {
+                tracing::warn!("{warning}");
+            }
         }
         Ok(())
     }
@@ -389,41 +391,48 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
     let Some(number) = error.span().map(|span| line_at(text, span.start)) else {
         return error.message().to_owned();
     };
-    let (setting, value) = text
-        .lines()
-        .nth(number - 1)
-        .and_then(|line| line.split_once('='))
-        .unzip();
-    let setting = setting.map(str::trim);
+    let line = text.lines().nth(number - 1).unwrap_or_default();
+    let setting = line.split_once('=').map(|(name, _)| name.trim());
+    if let Some(name) = setting
+        && flags::exists(name)
+        && is_unknown_field(error)
+    {
+        return format!("line {number} ({name}): a flag must stand above the first `[table]`");
+    }
+
+    let setting = match setting {
+        Some(name) if !name.contains(' ') => format!(" ({name})"),
+        _ => String::new(),
+    };
+    let why = error.message().trim_end();
+    format!("line {number}{setting}: {why}{}", hint(line))
+}
+
+/// Matches on text, because serde and toml report this error in no other form.
+fn is_unknown_field(error: &toml::de::Error) -> bool {
+    error.message().starts_with("unknown field")
+}
+
+/// Advice for a line with a common mistake; otherwise empty.
+fn hint(line: &str) -> &'static str {
     let is_bare = |value: &str| {
         !value.trim_start().starts_with(['"', '\'', '[', '{'])
             && format!("v ={value}").parse::<Table>().is_err()
     };
-    let hint = match text.lines().nth(number - 1).unwrap_or_default() {
-        line if line.starts_with("```") => "; remove the lines that begin with ```",
-        line if line.contains(['\u{a0}', '\u{200b}']) => {
-            "; it has an invisible or no-break space, so type it again"
-        }
-        line if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}']) => {
-            "; use straight quotes"
-        }
-        _ if value.is_some_and(is_bare) => "; text needs quotes",
-        _ => "",
-    };
-    if setting.is_some_and(flags::exists) && error.message().starts_with("unknown field") {
-        return format!(
-            "line {number} ({}): a flag must stand above the first `[table]`",
-            setting.unwrap_or_default()
-        );
+    if line.starts_with("```") {
+        "; remove the lines that begin with ```"
+    } else if line.contains(['\u{a0}', '\u{200b}']) {
+        "; it has an invisible or no-break space, so type it again"
+    } else if line.contains(['\u{201c}', '\u{201d}', '\u{2018}', '\u{2019}']) {
+        "; use straight quotes"
+    } else if line
+        .split_once('=')
+        .is_some_and(|(_, value)| is_bare(value))
+    {
+        "; text needs quotes"
+    } else {
+        ""
     }
-    let setting = setting
-        .filter(|name| !name.contains(' '))
-        .map(|name| format!(" ({name})"))
-        .unwrap_or_default();
-    format!(
-        "line {number}{setting}: {}{hint}",
-        error.message().trim_end()
-    )
 }
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character,
@@ -505,8 +514,8 @@ mod tests {
 
     #[test]
     fn a_schedule_accepts_durations_with_units() {
-        let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \"1h \
-             30m\"\nlimit_mib_s = 3";
+        let text = "[backup.targets.a]\nurl = \"/a\"\nfull_every = \"1week\"\nincremental_every = \
+                    \"1h 30m\"\nlimit_mib_s = 3";
         let schedule = parse(text).unwrap().backup.targets["a"].schedule();
         let seconds = |seconds: u64| Some(Duration::from_secs(seconds));
         let wanted = ScheduleSettings {

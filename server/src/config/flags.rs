@@ -97,6 +97,7 @@ fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>
             similar.unwrap_or_default()
         ));
     };
+
     let values = match (arg.get_action(), value) {
         (ArgAction::SetTrue, Value::Boolean(is_set)) => return Ok(vec![is_set.to_string()]),
         (ArgAction::SetTrue, _) => return Err("it takes true or false, without quotes".to_owned()),
@@ -107,23 +108,14 @@ fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>
         (_, value) => scalar(value).map(|text| vec![text]),
     };
     let values = values.ok_or("it takes one value: text in quotes, or a whole number")?;
+
     for text in &values {
-        let matches = parse(text).map_err(|error| {
-            match (error.source(), error.get(ContextKind::ValidValue)) {
-                (Some(cause), _) => cause.to_string(),
-                (None, Some(valid)) if !valid.to_string().is_empty() => {
-                    format!("it takes one of {valid}")
-                }
-                _ => "it is empty; give it a value, or remove the line".to_owned(),
-            }
-        })?;
+        let matches = parse(text).map_err(|error| why_invalid(&error))?;
         let is_path = matches
             .try_get_one::<PathBuf>(arg.get_id().as_str())
             .is_ok();
-        if is_path
-            && Path::new(text).is_relative()
-            && !(long == "audit" && ["log", "off"].contains(&text.as_str()))
-        {
+        let is_keyword = long == "audit" && ["log", "off"].contains(&text.as_str());
+        if is_path && !is_keyword && Path::new(text).is_relative() {
             return Err("it is relative to the working directory; use an absolute path".to_owned());
         }
         if long == "log" {
@@ -131,6 +123,17 @@ fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>
         }
     }
     Ok(values)
+}
+
+/// Explains why clap has rejected a value.
+fn why_invalid(error: &clap::Error) -> String {
+    if let Some(cause) = error.source() {
+        return cause.to_string();
+    }
+    match error.get(ContextKind::ValidValue) {
+        Some(valid) if !valid.to_string().is_empty() => format!("it takes one of {valid}"),
+        _ => "it is empty; give it a value, or remove the line".to_owned(),
+    }
 }
 
 /// Whether [`resolve`] reads the environment.
@@ -144,13 +147,9 @@ pub enum Variables {
 /// empty if none of them sets it.
 pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConfig, Failure> {
     let wrong = |error: clap::Error| {
-        let why = error
-            .to_string()
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .trim_start_matches("error: ")
-            .to_owned();
+        let text = error.to_string();
+        let first_line = text.lines().next().unwrap_or_default();
+        let why = first_line.trim_start_matches("error: ");
         Failure::new("the flags are invalid", why, "see `calamus serve --help`")
             .with_exit(Exit::Usage)
     };
@@ -162,13 +161,14 @@ pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConf
         .clone()
         .try_get_matches_from(arguments)
         .map_err(wrong)?;
+
     let file = ConfigFile::read(given.get_one::<PathBuf>("config").map(PathBuf::as_path))?;
     command = command.mut_args(|arg| {
-        match file
+        let written = file
             .flags
             .iter()
-            .find(|flag| arg.get_long() == Some(&flag.long))
-        {
+            .find(|flag| arg.get_long() == Some(&flag.long));
+        match written {
             Some(flag) => arg.default_values(flag.values.clone()),
             None if arg.get_id() == "dir" && !given.contains_id("dir") => arg
                 .value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text)))
@@ -180,6 +180,7 @@ pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConf
         .clone()
         .try_get_matches_from(arguments)
         .map_err(wrong)?;
+
     let mut config = ServeConfig::from_arg_matches(&matches).map_err(wrong)?;
     config.settings = command
         .get_arguments()
@@ -187,7 +188,8 @@ pub fn resolve(arguments: &[OsString], variables: Variables) -> Result<ServeConf
         .collect();
     config.fit_to_memory();
     config.settings.extend(file.target_lines.iter().cloned());
-    (config.arguments, config.file) = (Some(arguments.to_vec()), Some(file));
+    config.arguments = Some(arguments.to_vec());
+    config.file = Some(file);
     Ok(config)
 }
 
@@ -205,10 +207,8 @@ fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting
         .flatten()
         .map(|value| value.to_string_lossy())
         .collect();
-    let source = match (
-        matches.value_source(id),
-        file.flags.iter().find(|flag| flag.long == long),
-    ) {
+    let written = file.flags.iter().find(|flag| flag.long == long);
+    let source = match (matches.value_source(id), written) {
         (Some(ValueSource::CommandLine), _) => "flag".to_owned(),
         (Some(ValueSource::EnvVariable), _) => format!("variable {}", arg.get_env()?.display()),
         (_, Some(flag)) => in_file(flag.line),

@@ -24,7 +24,13 @@ pub(crate) struct MemoryConfig {
     /// The default is three quarters of the cgroup's limit, and at most half of the machine's
     /// memory. Below 2048, --versions-mib and the limits on one client shrink with it, unless they
     /// are set. See docs/operations/memory.md.
-    #[arg(long, env = "CALAMUS_MEMORY_MIB", default_value_t = default_mib(), value_parser = value_parser!(u32).range(i64::from(LEAST_MIB)..), value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_MEMORY_MIB",
+        default_value_t = default_mib(),
+        value_parser = value_parser!(u32).range(i64::from(LEAST_MIB)..),
+        value_name = "MIB"
+    )]
     pub memory_mib: u32,
 }
 
@@ -131,11 +137,10 @@ fn machine_bytes(root: &Path) -> Option<u64> {
 fn cgroup_limit_bytes(root: &Path) -> Option<u64> {
     let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let mounts = std::fs::read(root.join("proc/self/mountinfo")).ok()?;
+    let mounts = String::from_utf8_lossy(&mounts);
+
     let mut limits = Vec::new();
-    for mount in String::from_utf8_lossy(&mounts)
-        .lines()
-        .filter_map(Mount::parse)
-    {
+    for mount in mounts.lines().filter_map(Mount::parse) {
         let Some(group) = groups.lines().find_map(|line| mount.own_group(line)) else {
             continue;
         };
@@ -199,10 +204,13 @@ impl Mount {
         let (_, rest) = line.split_once(':')?;
         let (controllers, group) = rest.split_once(':')?;
         let wanted = if self.is_version_2 { "" } else { "memory" };
-        controllers
+        if !controllers
             .split(',')
             .any(|controller| controller == wanted)
-            .then_some(group)
+        {
+            return None;
+        }
+        Some(group)
     }
 }
 

@@ -118,7 +118,13 @@ pub struct NodeConfig {
     ///
     /// Choose more than the cluster writes during one seeding, or the seeding repeats. The same
     /// limit applies to the journal retained for the next backup.
-    #[arg(long, env = "CALAMUS_SEED_HOLD_MIB", default_value_t = 8192, value_parser = clap::value_parser!(u32).range(64..), value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_SEED_HOLD_MIB",
+        default_value_t = 8192,
+        value_parser = clap::value_parser!(u32).range(64..),
+        value_name = "MIB"
+    )]
     pub seed_hold_mib: u32,
     /// Confirm that this directory was moved to another disk on purpose, and that the original has
     /// not run since.
@@ -147,19 +153,42 @@ pub struct NodeConfig {
     /// The default is half of the processors. The journal, checkpoints and long jobs have their own
     /// threads, and for a single client, cross-thread wake-ups cost more than a second thread
     /// gains.
-    #[arg(long, env = "CALAMUS_WORKERS", default_value_t = default_workers(), value_parser = clap::value_parser!(u8).range(1..=64), value_name = "N")]
+    #[arg(
+        long,
+        env = "CALAMUS_WORKERS",
+        default_value_t = default_workers(),
+        value_parser = clap::value_parser!(u8).range(1..=64),
+        value_name = "N"
+    )]
     pub workers: u8,
     /// Start a checkpoint when the journal has grown by this much since the last checkpoint,
     /// in MiB. Unless it is given, it is less on a small disk.
-    #[arg(long, env = "CALAMUS_CHECKPOINT_MIB", default_value_t = sizes::CHECKPOINT_MIB, value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_CHECKPOINT_MIB",
+        default_value_t = sizes::CHECKPOINT_MIB,
+        value_parser = clap::value_parser!(u32).range(1..),
+        value_name = "MIB"
+    )]
     pub checkpoint_mib: u32,
     /// Retain at least this much checkpointed journal for lagging nodes, in MiB. Unless it is
     /// given, it is less on a small disk.
-    #[arg(long, env = "CALAMUS_RETENTION_MIB", default_value_t = sizes::RETENTION_MIB, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_RETENTION_MIB",
+        default_value_t = sizes::RETENTION_MIB,
+        value_name = "MIB"
+    )]
     pub retention_mib: u32,
     /// Memory for page versions, in MiB. It holds committed pages that are not in the data file
     /// yet, and pages that old snapshots still read.
-    #[arg(long, env = "CALAMUS_VERSIONS_MIB", default_value_t = 256, value_parser = clap::value_parser!(u32).range(4..), value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_VERSIONS_MIB",
+        default_value_t = 256,
+        value_parser = clap::value_parser!(u32).range(4..),
+        value_name = "MIB"
+    )]
     pub versions_mib: u32,
     /// The maximum read rate of the scrub, in MiB per second; 0 disables the scrub.
     #[arg(
@@ -171,24 +200,51 @@ pub struct NodeConfig {
     pub scrub_mib_s: u32,
     /// The duration of one full scrub pass, in seconds, unless --scrub-mib-s slows it further.
     /// Damage is found within one pass.
-    #[arg(long, env = "CALAMUS_SCRUB_PASS_S", default_value_t = 86_400, value_parser = clap::value_parser!(u32).range(1..), value_name = "S")]
+    #[arg(
+        long,
+        env = "CALAMUS_SCRUB_PASS_S",
+        default_value_t = 86_400,
+        value_parser = clap::value_parser!(u32).range(1..),
+        value_name = "S"
+    )]
     pub scrub_pass_s: u32,
     /// Disk space to preallocate so that this node can finish accepted writes on a full disk,
     /// in MiB. Unless it is given, it grows with the node's files, up to the default or a sixteenth
     /// of the disk.
-    #[arg(long, env = "CALAMUS_RESERVE_MIB", default_value_t = sizes::RESERVE_MIB, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_RESERVE_MIB",
+        default_value_t = sizes::RESERVE_MIB,
+        value_name = "MIB"
+    )]
     pub reserve_mib: u32,
     /// The low mark: accept only deletes and drops when free space, excluding the reserve, falls
     /// below this, in MiB. Unless it is given, it is less on a small disk.
-    #[arg(long, env = "CALAMUS_SPACE_LOW_MIB", default_value_t = sizes::SPACE_LOW_MIB, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_SPACE_LOW_MIB",
+        default_value_t = sizes::SPACE_LOW_MIB,
+        value_name = "MIB"
+    )]
     pub space_low_mib: u32,
     /// The high mark: reject writes that grow the database when free space, excluding the reserve,
     /// falls below this, in MiB. Must be at least the low mark. Unless it is given, it is less on a
     /// small disk.
-    #[arg(long, env = "CALAMUS_SPACE_HIGH_MIB", default_value_t = sizes::SPACE_HIGH_MIB, value_name = "MIB")]
+    #[arg(
+        long,
+        env = "CALAMUS_SPACE_HIGH_MIB",
+        default_value_t = sizes::SPACE_HIGH_MIB,
+        value_name = "MIB"
+    )]
     pub space_high_mib: u32,
     /// The minimum election timeout, in milliseconds. The maximum is twice this value.
-    #[arg(long, env = "CALAMUS_ELECTION_TIMEOUT_MS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(50..=60_000), value_name = "MS")]
+    #[arg(
+        long,
+        env = "CALAMUS_ELECTION_TIMEOUT_MS",
+        default_value_t = 500,
+        value_parser = clap::value_parser!(u32).range(50..=60_000),
+        value_name = "MS"
+    )]
     pub election_timeout_ms: u32,
     /// A TOML file with any of these flags, and with backup targets. See
     /// docs/operations/configuration.md.
@@ -258,7 +314,13 @@ pub(crate) struct ServeConfig {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct MonitoringConfig {
     /// The form of the log's lines.
-    #[arg(long, env = "CALAMUS_LOG_FORMAT", value_enum, default_value_t = LogFormat::Plain, value_name = "FORMAT")]
+    #[arg(
+        long,
+        env = "CALAMUS_LOG_FORMAT",
+        value_enum,
+        default_value_t = LogFormat::Plain,
+        value_name = "FORMAT"
+    )]
     pub log_format: LogFormat,
     /// Log reads and writes that take this long, in milliseconds; 0 for none. At most one line a
     /// second for each kind.
@@ -291,17 +353,16 @@ impl ServeConfig {
             metrics_listen: None,
             no_metrics: false,
         };
-        let (join_lists, memory, security, etcd, arguments, file, settings) = Default::default();
         ServeConfig {
-            join_lists,
+            join_lists: Vec::new(),
             node: node.clone(),
-            memory,
+            memory: memory::MemoryConfig::default(),
             monitoring,
-            security,
-            etcd,
-            arguments,
-            file,
-            settings,
+            security: SecurityConfig::default(),
+            etcd: etcd::EtcdConfig::default(),
+            arguments: None,
+            file: None,
+            settings: Vec::new(),
             as_etcd: None,
         }
     }
@@ -309,12 +370,8 @@ impl ServeConfig {
     /// The `--join` addresses in their given order, without duplicates.
     pub fn hosts(&self) -> Vec<String> {
         let mut hosts = Vec::new();
-        for host in self
-            .join
-            .iter()
-            .chain(self.join_lists.iter().flatten())
-            .map(ToString::to_string)
-        {
+        let given = self.join.iter().chain(self.join_lists.iter().flatten());
+        for host in given.map(ToString::to_string) {
             if !hosts.contains(&host) {
                 hosts.push(host);
             }
@@ -355,10 +412,8 @@ impl NodeConfig {
     pub fn reach(&self) -> Result<Reach, Failure> {
         let mut overrides = BTreeMap::new();
         for (name, address) in &self.reach {
-            if overrides
-                .insert(name.clone(), address.to_string())
-                .is_some()
-            {
+            let earlier = overrides.insert(name.clone(), address.to_string());
+            if earlier.is_some() {
                 return Err(Failure::new(
                     "cannot use --reach",
                     format!("{name} is listed twice"),
