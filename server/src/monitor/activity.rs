@@ -60,11 +60,10 @@ impl Monitor {
     /// The times of all calls with these paths.
     fn times_of(&self, paths: &[&str]) -> Distribution {
         let mut all = Distribution::default();
-        for (_, figures) in self
-            .calls
-            .all()
-            .filter(|(call, _)| paths.contains(&call.path))
-        {
+        for (call, figures) in self.calls.all() {
+            if !paths.contains(&call.path) {
+                continue;
+            }
             let times = figures.times.read();
             all.sum += times.sum;
             for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
@@ -84,29 +83,24 @@ impl Monitor {
     /// May wait for the disk: call it through [`Self::read`].
     pub fn activity(&self) -> NodeActivity {
         let now = self.sample();
-        let then = self
-            .samples
-            .lock()
-            .back()
-            .cloned()
-            .unwrap_or_else(|| now.clone());
+        let oldest = self.samples.lock().back().cloned();
+        let then = oldest.unwrap_or_else(|| now.clone());
+        let elapsed = (now.at - then.at).max(Duration::from_millis(1));
         let rate = |now_count: u64, then_count| {
-            now_count.saturating_sub(then_count) as f64
-                / (now.at - then.at)
-                    .max(Duration::from_millis(1))
-                    .as_secs_f64()
+            now_count.saturating_sub(then_count) as f64 / elapsed.as_secs_f64()
         };
         let latency = |now: &Distribution, then: &Distribution| {
-            let [p50_seconds, p99_seconds] =
-                [0.5, 0.99].map(|share| now.since(then).quantile(share).unwrap_or(0.0) / 1e6);
+            let seconds_at = |share| now.since(then).quantile(share).unwrap_or(0.0) / 1e6;
             Some(Latency {
                 per_second: rate(now.count(), then.count()),
-                p50_seconds,
-                p99_seconds,
+                p50_seconds: seconds_at(0.5),
+                p99_seconds: seconds_at(0.99),
             })
         };
+
         let members = self.node.members();
         let frames = self.node.recent_frames();
+        let shown_frames = &frames[frames.len().saturating_sub(FRAMES_SHOWN)..];
         let followers = if self.node.leads() {
             self.node.peer_lags()
         } else {
@@ -128,41 +122,26 @@ impl Monitor {
             memory_bytes: process::memory()[1],
             followers: followers.into_iter().map(follower).collect(),
             long_calls: self.calls.long(),
-            frames: frames[frames.len().saturating_sub(FRAMES_SHOWN)..]
-                .iter()
-                .map(|one| way(one, &members))
-                .collect(),
+            frames: shown_frames.iter().map(|one| way(one, &members)).collect(),
             backup: self.runs.now(),
         }
     }
 }
 
-fn follower(
-    PeerLag {
-        name,
-        entries,
-        bytes,
-        age,
-        ..
-    }: PeerLag,
-) -> FollowerLag {
+fn follower(lag: PeerLag) -> FollowerLag {
     FollowerLag {
-        name,
-        entries,
-        bytes,
-        seconds: age.as_secs_f64(),
+        name: lag.name,
+        entries: lag.entries,
+        bytes: lag.bytes,
+        seconds: lag.age.as_secs_f64(),
     }
 }
 
 fn way(frame: &FrameTrace, members: &[Member]) -> FrameWay {
     let acknowledged = frame.acknowledged.iter().filter_map(|(peer, after)| {
-        let name = members
-            .iter()
-            .find(|member| member.raft_id == peer.0)?
-            .name
-            .clone();
+        let member = members.iter().find(|member| member.raft_id == peer.0)?;
         Some(Acknowledgement {
-            name,
+            name: member.name.clone(),
             seconds: after.as_secs_f64(),
         })
     });

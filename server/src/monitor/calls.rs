@@ -219,20 +219,30 @@ impl Calls {
         let took = began.elapsed();
         self.of(call).times.record_time(took);
         // The other calls wait by design, for elections or for members.
-        if let Some(left_out) = call.is_data().then(|| self.slow.admit(took)).flatten() {
+        if !call.is_data() {
+            return;
+        }
+        if let Some(left_out) = self.slow.admit(took) {
             let user = Some(who.describe().0).filter(|name| !name.is_empty());
             let result = CallResult::LABELS[ending.result() as usize];
-            tracing::warn!(call = call.name(), took_ms = millis(took), result, user, %from, left_out, "slow call");
+            tracing::warn!(
+                call = call.name(),
+                took_ms = millis(took),
+                result,
+                user,
+                %from,
+                left_out,
+                "slow call"
+            );
         }
     }
 
     /// The number of running calls of each method, in the order of [`Self::all`].
     pub fn count_running(&self) -> Vec<u64> {
         let mut counts = vec![0; CALLS.len()];
-        self.running
-            .lock()
-            .iter()
-            .for_each(|(_, running)| counts[running.call.number()] += 1);
+        for (_, running) in self.running.lock().iter() {
+            counts[running.call.number()] += 1;
+        }
         counts
     }
 
@@ -249,16 +259,11 @@ impl Calls {
             .cloned()
             .collect();
         long.sort_by_key(|running| running.began);
-        let describe = |Running {
-                            call,
-                            who,
-                            from,
-                            began,
-                        }| LongCall {
-            call: call.name(),
-            who: who.describe().0.to_owned(),
-            from: from.to_string(),
-            seconds: (now - began).as_secs_f64(),
+        let describe = |running: Running| LongCall {
+            call: running.call.name(),
+            who: running.who.describe().0.to_owned(),
+            from: running.from.to_string(),
+            seconds: (now - running.began).as_secs_f64(),
         };
         long.into_iter()
             .take(LONG_CALLS_LISTED)

@@ -104,11 +104,11 @@ impl Monitor {
             index(status.applied),
         );
         let proposals = etcd.proposal_counts();
-        let help = "The writes that this node has taken from etcd's clients, and that wait for their \
-             outcome.";
+        let help = "The writes that this node has taken from etcd's clients, and that wait for \
+                    their outcome.";
         page.one("etcd_server_proposals_pending", help, proposals.pending);
-        let help = "The writes that this node has taken from etcd's clients, and that timed out or were \
-             given up.";
+        let help = "The writes that this node has taken from etcd's clients, and that timed out or \
+                    were given up.";
         page.one("etcd_server_proposals_failed_total", help, proposals.failed);
     }
 
@@ -153,8 +153,8 @@ impl Monitor {
                 .map(move |link| (labels(&[(label, &member_label(link.raft_id))]), link))
         };
 
-        let help = "The bytes of frames, heartbeats, forwarded writes, seedings and their answers, sent \
-             to the peer.";
+        let help = "The bytes of frames, heartbeats, forwarded writes, seedings and their answers, \
+                    sent to the peer.";
         page.each(
             "etcd_network_peer_sent_bytes_total",
             help,
@@ -214,8 +214,8 @@ impl Monitor {
         );
         let timed = methods.iter().filter(|(_, call, _)| !call.is_stream);
         let times = timed.map(|(method, _, figures)| (method, figures.times.read()));
-        let help = "The time to answer a call of etcd's API, except streams and calls that wait for a \
-             lock.";
+        let help = "The time to answer a call of etcd's API, except streams and calls that wait \
+                    for a lock.";
         page.histograms("grpc_server_handling_seconds", help, SECONDS, times);
 
         let help = "The bytes of the messages that etcd's clients have sent to this node.";

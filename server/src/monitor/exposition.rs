@@ -2,6 +2,10 @@
 //!
 //! The two differ in little. OpenMetrics names a counter's family without `_total`, states units,
 //! and ends with `# EOF`.
+//!
+//! The crate `prometheus-client` cannot write this page. In the Prometheus format it spells the
+//! label `le` as Go does (`128`, `6.4e-05`), and offers no way to choose. The released series have
+//! `128.0` and `0.000064` in both formats.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;
@@ -19,21 +23,8 @@ impl Format {
     /// The format for a request with this `Accept` header: the one with the higher weight, or else
     /// Prometheus's.
     pub fn accepted_by(accept: &str) -> Format {
-        let weight_of = |wanted: &str| {
-            let ranges = accept
-                .split(',')
-                .map(|range| range.split(';').map(str::trim));
-            let weights = ranges.filter_map(|mut parts| {
-                let is_wanted = parts.next()?.eq_ignore_ascii_case(wanted);
-                is_wanted.then(|| {
-                    parts
-                        .find_map(|part| part.strip_prefix("q=")?.parse().ok())
-                        .unwrap_or(1.0)
-                })
-            });
-            weights.fold(0.0, f64::max)
-        };
-        let prefers_open = weight_of("application/openmetrics-text") > weight_of("text/plain");
+        let prefers_open =
+            weight_of(accept, "application/openmetrics-text") > weight_of(accept, "text/plain");
         if prefers_open {
             Format::OpenMetrics
         } else {
@@ -47,6 +38,20 @@ impl Format {
             Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
         }
     }
+}
+
+/// The highest weight that an `Accept` header gives to a media type; 0 if it does not list it.
+fn weight_of(accept: &str, media_type: &str) -> f64 {
+    let mut highest = 0.0;
+    for range in accept.split(',') {
+        let mut parts = range.split(';').map(str::trim);
+        let listed = parts.next().unwrap_or_default();
+        if listed.eq_ignore_ascii_case(media_type) {
+            let weight: Option<f64> = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok());
+            highest = f64::max(highest, weight.unwrap_or(1.0));
+        }
+    }
+    highest
 }
 
 /// The buckets of a histogram that are written, and the recorded values that make one unit.
@@ -128,15 +133,12 @@ impl Page {
         help: &str,
         series: impl IntoIterator<Item = (impl AsRef<str>, impl Number)>,
     ) {
-        self.describe(
-            name,
-            if name.ends_with("_total") {
-                "counter"
-            } else {
-                "gauge"
-            },
-            help,
-        );
+        let kind = if name.ends_with("_total") {
+            "counter"
+        } else {
+            "gauge"
+        };
+        self.describe(name, kind, help);
         for (labels, value) in series {
             self.sample([name, ""], labels.as_ref(), value.value());
         }
@@ -177,13 +179,11 @@ impl Page {
         }
     }
 
-    pub fn finish(self) -> String {
+    pub fn finish(mut self) -> String {
+        if self.format == Format::OpenMetrics {
+            self.text.push_str("# EOF\n");
+        }
         self.text
-            + if self.format == Format::OpenMetrics {
-                "# EOF\n"
-            } else {
-                ""
-            }
     }
 
     fn describe(&mut self, name: &str, kind: &str, help: &str) {
@@ -194,8 +194,7 @@ impl Page {
             name
         };
         let _ = writeln!(self.text, "# HELP {family} {help}\n# TYPE {family} {kind}");
-        if let Some((_, unit @ ("seconds" | "bytes"))) = family.rsplit_once('_').filter(|_| is_open)
-        {
+        if is_open && let Some((_, unit @ ("seconds" | "bytes"))) = family.rsplit_once('_') {
             let _ = writeln!(self.text, "# UNIT {family} {unit}");
         }
     }

@@ -108,9 +108,12 @@ impl Monitor {
     ) -> Option<T> {
         let monitor = self.clone();
         let turn = self.reader.clone().acquire_owned().await;
-        tokio::task::spawn_blocking(move || (read(&monitor), drop(turn)).0)
-            .await
-            .ok()
+        let reading = tokio::task::spawn_blocking(move || {
+            let result = read(&monitor);
+            drop(turn);
+            result
+        });
+        reading.await.ok()
     }
 
     /// The background task that counts leaders, takes the samples for the rates, and pings the

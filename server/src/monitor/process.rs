@@ -32,11 +32,8 @@ pub fn memory() -> [u64; 2] {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kib = |name| {
         status.lines().find_map(|line| {
-            line.strip_prefix(name)?
-                .trim_end_matches("kB")
-                .trim()
-                .parse()
-                .ok()
+            let amount = line.strip_prefix(name)?;
+            amount.trim_end_matches("kB").trim().parse().ok()
         })
     };
     ["VmRSS:", "RssAnon:"].map(|name| kib(name).unwrap_or(0u64) << 10)
@@ -46,7 +43,10 @@ pub fn memory() -> [u64; 2] {
 pub fn file_system_bytes(dir: &Path) -> Option<u64> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     let bytes = stat.f_blocks.saturating_mul(stat.f_frsize);
-    (bytes > 0).then_some(bytes)
+    if bytes == 0 {
+        return None;
+    }
+    Some(bytes)
 }
 
 /// The open files, and their limit.
