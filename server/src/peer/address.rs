@@ -55,10 +55,8 @@ async fn check_own_address(node: &Node) {
     let address = identity.advertise;
     let next = "if its peers cannot reach it either, start it with --advertise HOST:PORT (or \
          CALAMUS_ADVERTISE)";
-    match peer::status(&address, false, CALL_TIMEOUT)
-        .await
-        .map(|answer| answer.node.unwrap_or_default())
-    {
+    let answer = peer::status(&address, false, CALL_TIMEOUT).await;
+    match answer.map(|answer| answer.node.unwrap_or_default()) {
         Ok(found) if found.raft_id == identity.raft_id.0 => {}
         Ok(found) => warn!(
             address,
@@ -78,12 +76,13 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
         let other = node
             .own_entry()
             .filter(|entry| entry.address != node.engine().identity().advertise);
+        let is_different = other.is_some();
         if let Some(entry) = other
-            .clone()
-            .filter(|_| was_current.load(Ordering::Relaxed))
+            && was_current.load(Ordering::Relaxed)
         {
-            was_current.store(take_over(node, entry.address).await, Ordering::Relaxed);
-        } else if other.is_some() {
+            let is_stored = take_over(node, entry.address).await;
+            was_current.store(is_stored, Ordering::Relaxed);
+        } else if is_different {
             // An unspecified aim keeps the member's current role.
             let request = peer::add_request(node, Aim::Unspecified, false);
             if let Err(why) = announce(node, &request).await
@@ -96,11 +95,14 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
                 );
             }
             rounds += 1;
-        } else if std::mem::take(&mut rounds) > 0 && node.own_entry().is_some() {
-            info!(
-                address = node.engine().identity().advertise,
-                "announced the new address to the cluster"
-            );
+        } else {
+            if rounds > 0 && node.own_entry().is_some() {
+                info!(
+                    address = node.engine().identity().advertise,
+                    "announced the new address to the cluster"
+                );
+            }
+            rounds = 0;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -110,16 +112,17 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
 async fn note_current(node: &Node, was_current: &AtomicBool) {
     loop {
         let is_ready = node.wait_ready(CALL_TIMEOUT).await.is_ok();
-        if is_ready
-            && node
-                .own_entry()
-                .is_some_and(|entry| entry.address == node.engine().identity().advertise)
-        {
+        if is_ready && is_listed_at_own_address(node) {
             was_current.store(true, Ordering::Relaxed);
             return;
         }
         tokio::time::sleep(POLL_INTERVAL / 10).await;
     }
+}
+
+fn is_listed_at_own_address(node: &Node) -> bool {
+    node.own_entry()
+        .is_some_and(|entry| entry.address == node.engine().identity().advertise)
 }
 
 /// Stores the address that an operator has given this member. Returns whether that has worked.
@@ -142,13 +145,12 @@ async fn announce(node: &Node, request: &AddRequest) -> Result<(), String> {
         Err(NodeError::NotLeader { leader }) => ("there is no other member".to_owned(), leader),
         Err(error) => (error.to_string(), None),
     };
+
     let mut others = node.members();
     others.retain(|member| member.raft_id != request.raft_id);
-    others.sort_by_key(|member| {
-        leader
-            .as_ref()
-            .is_none_or(|leader| leader.raft_id.0 != member.raft_id)
-    });
+    // The leader is asked first.
+    let leader_id = leader.map(|leader| leader.raft_id.0);
+    others.sort_by_key(|member| Some(member.raft_id) != leader_id);
     for member in &others {
         match peer::add(&node.way_to(member), request.clone(), CALL_TIMEOUT).await {
             Ok(_) => return Ok(()),

@@ -83,35 +83,42 @@ fn agree(one: u64, other: u64) -> bool {
 /// The current time, in microseconds since 1970.
 pub(crate) fn now_micros() -> u64 {
     let own = machine_micros();
-    AGREED
-        .lock()
-        .map(Reading::now)
-        .filter(|agreed| !agree(own, *agreed))
-        .unwrap_or(own)
+    let agreed = AGREED.lock().map(Reading::now);
+    match agreed {
+        Some(agreed) if !agree(own, agreed) => agreed,
+        _ => own,
+    }
 }
 
 /// The time from `then` to `now`, both in microseconds; `None` if `then` is in the future.
 pub(crate) fn age(then: u64, now: u64) -> Option<Duration> {
-    (then <= now || agree(then, now)).then(|| Duration::from_micros(now.saturating_sub(then)))
+    if then > now && !agree(then, now) {
+        return None;
+    }
+    Some(Duration::from_micros(now.saturating_sub(then)))
 }
 
 /// The first of `clocks` that more than half of `members` agree with.
 pub(crate) fn majority(clocks: &[u64], members: usize) -> Option<u64> {
+    let agreeing_with = |one: u64| clocks.iter().filter(|other| agree(one, **other)).count();
     clocks
         .iter()
         .copied()
-        .find(|one| clocks.iter().filter(|other| agree(*one, **other)).count() > members / 2)
+        .find(|one| agreeing_with(*one) > members / 2)
 }
 
 /// Describes the offset of `shown` from `right`, such as "1m 5s ahead"; `None` if they agree.
 pub(crate) fn describe_offset(shown: u64, right: u64) -> Option<String> {
+    if agree(shown, right) {
+        return None;
+    }
     let seconds = shown.abs_diff(right).saturating_add(500_000) / 1_000_000;
     let far = match (seconds + 43_200) / 86_400 {
         0..=2 => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         days => format!("{days} days"),
     };
-    (!agree(shown, right))
-        .then(|| format!("{far} {}", if shown > right { "ahead" } else { "behind" }))
+    let direction = if shown > right { "ahead" } else { "behind" };
+    Some(format!("{far} {direction}"))
 }
 
 /// The background task that keeps [`now_micros`] in line with the majority.
@@ -128,8 +135,13 @@ pub(crate) async fn follow_majority(node: &Node) -> Infallible {
             .chain(others.values())
             .map(|reading| reading.now())
             .collect();
-        let agreed = majority(&clocks, members).filter(|_| members > 1);
+        let agreed = if members > 1 {
+            majority(&clocks, members)
+        } else {
+            None
+        };
         *AGREED.lock() = agreed.map(Reading::new);
+
         let error = agreed.and_then(|agreed| describe_offset(own.micros, agreed));
         match (&error, was_wrong) {
             (Some(error), false) => {
@@ -141,6 +153,7 @@ pub(crate) async fn follow_majority(node: &Node) -> Infallible {
             _ => {}
         }
         was_wrong = error.is_some();
+
         let settled =
             clocks.len() == members && clocks.iter().all(|clock| agree(*clock, own.micros));
         let pause = if settled {
@@ -167,15 +180,18 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
         .filter(|member| member.raft_id != own)
         .map(|member| async {
             let asked_at = Instant::now();
-            let status = peer::status(&node.way_to(member), false, RESPONSE_TIMEOUT)
-                .await
-                .ok()?
-                .node?;
+            let address = node.way_to(member);
+            let answer = peer::status(&address, false, RESPONSE_TIMEOUT).await.ok()?;
+            let status = answer.node?;
             // If this process was suspended, a stale response can arrive despite the timeout.
             let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= RESPONSE_TIMEOUT;
-            valid.then_some((member.raft_id, Reading::new(status.clock_micros?)))
+            if !valid {
+                return None;
+            }
+            Some((member.raft_id, Reading::new(status.clock_micros?)))
         });
-    others.extend(futures::future::join_all(asked).await.into_iter().flatten());
+    let readings = futures::future::join_all(asked).await;
+    others.extend(readings.into_iter().flatten());
     members.len()
 }
 
@@ -187,10 +203,12 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
 async fn mark_steps(node: &Node, seen: &mut u64) {
     let last = node.engine().applied().wall_time_micros;
     let now = now_micros();
-    let before = std::mem::replace(seen, last).max(last);
+    let before = last.max(*seen);
+    *seen = last;
     if !matches!(*node.leadership().borrow(), Leadership::Leading { .. }) {
         return;
     }
+
     let commit = |kind| {
         node.system_txn(TxnRequest {
             operations: vec![Operation { kind: Some(kind) }],
@@ -199,7 +217,9 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
     };
     let tree = TREE.to_owned();
     let key = KEY.into();
-    if let Some(error) = describe_offset(before, now).filter(|_| before > now) {
+    if before > now
+        && let Some(error) = describe_offset(before, now)
+    {
         let put = Put {
             tree,
             key,
@@ -225,14 +245,9 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
 }
 
 fn set_back_from(node: &Node) -> Option<u64> {
-    let value = node
-        .engine()
-        .read()
-        .get(TREE, KEY.as_bytes())
-        .ok()??
-        .value
-        .to_vec()
-        .ok()?;
+    let snapshot = node.engine().read();
+    let entry = snapshot.get(TREE, KEY.as_bytes()).ok()??;
+    let value = entry.value.to_vec().ok()?;
     String::from_utf8(value).ok()?.parse().ok()
 }
 
