@@ -12,7 +12,10 @@ pub(crate) fn fit_to(budget_mib: u32) {
         return;
     }
     if let Err(error) = turn_off() {
-        tracing::warn!(%error, "cannot turn huge pages off, so this node may exceed its memory budget");
+        tracing::warn!(
+            %error,
+            "cannot turn huge pages off, so this node may exceed its memory budget"
+        );
     }
 }
 

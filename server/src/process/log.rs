@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
-use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::filter::{Directive, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -28,14 +28,17 @@ pub enum LogFormat {
 /// Parses a filter. The audit log stays on: that is for `--audit off`. openraft, which logs every
 /// retry, stays quiet unless the filter names it.
 pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
-    let filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
-    let quiet = !text.contains("openraft") && filter.max_level_hint() > Some(LevelFilter::ERROR);
-    let added = ["audit=info"]
-        .into_iter()
-        .chain(quiet.then_some("openraft=error"));
-    Ok(added.fold(filter, |filter, directive| {
-        filter.add_directive(directive.parse().expect("the directive is valid"))
-    }))
+    let mut filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
+    let is_verbose = filter.max_level_hint() > Some(LevelFilter::ERROR);
+    filter = filter.add_directive(directive("audit=info"));
+    if is_verbose && !text.contains("openraft") {
+        filter = filter.add_directive(directive("openraft=error"));
+    }
+    Ok(filter)
+}
+
+fn directive(text: &'static str) -> Directive {
+    text.parse().expect("the directive is valid")
 }
 
 /// As [`parse_filter`], for levels and `MODULE=LEVEL` only. A mistyped level would pass as a module
@@ -47,11 +50,9 @@ pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'))
     };
-    let is_valid = |part: &str| {
-        part.split_once('=')
-            .map_or(is_level(part), |(module, level)| {
-                is_module(module) && is_level(level)
-            })
+    let is_valid = |part: &str| match part.split_once('=') {
+        Some((module, level)) => is_module(module) && is_level(level),
+        None => is_level(part),
     };
     match text.split(',').find(|part| !is_valid(part)) {
         Some(part) => Err(format!(
@@ -66,6 +67,7 @@ pub fn check_filter(text: &str) -> Result<EnvFilter, String> {
 pub fn start(filter: EnvFilter, format: LogFormat) {
     let (filter, handle) = reload::Layer::new(filter);
     let _ = FILTER.set(handle);
+
     let is_journal = goes_to_journal();
     let lines = fmt::layer()
         .with_writer(Lines { is_journal })
@@ -75,6 +77,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) {
         LogFormat::Plain if is_journal => lines.without_time().boxed(),
         LogFormat::Plain => lines.boxed(),
     };
+
     // At the finest level, the HTTP/2 library logs header values, and so tokens.
     let no_headers = filter_fn(|event| {
         *event.level() != Level::TRACE || !event.target().starts_with("h2::hpack")
@@ -88,26 +91,30 @@ pub fn start(filter: EnvFilter, format: LogFormat) {
 
 /// Replaces the filter. Returns `false` if the program that runs this node has a log of its own.
 pub fn replace_filter(filter: EnvFilter) -> bool {
-    FILTER
-        .get()
-        .is_some_and(|handle| handle.reload(filter).is_ok())
+    let Some(handle) = FILTER.get() else {
+        return false;
+    };
+    handle.reload(filter).is_ok()
 }
 
 /// Keeps openraft from reporting, as errors, each task that an orderly shutdown interrupts.
 pub fn expect_shutdown() {
     let silence = |filter: &mut EnvFilter| {
-        *filter = std::mem::take(filter)
-            .add_directive("openraft=off".parse().expect("the directive is valid"));
+        *filter = std::mem::take(filter).add_directive(directive("openraft=off"));
     };
-    let _ = FILTER.get().map(|handle| handle.modify(silence));
+    if let Some(handle) = FILTER.get() {
+        let _ = handle.modify(silence);
+    }
 }
 
 /// Whether stderr is connected to journald. Children inherit the variable, so it names the stream:
 /// see systemd.exec(5).
 fn goes_to_journal() -> bool {
-    let stream =
-        rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
-    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+    let Ok(stat) = rustix::fs::fstat(io::stderr()) else {
+        return false;
+    };
+    let stream = format!("{}:{}", stat.st_dev, stat.st_ino);
+    std::env::var("JOURNAL_STREAM") == Ok(stream)
 }
 
 struct Lines {
@@ -138,9 +145,9 @@ impl MakeWriter<'_> for Lines {
 
 impl Write for Line {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        output::Log
-            .write_all(&[self.0.as_bytes(), event].concat())
-            .map(|()| event.len())
+        let line = [self.0.as_bytes(), event].concat();
+        output::Log.write_all(&line)?;
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

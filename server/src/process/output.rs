@@ -54,7 +54,9 @@ pub fn start(notice: Notice) -> Result<(), Failure> {
     let stdout = LineWriter::start("stdout", Unlocked(io::stdout()), notice).map_err(cannot)?;
     let stderr = LineWriter::start("stderr", Unlocked(io::stderr()), log_notice).map_err(cannot)?;
     // A second start changes nothing.
-    let _ = (STDOUT.set(stdout), STDERR.set(stderr));
+    let _ = STDOUT.set(stdout);
+    let _ = STDERR.set(stderr);
+
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let trace = std::backtrace::Backtrace::capture();
@@ -128,12 +130,16 @@ fn log_line(level: &str, message: &str) -> String {
     let mut now = String::new();
     let target = module_path!();
     let _ = SystemTime.format_time(&mut Writer::new(&mut now));
-    match IS_JSON.load(Ordering::Relaxed) {
-        true => {
-            serde_json::json!({ "timestamp": now, "level": level, "target": target, "message": message }).to_string()
-        }
-        false => format!("{now} {level:>5} {target}: {message}"),
+    if !IS_JSON.load(Ordering::Relaxed) {
+        return format!("{now} {level:>5} {target}: {message}");
     }
+    let line = serde_json::json!({
+        "timestamp": now,
+        "level": level,
+        "target": target,
+        "message": message,
+    });
+    line.to_string()
 }
 
 /// A standard stream that bypasses the standard library's lock, which a blocked write would hold
@@ -182,6 +188,12 @@ struct Queue {
     progress: u64,
 }
 
+impl Queue {
+    fn has_unwritten(&self) -> bool {
+        self.writing || !self.text.is_empty() || self.dropped > 0
+    }
+}
+
 /// Lost lines that have not been reported yet.
 #[derive(Default)]
 struct LostLines {
@@ -223,12 +235,10 @@ impl LineWriter {
     fn finish(&self, stuck: Duration, limit: Duration) {
         let until = Instant::now() + limit;
         let mut queue = self.queue.lock();
-        while (queue.writing || !queue.text.is_empty() || queue.dropped > 0)
-            && Instant::now() < until
-        {
+        while queue.has_unwritten() && Instant::now() < until {
             let progress = queue.progress;
-            if self.progressed.wait_for(&mut queue, stuck).timed_out() && queue.progress == progress
-            {
+            let waited = self.progressed.wait_for(&mut queue, stuck);
+            if waited.timed_out() && queue.progress == progress {
                 return;
             }
         }
@@ -241,14 +251,13 @@ impl LineWriter {
             let (text, dropped) = self.take(lost.lines > 0);
             if lost.lines > 0 {
                 let end = if lost.torn { "\n" } else { "" };
-                match self.write(
-                    &mut to,
-                    format!("{end}{}\n", notice(lost.lines, &lost.why)).as_bytes(),
-                ) {
+                let line = format!("{end}{}\n", notice(lost.lines, &lost.why));
+                match self.write(&mut to, line.as_bytes()) {
                     Ok(()) => lost = LostLines::default(),
                     Err((written, _)) => lost.torn |= written > 0,
                 }
             }
+
             if lost.lines > 0 {
                 lost.lines += count(&text);
             } else if let Err((written, error)) = self.write(&mut to, &text) {
@@ -259,12 +268,14 @@ impl LineWriter {
                     torn,
                 };
             }
+
             if dropped > 0 {
                 lost.lines += dropped;
                 if lost.why.is_empty() {
                     "the reader was too slow".clone_into(&mut lost.why);
                 }
             }
+
             let mut queue = self.queue.lock();
             queue.writing = false;
             queue.progress += 1;
@@ -284,10 +295,9 @@ impl LineWriter {
             }
         }
         queue.writing = true;
-        (
-            std::mem::take(&mut queue.text),
-            std::mem::take(&mut queue.dropped),
-        )
+        let text = std::mem::take(&mut queue.text);
+        let dropped = std::mem::take(&mut queue.dropped);
+        (text, dropped)
     }
 
     /// Writes all of `text`. On failure, returns the number of bytes written and the error.

@@ -14,11 +14,7 @@ pub const VARIABLE: &str = "CALAMUS_PARENT";
 /// Ties this process to the parent named in the environment, if any. Exits if that parent is
 /// already dead.
 pub fn tie() {
-    let Some(parent) = std::env::var(VARIABLE)
-        .ok()
-        .and_then(|text| text.parse::<i32>().ok())
-        .and_then(Pid::from_raw)
-    else {
+    let Some(parent) = named_parent() else {
         return;
     };
     // SIGKILL is the only signal that also terminates a suspended process.
@@ -35,6 +31,11 @@ pub fn tie() {
     if !cfg!(target_os = "linux") {
         watch(parent);
     }
+}
+
+fn named_parent() -> Option<Pid> {
+    let text = std::env::var(VARIABLE).ok()?;
+    Pid::from_raw(text.parse().ok()?)
 }
 
 fn watch(parent: Pid) {

@@ -139,23 +139,27 @@ pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<Stri
 /// The result of [`lasting_damage`] before the restart.
 #[must_use]
 pub fn damage_before() -> Option<String> {
+    if !is_restart() {
+        return None;
+    }
     std::env::var(DAMAGE_VARIABLE)
         .ok()
-        .filter(|damage| is_restart() && !damage.is_empty())
+        .filter(|damage| !damage.is_empty())
 }
 
 /// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
 pub fn keep_name() {
-    let _ = std::fs::write(
-        "/proc/self/comm",
-        if is_called_etcd() { "etcd" } else { "calamus" },
-    );
+    let name = if is_called_etcd() { "etcd" } else { "calamus" };
+    let _ = std::fs::write("/proc/self/comm", name);
 }
 
 /// Clears the flags that apply to a single start. The directory records the listen address, which
 /// port 0 would change.
 pub fn clear_one_time_flags(config: &mut NodeConfig) {
-    (config.name, config.listen, config.advertise, config.join_as) = (None, None, None, None);
+    config.name = None;
+    config.listen = None;
+    config.advertise = None;
+    config.join_as = None;
     config.bootstrap = false;
     // The flag applies to one start, the environment variable to every start.
     config.directory_was_moved &= std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some();
@@ -181,6 +185,7 @@ pub async fn when_possible(
     } else {
         Restarts::of_this_process().times
     };
+
     let mut next = pause(times);
     let mut last_logged = String::new();
     loop {
@@ -191,13 +196,11 @@ pub async fn when_possible(
         let probed = tokio::task::spawn_blocking(move || probe_directory(&*disk, &directory)).await;
         match probed {
             Ok(Ok(())) => {
-                return start(
-                    Restarts {
-                        times: times + 1,
-                        failed: 0,
-                    },
-                    damage,
-                );
+                let history = Restarts {
+                    times: times + 1,
+                    failed: 0,
+                };
+                return start(history, damage);
             }
             Ok(Err(error)) if error.to_string() == last_logged => {}
             Ok(Err(error)) => {
@@ -218,55 +221,57 @@ pub async fn when_possible(
 #[must_use]
 pub fn pause_after_failure() -> Option<Duration> {
     let before = Restarts::of_this_process();
-    (before.times > 0 && before.failed + 1 < MAX_FAILURES).then(|| pause(before.times))
+    let was_manual = before.times == 0;
+    if was_manual || before.failed + 1 >= MAX_FAILURES {
+        return None;
+    }
+    Some(pause(before.times))
 }
 
 /// Restarts after a failed restart. Returns only if `exec` fails.
 #[must_use]
 pub fn retry() -> Failure {
     let before = Restarts::of_this_process();
-    start(
-        Restarts {
-            times: before.times + 1,
-            failed: before.failed + 1,
-        },
-        None,
-    )
+    let history = Restarts {
+        times: before.times + 1,
+        failed: before.failed + 1,
+    };
+    start(history, None)
 }
 
 /// Checks that the database exists and that files can be opened, written and synced.
 ///
 /// If only this process is out of descriptors, the probe succeeds, because a restart frees them.
 fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-    if std::fs::File::open("/dev/null")
-        .is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error()))
-    {
+    let lacks_descriptors = std::fs::File::open("/dev/null")
+        .is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error()));
+    if lacks_descriptors {
         return Ok(());
     }
+
     if !Engine::exists(disk, directory)? {
         let why = "the database is missing; if it is on a separate disk, is that disk mounted?";
-        return Err(StorageError::io(
-            directory,
-            0,
-            "inspect",
-            &io::Error::new(ErrorKind::NotFound, why),
-        ));
+        let missing = io::Error::new(ErrorKind::NotFound, why);
+        return Err(StorageError::io(directory, 0, "inspect", &missing));
     }
+
     let file = directory.join(PROBE_FILE);
     if disk.exists(&file)? {
         disk.remove_file(&file)?;
     }
-    let probed = (|| {
-        let first = disk.open(&file, OpenMode::CreateNew)?;
-        let _more = (0..PROBE_DESCRIPTORS)
-            .map(|_| disk.open(&file, OpenMode::Read))
-            .collect::<Result<Vec<_>, _>>()?;
-        first.write_at(&[IoSlice::new(&[1; PROBE_BYTES])], 0)?;
-        first.sync_data()?;
-        disk.sync_dir(directory)
-    })();
+    let probed = write_probe(disk, directory, &file);
     let removed = disk.remove_file(&file);
     probed.and(removed)
+}
+
+fn write_probe(disk: &dyn Disk, directory: &Path, file: &Path) -> Result<(), StorageError> {
+    let first = disk.open(file, OpenMode::CreateNew)?;
+    let _more = (0..PROBE_DESCRIPTORS)
+        .map(|_| disk.open(file, OpenMode::Read))
+        .collect::<Result<Vec<_>, _>>()?;
+    first.write_at(&[IoSlice::new(&[1; PROBE_BYTES])], 0)?;
+    first.sync_data()?;
+    disk.sync_dir(directory)
 }
 
 /// Executes the same program with the same arguments in place of this process. Returns only on

@@ -85,7 +85,10 @@ impl ShutdownSignals {
                 _ = self.no_hand_over.recv() => break false,
                 signal = self.harmless.next() => match signal {
                     "SIGHUP" => self.reload.notify_one(),
-                    _ => tracing::info!(signal, "this signal has no effect: SIGHUP reloads, and SIGTERM stops the node"),
+                    _ => tracing::info!(
+                        signal,
+                        "this signal has no effect: SIGHUP reloads, and SIGTERM stops the node"
+                    ),
                 },
             }
         };
