@@ -95,6 +95,7 @@ pub(super) async fn claim(
         new: Some(new),
         old_may_be_alive: false,
     };
+
     let mut failures = 0;
     let refusal = loop {
         let send =
@@ -119,19 +120,18 @@ pub(super) async fn claim(
         failures += 1;
         tokio::time::sleep(PAUSE).await;
     };
+
     if failures > 0 {
         let cluster = join::ask(host, RESPONSE_TIMEOUT).await?;
-        if cluster
-            .members
-            .iter()
-            .any(|member| member.raft_id == place.raft_id && member.name == own.name)
-        {
+        let is_own =
+            |member: &NodeStatus| member.raft_id == place.raft_id && member.name == own.name;
+        if cluster.members.iter().any(is_own) {
             warn!("the answer of the cluster was lost, so this node joins under a new id");
             return Ok(false);
         }
     }
-    let next = "check the list of members, and that no member runs an older version; then start this \
-         node again";
+    let next = "check the list of members, and that no member runs an older version; then start \
+                this node again";
     Err(Failure::new(
         format!("the cluster of {host} does not take this node"),
         refusal.message(),

@@ -117,18 +117,16 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
     let mut written = ClusterFile::read(&**disk, directory);
     let mut refilled = false;
     loop {
-        if let Some(current) =
-            ClusterFile::of(node).filter(|current| Some(current) != written.as_ref())
+        if let Some(current) = ClusterFile::of(node)
+            && written.as_ref() != Some(&current)
         {
             // Recorded even if the write fails, so that a failing disk does not get the same write
             // again.
             written = Some(current.clone());
             let disk = Arc::clone(disk);
             let directory = directory.to_path_buf();
-            if let Err(why) =
-                run_blocking(move || small_file::write_json(&*disk, &directory, FILE, &current))
-                    .await
-            {
+            let write = move || small_file::write_json(&*disk, &directory, FILE, &current);
+            if let Err(why) = run_blocking(write).await {
                 warn!(
                     why,
                     "cannot write the file `cluster`; without it this node cannot refill itself \
@@ -136,13 +134,13 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
                 );
             }
         }
+
         let this = node.engine().identity().raft_id;
         if !refilled && is_caught_up(node, this).await {
             let disk = Arc::clone(disk);
             let directory = directory.to_path_buf();
-            if let Err(why) =
-                run_blocking(move || refill::log_removable_folders(&*disk, &directory)).await
-            {
+            let log = move || refill::log_removable_folders(&*disk, &directory);
+            if let Err(why) = run_blocking(log).await {
                 warn!(why, "cannot look for damaged files that were set aside");
             }
             refilled = true;
@@ -153,11 +151,8 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
 
 /// Whether this node is a voter, or an intended non-voter that has caught up.
 async fn is_caught_up(node: &Node, this: RaftId) -> bool {
-    match node
-        .members()
-        .iter()
-        .find(|member| member.raft_id == this.0)
-    {
+    let members = node.members();
+    match members.iter().find(|member| member.raft_id == this.0) {
         Some(member) if member.voter => true,
         Some(member) if member.aim() != Aim::Voter => node.wait_ready(POLL_INTERVAL).await.is_ok(),
         _ => false,

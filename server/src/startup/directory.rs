@@ -86,6 +86,7 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
     if !disk.exists(directory).map_err(cannot)? {
         return Ok(DirectoryState::New);
     }
+
     // This fails if the path is a file.
     let names = disk.list_dir(directory).map_err(cannot)?;
     if Engine::exists(disk, directory).map_err(cannot)? {
@@ -108,6 +109,7 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
     if names.iter().any(|name| name == cluster_file::FILE) {
         return Ok(DirectoryState::MetaLost);
     }
+
     let is_harmless = |name: &str| {
         HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name)
     };

@@ -32,32 +32,38 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
         .and_then(|start| start.wal_dir.clone());
     let has_database = dir.join("node.meta").exists();
     let has_member = member.join("snap").exists() || member.join("wal").exists();
-    let is_new = !has_database && !dir.join(SET_ASIDE).exists();
-    if !has_member {
-        if !has_database && !is_new {
-            tracing::warn!(
-                "etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see \
-                 {MANUAL}"
-            );
-        }
-        return match own_wal.filter(|wal| is_new && has_log(wal)) {
-            None => Ok(()),
-            Some(wal) => Err(Failure::new(
-                format!("{} holds a write-ahead log of etcd", wal.display()),
-                format!(
-                    "its data is not in {}, so this node would begin empty",
-                    dir.display()
-                ),
-                format!(
-                    "check --data-dir; to begin empty, omit --wal-dir; to import, see {MANUAL}"
-                ),
-            )),
-        };
+    if has_member {
+        let wal = own_wal.unwrap_or_else(|| member.join("wal"));
+        return Err(must_be_imported(config, &wal, has_database));
     }
+    if has_database {
+        return Ok(());
+    }
+    if dir.join(SET_ASIDE).exists() {
+        tracing::warn!(
+            "etcd's data in {SET_ASIDE} is served only after `calamus etcd import`; see {MANUAL}"
+        );
+        return Ok(());
+    }
+    match own_wal {
+        Some(wal) if has_log(&wal) => Err(Failure::new(
+            format!("{} holds a write-ahead log of etcd", wal.display()),
+            format!(
+                "its data is not in {}, so this node would begin empty",
+                dir.display()
+            ),
+            format!("check --data-dir; to begin empty, omit --wal-dir; to import, see {MANUAL}"),
+        )),
+        _ => Ok(()),
+    }
+}
 
-    let wal = own_wal.unwrap_or_else(|| member.join("wal"));
+/// The failure for a directory with etcd's data. It lists the steps of the import.
+fn must_be_imported(config: &ServeConfig, wal: &Path, has_database: bool) -> Failure {
+    let dir = &config.dir;
+    let member = dir.join(MEMBER);
     let aside = dir.join(SET_ASIDE);
-    let (finding, first, file) = match Backlog::read(&member.join(DB), &wal) {
+    let (finding, first, file) = match Backlog::read(&member.join(DB), wal) {
         Ok(Backlog {
             writes: 0,
             saved_index,
@@ -85,10 +91,9 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
             PathBuf::from("FILE"),
         ),
     };
-    let reach = match (
-        &config.as_etcd,
-        config.advertise.as_ref().or(config.listen.as_ref()),
-    ) {
+
+    let address = config.advertise.as_ref().or(config.listen.as_ref());
+    let reach = match (&config.as_etcd, address) {
         (Some(start), _) => start.client_flags.clone(),
         (None, Some(address)) => format!("--endpoints {address}"),
         (None, None) => "--endpoints HOST:PORT".to_owned(),
@@ -108,7 +113,8 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
     } else {
         ""
     };
-    Err(Failure::new(
+
+    Failure::new(
         format!(
             "{} is a data directory of etcd, which must be imported first",
             dir.display()
@@ -125,7 +131,7 @@ pub(super) fn refuse(config: &ServeConfig) -> Result<(), Failure> {
             aside.display(),
             file.display(),
         ),
-    ))
+    )
 }
 
 fn has_log(folder: &Path) -> bool {
@@ -141,13 +147,17 @@ fn has_log(folder: &Path) -> bool {
 /// Fails if `file` is the `db` of a member whose log, in the usual place beside it, has writes that
 /// it lacks. Returns a warning if that cannot be decided.
 pub(crate) fn check_is_complete(file: &Path) -> Result<Option<String>, Failure> {
-    let Some(member) = file.ancestors().nth(2).filter(|_| file.ends_with(DB)) else {
+    if !file.ends_with(DB) {
+        return Ok(None);
+    }
+    let Some(member) = file.ancestors().nth(2) else {
         return Ok(None);
     };
     let wal = member.join("wal");
     if !has_log(&wal) {
         return Ok(None);
     }
+
     let why = match Backlog::read(file, &wal) {
         Ok(Backlog { writes: 0, .. }) => return Ok(None),
         Ok(Backlog {

@@ -42,9 +42,11 @@ pub async fn open_existing(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<
         Err(error) => return Err(open_error::explain(dir, &error)),
     };
     engine.keep_free(SMALL_FILES_BYTES);
-    let (listening, first_start) = check_and_listen(config, &disk, &engine)
-        .await
-        .inspect_err(|_| engine.close())?;
+    let checked = check_and_listen(config, &disk, &engine).await;
+    if checked.is_err() {
+        engine.close();
+    }
+    let (listening, first_start) = checked?;
     Ok(Existing::Opened(Box::new(Opened {
         disk,
         engine,
@@ -62,6 +64,7 @@ async fn check_and_listen(
     let dir = &config.dir;
     let identity = engine.identity();
     check_name(config, &identity.name)?;
+
     let mut first_start =
         FirstStart::read(&**disk, dir).map_err(|error| cannot_create(dir, &error))?;
     let unfinished = first_start.as_ref().and_then(|found| match &found.how {
@@ -75,28 +78,33 @@ async fn check_and_listen(
         // no response.
         let must_answer = !config.hosts().is_empty() && first_start.is_some();
         let host = check_cluster(config, &identity, &hosts, must_answer).await?;
-        if let (Some(host), true, Some(found)) = (host, must_answer, &mut first_start) {
+        if must_answer
+            && let Some(host) = host
+            && let Some(found) = &mut first_start
+        {
             found.how = How::Join(host);
         }
     }
     if first_start.is_none() && config.bootstrap {
         info!("the node is a member already: --bootstrap has no effect");
     }
+
     let remembered = |text: &str| {
         let parsed = text.parse::<Endpoint>();
         parsed.map_err(|why| {
             Failure::new("cannot use the address in node.meta", why, "give --listen")
         })
     };
-    let listen = config
-        .listen
-        .clone()
-        .map_or_else(|| remembered(&identity.listen), Ok)?;
+    let listen = match &config.listen {
+        Some(given) => given.clone(),
+        None => remembered(&identity.listen)?,
+    };
     let advertise = match (&config.advertise, &config.listen) {
         (Some(given), _) => Some(given.clone()),
         (None, Some(_)) => None,
         (None, None) => Some(remembered(&identity.advertise)?),
     };
+
     // Check before binding, or the node would find itself.
     reject_running_copy(dir, &identity).await?;
     let listening = listen::bind(&listen, advertise.as_ref())?;
@@ -118,10 +126,8 @@ async fn reject_running_copy(dir: &Path, identity: &NodeIdentity) -> Result<(), 
     let Ok(answer) = peer::status(old, false, PROBE_TIMEOUT).await else {
         return Ok(());
     };
-    if answer
-        .node
-        .is_none_or(|node| node.raft_id != identity.raft_id.0)
-    {
+    let answering_id = answer.node.map(|node| node.raft_id);
+    if answering_id != Some(identity.raft_id.0) {
         return Ok(());
     }
     Err(Failure::new(
@@ -168,6 +174,7 @@ async fn check_cluster(
             return Ok(None);
         }
     };
+
     let other_cluster = ClusterId(joined.cluster.cluster_id);
     if other_cluster == identity.cluster_id {
         return Ok(Some(joined.host));

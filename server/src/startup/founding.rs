@@ -126,6 +126,7 @@ pub(super) async fn survey(start: &AsEtcd) -> Survey {
         .others()
         .map(|listed| peer::status(&listed.address, false, RESPONSE_TIMEOUT));
     let answers = join_all(asked).await;
+
     let mut survey = Survey {
         peers: Vec::new(),
         missing: Vec::new(),
@@ -163,11 +164,8 @@ pub(super) async fn survey(start: &AsEtcd) -> Survey {
 /// The ids with which a new directory supports the first proposer among `peers`, or else proposes.
 pub(super) fn ids_among(start: &AsEtcd, peers: &[Standing]) -> Ids {
     let raft_id = new_raft_id();
-    match peers
-        .iter()
-        .filter(|peer| peer.is_proposer)
-        .min_by_key(|peer| &peer.name)
-    {
+    let proposers = peers.iter().filter(|peer| peer.is_proposer);
+    match proposers.min_by_key(|peer| &peer.name) {
         Some(proposer) => Ids {
             cluster_id: proposer.cluster_id,
             database_id: proposer.database_id,
@@ -211,6 +209,7 @@ fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
     if own.has_begun {
         return Step::WaitPatiently;
     }
+
     let mut proposers = rivals.iter().filter(|peer| peer.is_proposer);
     if !own.is_proposer {
         if fellows.iter().any(|peer| peer.is_proposer) {
@@ -224,6 +223,7 @@ fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
     if proposers.any(|peer| peer.has_begun || peer.name < own.name) {
         return Step::StartOver("another member proposes the cluster too, and comes first");
     }
+
     let supporters = fellows.len() + 1;
     if supporters > listed / 2 {
         Step::Begin {
@@ -260,6 +260,7 @@ pub(crate) async fn run(
         () = founded => return Ok(()),
         why = take_part(node, start, patience) => why,
     };
+
     info!(why, "this node has no data yet, and starts over");
     log::expect_shutdown();
     let failed = |error: &dyn std::fmt::Display| {
@@ -292,6 +293,7 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
         if !own.is_akin || !start.is_new {
             return "the initial cluster, its token or its state has changed";
         }
+
         let step = decide(&own, &peers, start.members.len());
         if step != previous {
             since = Instant::now();
@@ -306,10 +308,8 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
             }
             Step::Begin { has_all } if *has_all || since.elapsed() > GRACE => {
                 info!("a majority of the initial cluster is there; founding the cluster");
-                if let Err(error) = node
-                    .bootstrap_with(&first_members(start, &own, &peers))
-                    .await
-                {
+                let members = first_members(start, &own, &peers);
+                if let Err(error) = node.bootstrap_with(&members).await {
                     warn!(%error, "cannot write the first membership");
                     sleep(patience).await;
                     return "the founding has failed";
@@ -317,6 +317,7 @@ async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static 
             }
             _ => {}
         }
+
         if Instant::now() >= next_report {
             warn!(
                 missing = missing.join("; "),
@@ -334,11 +335,11 @@ async fn is_left_out(host: &str, raft_id: u64) -> bool {
     let Ok(answer) = peer::status(host, true, RESPONSE_TIMEOUT).await else {
         return false;
     };
-    !answer.members.is_empty()
-        && answer
-            .members
-            .iter()
-            .all(|member| member.raft_id != raft_id)
+    let is_listed = answer
+        .members
+        .iter()
+        .any(|member| member.raft_id == raft_id);
+    !answer.members.is_empty() && !is_listed
 }
 
 fn first_members(start: &AsEtcd, own: &Standing, peers: &[Standing]) -> Vec<Member> {

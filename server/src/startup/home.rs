@@ -77,8 +77,8 @@ impl Home {
 }
 
 fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
-    let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is not a \
-         copy";
+    let next = "check the permissions and the disk; `--directory-was-moved` confirms that it is \
+                not a copy";
     Failure::new(
         format!("cannot tell whether {} is a copy", directory.display()),
         error,
@@ -89,7 +89,10 @@ fn cannot(directory: &Path, error: &dyn std::fmt::Display) -> Failure {
 /// Describes the damage if `DIR/home` is corrupted or unreadable.
 pub(super) fn damage(disk: &dyn Disk, directory: &Path) -> Option<String> {
     let error = Home::read(disk, directory).err()?;
-    (error.damage().is_some() || error.is_unreadable()).then(|| error.to_string())
+    if error.damage().is_none() && !error.is_unreadable() {
+        return None;
+    }
+    Some(error.to_string())
 }
 
 /// Rejects a directory whose identity has changed, unless `moved` is set. Writes nothing.
@@ -119,7 +122,8 @@ pub fn remember(disk: &dyn Disk, directory: &Path) -> Result<(), Failure> {
     let now = Home::of(directory).map_err(|error| cannot(directory, &error))?;
     // Overwrite an unreadable file: the start only gets here if the operator has overridden the
     // check.
-    if Home::read(disk, directory).ok().flatten().as_ref() == Some(&now) {
+    let recorded = Home::read(disk, directory).ok().flatten();
+    if recorded.as_ref() == Some(&now) {
         return Ok(());
     }
     let bytes = serde_json::to_vec(&now).expect("numbers are always JSON");

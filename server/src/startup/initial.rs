@@ -41,14 +41,10 @@ impl Entry {
     pub fn how(&self, start: &AsEtcd) -> How {
         match self {
             Entry::Bootstrap => How::Bootstrap,
-            Entry::Found(_) => How::Join(
-                start
-                    .others()
-                    .next()
-                    .expect("a founding has several")
-                    .address
-                    .clone(),
-            ),
+            Entry::Found(_) => {
+                let other = start.others().next().expect("a founding has several");
+                How::Join(other.address.clone())
+            }
             Entry::Join(response) => How::Join(response.host.clone()),
         }
     }
@@ -67,6 +63,7 @@ pub(super) async fn choose(start: &AsEtcd, patience: Duration) -> Result<Entry, 
     if others.is_empty() {
         return Ok(Entry::Bootstrap);
     }
+
     let mut rounds = 0;
     loop {
         let peers = founding::survey(start).await.peers;
@@ -135,7 +132,7 @@ async fn find_place(
     let name = &start.own.name;
     let address = &start.own.address;
     let mut until = Instant::now() + patience;
-    let mut answered = None;
+    let mut answered: Option<&String> = None;
     loop {
         let mut silent = Vec::new();
         for host in hosts {
@@ -154,18 +151,22 @@ async fn find_place(
             if has_name || claim::find(&response.cluster, address).await.is_some() {
                 return Ok(response);
             }
-            if response.is_led && answered.replace(host).is_none() {
-                until = Instant::now() + LAG_LIMIT;
+            if response.is_led {
+                if answered.is_none() {
+                    until = Instant::now() + LAG_LIMIT;
+                }
+                answered = Some(host);
             }
         }
+
         if Instant::now() < until {
             tokio::time::sleep(PAUSE).await;
             continue;
         }
         let Some(host) = answered else {
             let why = format!("no member with a leader answers; {}", silent.join("; "));
-            let next = "start the other members, and check their peer URLs and certificates; all must \
-                 run Calamus";
+            let next = "start the other members, and check their peer URLs and certificates; all \
+                        must run Calamus";
             return Err(Failure::new(
                 "cannot join the cluster of --initial-cluster",
                 why,

@@ -55,9 +55,10 @@ pub(super) struct HostResponse {
 /// random.
 pub(super) async fn ask_all(hosts: &[String], timeout: Duration) -> Result<HostResponse, Failure> {
     let (mut found, _) = query_hosts(hosts, timeout, &|found| !found.is_empty()).await?;
+    let first_id = found[0].cluster.cluster_id;
     if let Some(other) = found
         .iter()
-        .find(|other| other.cluster.cluster_id != found[0].cluster.cluster_id)
+        .find(|other| other.cluster.cluster_id != first_id)
     {
         let of = |it: &HostResponse| {
             format!(
@@ -126,14 +127,15 @@ async fn query_hosts(
                 Err(error) => silent.push((host, error)),
             }
         }
+
         let may_come =
             silent.iter().any(|(_, error)| peer::may_pass(error)) && Instant::now() < until;
-        if enough(&found) || (!found.is_empty() && !may_come) {
-            return Ok((
-                found,
-                silent.into_iter().map(|(host, _)| host.clone()).collect(),
-            ));
+        let is_final = !found.is_empty() && !may_come;
+        if enough(&found) || is_final {
+            let silent_hosts = silent.into_iter().map(|(host, _)| host.clone()).collect();
+            return Ok((found, silent_hosts));
         }
+
         let why: Vec<String> = match &silent[..] {
             [(_, error)] => vec![error.message().to_owned()],
             several => several
@@ -156,12 +158,11 @@ async fn query_hosts(
 
 fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Failure> {
     let node = status.node.unwrap_or_default();
-    if node
+    let has_access_control = node
         .security
         .as_ref()
-        .is_some_and(|theirs| theirs.access_control)
-        && !peer::credentials().dialer().is_secure()
-    {
+        .is_some_and(|theirs| theirs.access_control);
+    if has_access_control && !peer::credentials().dialer().is_secure() {
         let next = "start this node with --certs DIR and without --allow-plain";
         return Err(Failure::new(
             format!("cannot join the cluster of {host}"),
@@ -169,6 +170,7 @@ fn parse_response(host: &str, status: StatusResponse) -> Result<HostResponse, Fa
             next,
         ));
     }
+
     let is_led =
         !node.leader.is_empty() && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0);
     let parse = |what: &str, text: &str| {

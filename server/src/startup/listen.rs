@@ -35,6 +35,7 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
             &next,
         ));
     }
+
     let addresses = listen.as_str().to_socket_addrs();
     let addresses =
         addresses.map_err(|error| cannot(&error, &format!("check the host name `{host}`")))?;
@@ -53,6 +54,7 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
         }
         _ => cannot(&error, "choose another address with --listen"),
     })?;
+
     let port = socket
         .local_addr()
         .map_err(|error| cannot(&error, ""))?
@@ -105,23 +107,17 @@ pub(super) fn check_reach(listening: &Listening, joined: &Joined) -> Result<(), 
             "pass --advertise HOST:PORT with the host name or IP address of this machine",
         ));
     }
-    if let Some(member) = joined
-        .members
-        .iter()
-        .find(|member| is_wildcard(&member.address))
-    {
+
+    let members = &joined.members;
+    let has_local_peer = members.iter().any(|member| is_local(&member.address));
+    if let Some(member) = members.iter().find(|member| is_wildcard(&member.address)) {
         let name = &member.name;
         let address = &member.address;
         warn!(
             "{name} advertises {address}, which only its own machine can reach; start it with \
              --advertise HOST:PORT"
         );
-    } else if is_local(own)
-        && !joined
-            .members
-            .iter()
-            .any(|member| is_local(&member.address))
-    {
+    } else if is_local(own) && !has_local_peer {
         warn!(
             "this node advertises {own}, which only this machine can reach; remote peers need \
              --advertise HOST:PORT"

@@ -85,13 +85,12 @@ pub(crate) async fn open_with(
     etcd_directory::refuse(config)?;
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
-    // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a
-    // new raft id.
-    let home = || home::damage(&*disk, &config.dir).filter(|_| !config.directory_was_moved);
-    if let Some(damage) = crate::process::restart::damage_before().or_else(home) {
+
+    if let Some(damage) = known_damage(config, &*disk) {
         refill::try_to_begin(config, &*disk, &damage).await;
     }
     refill::resume(&*disk, &config.dir)?;
+
     let earlier = match directory::inspect(&*disk, &config.dir)? {
         DirectoryState::Database => match open_existing(config, Arc::clone(&disk)).await? {
             Existing::Opened(opened) => return Ok(*opened),
@@ -109,6 +108,20 @@ pub(crate) async fn open_with(
         }
     };
     create(config, disk, earlier).await
+}
+
+/// Damage that calls for a refill although the database may still open.
+fn known_damage(config: &ServeConfig, disk: &dyn Disk) -> Option<String> {
+    if let Some(damage) = crate::process::restart::damage_before() {
+        return Some(damage);
+    }
+    // If `home` is damaged, the directory may be a copy. A refill is still safe, because it uses a
+    // new raft id.
+    let damage = home::damage(disk, &config.dir)?;
+    if config.directory_was_moved {
+        return None;
+    }
+    Some(damage)
 }
 
 fn join_timeout(config: &NodeConfig) -> Duration {
@@ -169,6 +182,7 @@ fn prepare(
             .how
             .clone(),
     };
+
     let name = config
         .name
         .clone()
@@ -179,33 +193,21 @@ fn prepare(
         .clone()
         .or_else(|| earlier?.listen.parse().ok())
         .ok_or_else(|| missing("--listen"))?;
-    let earlier_advertise = || {
-        earlier
-            .filter(|_| config.listen.is_none())?
-            .advertise
-            .parse::<Endpoint>()
-            .ok()
+    let mut advertise = config.advertise.clone();
+    if advertise.is_none() && config.listen.is_none() {
+        advertise = earlier.and_then(|earlier| earlier.advertise.parse::<Endpoint>().ok());
+    }
+    let listening = listen::bind(&listen, advertise.as_ref())?;
+
+    let asked_role = if is_refill { None } else { config.join_as };
+    let flags = FirstStart {
+        name,
+        listen: listening.listen.clone(),
+        advertise: listening.advertise.clone(),
+        how,
+        join_as: asked_role.or_else(|| earlier?.join_as),
     };
-    let listening = listen::bind(
-        &listen,
-        config.advertise.clone().or_else(earlier_advertise).as_ref(),
-    )?;
-    let join_as = config
-        .join_as
-        .filter(|_| !is_refill)
-        .or_else(|| earlier?.join_as);
-    let listen = listening.listen.clone();
-    let advertise = listening.advertise.clone();
-    Ok((
-        FirstStart {
-            name,
-            listen,
-            advertise,
-            how,
-            join_as,
-        },
-        listening,
-    ))
+    Ok((flags, listening))
 }
 
 fn cannot_create(dir: &Path, error: &dyn std::fmt::Display) -> Failure {
@@ -244,9 +246,10 @@ async fn create(
         (None, How::Join(host)) if is_refill => {
             Entry::Join(refill::ask(config, &*disk, host).await?)
         }
-        (None, How::Join(host)) => Entry::Join(
-            join::ask_all(&others(config, host, &listening)?, join_timeout(config)).await?,
-        ),
+        (None, How::Join(host)) => {
+            let hosts = others(config, host, &listening)?;
+            Entry::Join(join::ask_all(&hosts, join_timeout(config)).await?)
+        }
     };
 
     let is_founding = matches!(entry, Entry::Found(_));
@@ -264,9 +267,10 @@ async fn create(
         Entry::Found(ids) => ids,
         Entry::Join(response) => {
             let ids = ids_for_joining(&response, &flags.name, &listening)?;
-            place = claim::find(&response.cluster, &flags.advertise)
-                .await
-                .filter(|_| !is_refill);
+            let unstarted = claim::find(&response.cluster, &flags.advertise).await;
+            if !is_refill {
+                place = unstarted;
+            }
             flags.how = How::Join(response.host);
             ids
         }
@@ -274,23 +278,24 @@ async fn create(
     if let Some(place) = &place {
         flags.join_as = Some(place.role);
     }
+
     let file = FirstStartFile {
         flags,
         is_refill,
         is_founding,
     };
-    disk.create_dir_all(dir)
-        .map_err(|error| cannot_create(dir, &error))?;
-    small_file::write_json(&*disk, dir, first_start::FILE, &file)
-        .map_err(|error| cannot_create(dir, &error))?;
-    // Write `home` before `node.meta`, so that no database ever exists without it.
-    home::remember(&*disk, dir)?;
+    record_first_start(&*disk, dir, &file)?;
+
     // A place can be claimed only once, so the directory has proved usable first.
-    if let (Some(place), How::Join(host)) = (&place, &file.flags.how)
-        && claim::claim(host, ClusterId(cluster_id), place, &file.flags).await?
+    if let Some(place) = &place
+        && let How::Join(host) = &file.flags.how
     {
-        raft_id = place.raft_id;
+        let is_claimed = claim::claim(host, ClusterId(cluster_id), place, &file.flags).await?;
+        if is_claimed {
+            raft_id = place.raft_id;
+        }
     }
+
     let FirstStart {
         name,
         listen,
@@ -312,13 +317,28 @@ async fn create(
         options,
     )
     .map_err(|error| open_error::explain(dir, &error))?;
-    info!(name = identity.name, raft_id = format!("{:016x}", identity.raft_id.0), cluster = %identity.cluster_id, "created a new node");
+    info!(
+        name = identity.name,
+        raft_id = format!("{:016x}", identity.raft_id.0),
+        cluster = %identity.cluster_id,
+        "created a new node"
+    );
     Ok(Opened {
         disk,
         engine,
         listening,
         first_start: Some(file.flags),
     })
+}
+
+/// Creates the directory, with the files that precede its database.
+fn record_first_start(disk: &dyn Disk, dir: &Path, file: &FirstStartFile) -> Result<(), Failure> {
+    disk.create_dir_all(dir)
+        .map_err(|error| cannot_create(dir, &error))?;
+    small_file::write_json(disk, dir, first_start::FILE, file)
+        .map_err(|error| cannot_create(dir, &error))?;
+    // Write `home` before `node.meta`, so that no database ever exists without it.
+    home::remember(disk, dir)
 }
 
 /// A random raft id. In messages, 0 means "no node".
@@ -336,12 +356,11 @@ fn ids_for_joining(
     let joined = &response.cluster;
     listen::check_reach(listening, joined)?;
     join::check_name(joined, name, None)?;
-    let old = joined
-        .members
-        .iter()
-        .find(|member| member.name == name)
-        .filter(|_| faults::raft_id_is_kept());
-    let raft_id = old.map_or_else(new_raft_id, |old| old.raft_id);
+    let old = joined.members.iter().find(|member| member.name == name);
+    let raft_id = match old {
+        Some(old) if faults::raft_id_is_kept() => old.raft_id,
+        _ => new_raft_id(),
+    };
     Ok(Ids {
         cluster_id: joined.cluster_id,
         database_id: joined.database_id,

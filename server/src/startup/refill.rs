@@ -119,6 +119,7 @@ pub async fn begin(
     let refuse = |more: String, next: &str| {
         Failure::new(what(), format!("{why}; {more}; nothing was changed"), next)
     };
+
     let Some(known) = ClusterFile::read(disk, dir) else {
         return Err(refuse(
             "the node's identity is unreadable".to_owned(),
@@ -133,63 +134,40 @@ pub async fn begin(
             ALONE,
         ));
     }
+
     let _lock = lock(disk, dir)?;
-    warn!(dir = %dir.display(), why, "the directory is {state}; asking the other nodes for a refill");
+    warn!(
+        dir = %dir.display(),
+        why,
+        "the directory is {state}; asking the other nodes for a refill"
+    );
     let others = wait_for_quorum(&known, &hosts, join_timeout(config))
         .await
         .map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others.cluster).map_err(|more| {
-        let next = "if it was removed from the cluster, remove the directory; to join again, start the \
-             node with a new directory, its --name and --join";
+        let next = "if it was removed from the cluster, remove the directory; to join again, start \
+                    the node with a new directory, its --name and --join";
         refuse(more, next)
     })?;
-    let pages = others
-        .cluster
-        .members
-        .iter()
-        .map(|member| member.page_count)
-        .max()
-        .unwrap_or(0);
-    // Include the reserve and the high mark: with less space, this node would make the cluster
-    // reject writes.
+
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
-    let marks = config
-        .fitted()
-        .space(config.space()?, free, pages * PAGE_BYTES);
-    let needed = pages * PAGE_BYTES + JOURNAL_BYTES + marks.reserve_bytes + marks.high_bytes;
+    let needed = needed_bytes(config, &others.cluster, free)?;
     if free < needed && !is_outdated {
         let more = format!(
             "a refill needs {} MiB besides the damaged files, and {} are free",
             needed >> 20,
             free >> 20
         );
-        let next = "the other nodes have all committed data: free some space (older `damaged-N` folders \
-             can be removed), or move the directory away and start the node with its --name and \
-             --join";
+        let next = "the other nodes have all committed data: free some space (older `damaged-N` \
+                    folders can be removed), or move the directory away and start the node with \
+                    its --name and --join";
         return Err(refuse(more, next));
     }
+
     let cannot = |error: StorageError| cannot_set_aside(dir, &error);
     // Record the cluster id, so that a resumed refill never joins another cluster.
     small_file::write_json(disk, dir, cluster_file::FILE, &known).map_err(cannot)?;
-    let flags = FirstStart {
-        name: known.name,
-        listen: config
-            .listen
-            .as_ref()
-            .map_or(known.listen, ToString::to_string),
-        advertise: config
-            .advertise
-            .as_ref()
-            .or(config.listen.as_ref())
-            .map_or(known.advertise, ToString::to_string),
-        how: How::Join(others.host),
-        join_as: None,
-    };
-    let first_start = FirstStartFile {
-        flags,
-        is_refill: true,
-        is_founding: false,
-    };
+    let first_start = first_start_again(config, known, others.host);
     let mark = RefillMarker {
         to: free_name(disk, dir).map_err(cannot)?,
         first_start,
@@ -197,6 +175,36 @@ pub async fn begin(
     };
     small_file::write_json(disk, dir, MARK, &mark).map_err(cannot)?;
     move_all(disk, dir, mark)
+}
+
+/// The free space that a refill from `cluster` needs on a disk with `free_bytes`.
+fn needed_bytes(config: &ServeConfig, cluster: &Joined, free_bytes: u64) -> Result<u64, Failure> {
+    let pages = cluster.members.iter().map(|member| member.page_count).max();
+    let data_bytes = pages.unwrap_or(0) * PAGE_BYTES;
+    // Include the reserve and the high mark: with less space, this node would make the cluster
+    // reject writes.
+    let marks = config
+        .fitted()
+        .space(config.space()?, free_bytes, data_bytes);
+    Ok(data_bytes + JOURNAL_BYTES + marks.reserve_bytes + marks.high_bytes)
+}
+
+/// The `first-start` file with which the node rejoins through `host`.
+fn first_start_again(config: &ServeConfig, known: ClusterFile, host: String) -> FirstStartFile {
+    let listen = config.listen.as_ref();
+    let advertise = config.advertise.as_ref().or(listen);
+    let flags = FirstStart {
+        name: known.name,
+        listen: listen.map_or(known.listen, ToString::to_string),
+        advertise: advertise.map_or(known.advertise, ToString::to_string),
+        how: How::Join(host),
+        join_as: None,
+    };
+    FirstStartFile {
+        flags,
+        is_refill: true,
+        is_founding: false,
+    }
 }
 
 /// Like [`begin`], for a directory that still opens. The start continues from whatever state this
@@ -218,9 +226,10 @@ pub(super) async fn ask(
 ) -> Result<HostResponse, Failure> {
     // The file `cluster` is not set aside, and stays unchanged until the node is a member again.
     let known = ClusterFile::read(disk, &config.dir);
-    let mut hosts = known
-        .as_ref()
-        .map_or_else(|| super::hosts(config, None), |known| others(config, known));
+    let mut hosts = match &known {
+        Some(known) => others(config, known),
+        None => super::hosts(config, None),
+    };
     hosts.insert(0, host.to_owned());
     let cluster = known.as_ref().and_then(ClusterFile::cluster);
     let joined = join::ask_for(&hosts, join_timeout(config), cluster).await?;
@@ -274,8 +283,8 @@ pub(crate) fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
 }
 
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
-    let next = "move the directory away, and start the node in a new one with its --name and --join; the \
-         other nodes have all committed data";
+    let next = "move the directory away, and start the node in a new one with its --name and \
+                --join; the other nodes have all committed data";
     Failure::new(
         format!("cannot set the damaged files in {} aside", dir.display()),
         error,
@@ -287,11 +296,8 @@ fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStar
     let moved = || -> Result<(), StorageError> {
         let to = dir.join(&mark.to);
         disk.create_dir_all(&to)?;
-        for name in disk
-            .list_dir(dir)?
-            .iter()
-            .filter(|name| is_engine_file(name))
-        {
+        let names = disk.list_dir(dir)?;
+        for name in names.iter().filter(|name| is_engine_file(name)) {
             disk.rename(&dir.join(name), &to.join(name))?;
         }
         disk.sync_dir(&to)?;
@@ -306,7 +312,10 @@ fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStar
     if mark.is_outdated {
         warn!("the outdated files are removed; the node rejoins with an empty log");
     } else {
-        warn!(to = %dir.join(&mark.to).display(), "the damaged files are set aside; the node rejoins with an empty log");
+        warn!(
+            to = %dir.join(&mark.to).display(),
+            "the damaged files are set aside; the node rejoins with an empty log"
+        );
     }
     Ok(mark.first_start)
 }
@@ -335,7 +344,10 @@ fn free_name(disk: &dyn Disk, dir: &Path) -> Result<String, StorageError> {
 pub fn log_removable_folders(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
     for name in disk.list_dir(dir)?.iter().filter(|name| is_aside(name)) {
         let folder = dir.join(name);
-        info!(folder = %folder.display(), "this node has caught up; the damaged files in this folder can be removed");
+        info!(
+            folder = %folder.display(),
+            "this node has caught up; the damaged files in this folder can be removed"
+        );
     }
     Ok(())
 }
@@ -368,10 +380,8 @@ async fn wait_for_quorum(
                 hosts.join(", ")
             )
         })?;
-        if known
-            .cluster()
-            .is_none_or(|cluster| cluster.0 != others.cluster.cluster_id)
-        {
+        let own_id = known.cluster().map(|cluster| cluster.0);
+        if own_id != Some(others.cluster.cluster_id) {
             return Err(format!(
                 "{} belongs to another cluster, and no node of its own answers",
                 others.host
@@ -399,20 +409,19 @@ fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
         .max();
     let wanted = *committed.get_or_insert(newest.unwrap_or(0));
     let voters = members.iter().filter(|member| member.voter);
-    voters
+    let applying = voters
         .clone()
-        .filter(|voter| !voter.unreachable && index(voter.applied) >= wanted)
-        .count()
-        > voters.count() / 2
+        .filter(|voter| !voter.unreachable && index(voter.applied) >= wanted);
+    applying.count() > voters.count() / 2
 }
 
 /// Checks that the cluster lists this node, under the same name, as an unreachable member.
 fn check_member(known: &ClusterFile, others: &Joined) -> Result<(), String> {
-    match others
+    let listed = others
         .members
         .iter()
-        .find(|member| member.raft_id == known.raft_id)
-    {
+        .find(|member| member.raft_id == known.raft_id);
+    match listed {
         Some(member) if member.name != known.name => Err(format!(
             "its cluster knows it as {}, and the directory as {}",
             member.name, known.name

@@ -64,12 +64,8 @@ pub(crate) fn write_json(
     name: &str,
     value: &impl Serialize,
 ) -> Result<(), StorageError> {
-    write(
-        disk,
-        dir,
-        name,
-        &serde_json::to_vec_pretty(value).expect("strings and numbers always serialize"),
-    )
+    let json = serde_json::to_vec_pretty(value).expect("strings and numbers always serialize");
+    write(disk, dir, name, &json)
 }
 
 /// Reads `DIR/name` as JSON; `None` if it does not exist. Invalid JSON is reported as corruption.
@@ -78,10 +74,12 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     dir: &Path,
     name: &str,
 ) -> Result<Option<T>, StorageError> {
-    let parsed = read(disk, dir, name)?
-        .map(|bytes| serde_json::from_slice(&bytes))
-        .transpose();
-    parsed.map_err(|error| StorageError::corrupted(dir.join(name), 0, error.to_string()))
+    let Some(bytes) = read(disk, dir, name)? else {
+        return Ok(None);
+    };
+    serde_json::from_slice(&bytes)
+        .map(Some)
+        .map_err(|error| StorageError::corrupted(dir.join(name), 0, error.to_string()))
 }
 
 /// Removes `DIR/name` if it exists. The removal is durable on return.
