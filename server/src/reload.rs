@@ -35,11 +35,8 @@ pub fn apply_at_start(monitor: &Monitor, config: &ServeConfig) {
         ("listen", identity.listen),
         ("advertise", identity.advertise),
     ] {
-        if config
-            .settings
-            .iter()
-            .any(|setting| setting.name == name && setting.value != stored)
-        {
+        let differs = |setting: &Setting| setting.name == name && setting.value != stored;
+        if config.settings.iter().any(differs) {
             monitor.note_setting(name, &stored, "the node's directory");
         }
     }
@@ -79,10 +76,9 @@ pub async fn on_signal(
 fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
     let dir = config.dir.clone();
     // A pipe is empty the second time, and that would remove all targets.
-    if let Some(path) = config
-        .config
-        .as_ref()
-        .filter(|path| path.exists() && !path.is_file())
+    if let Some(path) = &config.config
+        && path.exists()
+        && !path.is_file()
     {
         return Err(Failure::new(
             format!("{} cannot be read again", path.display()),
@@ -90,21 +86,28 @@ fn read_again(mut config: ServeConfig) -> Result<ServeConfig, Failure> {
             "",
         ));
     }
+
     match &config.arguments {
         Some(arguments) => config = flags::resolve(arguments, Variables::Read)?,
         None => config.file = Some(ConfigFile::read(config.config.as_deref())?),
     }
-    config.file.iter().try_for_each(ConfigFile::check_keys)?;
+    if let Some(file) = &config.file {
+        file.check_keys()?;
+    }
     // The directory of a running node does not change.
     config.node.dir = dir;
     let disk = RealDisk::new();
-    let targets = config
+    let protections = Protections::check_reload(&disk, &config, &targets_of(&config))?;
+    protections.remember(&disk, &config)?;
+    Ok(config)
+}
+
+fn targets_of(config: &ServeConfig) -> Targets {
+    config
         .file
         .as_ref()
         .map(ConfigFile::targets)
-        .unwrap_or_default();
-    Protections::check_reload(&disk, &config, &targets)?.remember(&disk, &config)?;
-    Ok(config)
+        .unwrap_or_default()
 }
 
 fn take_up(
@@ -117,40 +120,33 @@ fn take_up(
     if let Ok(filter) = log::parse_filter(&config.log) {
         log::replace_filter(filter);
     }
-    let new_targets = config
-        .file
-        .as_ref()
-        .map(ConfigFile::targets)
-        .unwrap_or_default();
+    let new_targets = targets_of(config);
     if *targets.borrow() != new_targets {
         targets.send_replace(new_targets);
     }
+
     let mut settings = monitor.settings.lock();
     settings.retain(|setting| !setting.name.starts_with("backup."));
-    for new in config
-        .settings
-        .iter()
-        .filter(|setting| is_reloadable(setting))
-    {
+    let reloaded = config.settings.iter().filter(|new| is_reloadable(new));
+    for new in reloaded {
         match settings.iter_mut().find(|old| old.name == new.name) {
             Some(old) => old.clone_from(new),
             None => settings.push(new.clone()),
         }
     }
+
     let is_as_started = |new: &Setting| {
         started
             .settings
             .iter()
-            .any(|old| (&old.name, &old.value) == (&new.name, &new.value))
+            .any(|old| old.name == new.name && old.value == new.value)
     };
     let waiting = config
         .settings
         .iter()
         .filter(|new| !is_reloadable(new) && !is_as_started(new));
-    match &waiting
-        .map(|setting| setting.name.as_str())
-        .collect::<Vec<_>>()[..]
-    {
+    let names: Vec<_> = waiting.map(|setting| setting.name.as_str()).collect();
+    match &names[..] {
         [] => info!("the configuration was reloaded"),
         names => warn!(
             settings = names.join(", "),

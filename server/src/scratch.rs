@@ -108,7 +108,8 @@ pub(crate) fn is_of_this_user(metadata: &fs::Metadata) -> bool {
 /// Locks a file, unless it is missing or another process holds its lock.
 pub(crate) fn lock_unused(path: &Path) -> Option<File> {
     let file = File::options().write(true).open(path).ok()?;
-    file.try_lock().is_ok().then_some(file)
+    file.try_lock().ok()?;
+    Some(file)
 }
 
 #[cfg(test)]

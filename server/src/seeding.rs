@@ -119,15 +119,17 @@ impl SeedPreference {
         if let Some(given) = given {
             return self.take(node, given).map_err(|error| unusable(&error));
         }
-        let Some(bytes) =
-            small_file::read(&*self.disk, &self.dir, FILE).map_err(|error| unusable(&error))?
-        else {
+
+        let stored =
+            small_file::read(&*self.disk, &self.dir, FILE).map_err(|error| unusable(&error))?;
+        let Some(bytes) = stored else {
             return Ok(());
         };
         let source = String::from_utf8_lossy(&bytes).trim().to_owned();
         // The configuration may have changed since the file was written. That must not prevent a
         // start.
-        if let Err(why) = source.parse().and_then(|source| self.take(node, &source)) {
+        let taken = source.parse().and_then(|source| self.take(node, &source));
+        if let Err(why) = taken {
             warn!(
                 source,
                 why, "ignoring the unusable source in the file `{FILE}`; seeding may use any node"
@@ -171,11 +173,8 @@ impl SeedPreference {
     ) -> Result<SeedFrom, String> {
         let store = place.open().map_err(|failure| failure.to_string())?;
         let backups = Backups::new(store, BackupOptions::default());
-        Ok(SeedFrom::Archive(Arc::new(SeedArchive::new(
-            source.to_string(),
-            backups,
-            node.engine(),
-        ))))
+        let archive = SeedArchive::new(source.to_string(), backups, node.engine());
+        Ok(SeedFrom::Archive(Arc::new(archive)))
     }
 
     fn persist(&self, source: &PreferredSource) -> Result<(), StorageError> {

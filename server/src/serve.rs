@@ -105,6 +105,7 @@ pub(crate) fn run_with(mut config: ServeConfig, gate: FaultGate) -> Result<(), F
     if restart::is_restart() {
         restart::clear_one_time_flags(&mut config.node);
     }
+
     let runtime = match config.workers {
         1 => tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -127,10 +128,16 @@ async fn serve(config: &ServeConfig, gate: FaultGate) -> Result<(), Failure> {
     // process.
     let mut signals = ShutdownSignals::new()?;
     let ended = run_node(config, gate, &mut signals).await;
-    let pause = restart::pause_after_failure().filter(|_| !signals.received);
-    let (Err(failure), Some(pause)) = (&ended, pause) else {
+    let Err(failure) = &ended else {
         return ended;
     };
+    if signals.received {
+        return ended;
+    }
+    let Some(pause) = restart::pause_after_failure() else {
+        return ended;
+    };
+
     error!(%failure, ?pause, "this node could not restart; retrying");
     tokio::select! {
         _ = signals.next() => ended,
@@ -145,10 +152,10 @@ async fn run_node(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let files = connections::raise_limit();
-    let file = config
-        .file
-        .clone()
-        .map_or_else(|| ConfigFile::read(config.config.as_deref()), Ok)?;
+    let file = match &config.file {
+        Some(file) => file.clone(),
+        None => ConfigFile::read(config.config.as_deref())?,
+    };
     file.check_keys()?;
     let tls = certificates::load(config)?;
     let dialer = tls.dialer();
@@ -156,6 +163,7 @@ async fn run_node(
     let audit = Audit::open(&config.security, tls.has_tls())?;
     let disk = faults::from_environment(gate)?;
     let protections = Protections::check(&*disk, config, &tls, &file.targets())?;
+
     let probes = listener::start(&tls.metrics).await?;
     let etcd_sockets = etcd::listeners::listen(&tls)?;
     let opened = tokio::select! {
@@ -168,27 +176,20 @@ async fn run_node(
         listening,
         first_start,
     } = opened;
-    certificates::check(&tls, &engine, config).inspect_err(|_| engine.close())?;
-    protections
-        .remember(&*disk, config)
-        .inspect_err(|_| engine.close())?;
+    if let Err(failure) = certificates::check(&tls, &engine, config) {
+        engine.close();
+        return Err(failure);
+    }
+    if let Err(failure) = protections.remember(&*disk, config) {
+        engine.close();
+        return Err(failure);
+    }
     if let Some(limits) = file_system_limits(&config.dir) {
         warn!("{limits}");
     }
     let identity = engine.identity();
-    small_file::write(
-        &*disk,
-        &config.dir,
-        PID_FILE,
-        format!("{}\n", std::process::id()).as_bytes(),
-    )
-    .map_err(|error| {
-        Failure::new(
-            "cannot write the file `pid`",
-            error,
-            "check the disk of --dir",
-        )
-    })?;
+    write_pid(&*disk, config)?;
+
     let (set_targets, targets) = watch::channel(file.targets());
     let runs = Runs::default();
     let hold_bytes = u64::from(config.seed_hold_mib) << 20;
@@ -202,8 +203,10 @@ async fn run_node(
     if access.status().exposed {
         warn!("{EXPOSED}");
     }
+
     let wishes = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
     wishes.at_start(&node, config.seed_from.as_ref())?;
+
     let connections = Connections::new(files);
     let reloads = signals.reload.clone();
     let counted = connections.clone();
@@ -223,6 +226,7 @@ async fn run_node(
         })?;
     let routes = etcd::add_services(routes, &monitor, wishes, config, &etcd_sockets);
     probes.get_or_init(|| monitor.clone());
+
     let drain = Drain::default();
     let limits = Limits::new(config, &monitor);
     let etcd_ports = etcd_sockets
@@ -263,13 +267,13 @@ async fn run_node(
     };
     let cut_distrusted = || {
         let connections = connections.clone();
-        drop(tokio::task::spawn_blocking(move || {
-            handshake::cut_distrusted(&connections)
-        }));
+        tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections));
     };
     let result = tokio::select! {
         failed = Box::pin(member.run(first_start)) => failed,
-        never = Box::pin(schedule::keep_current(&node, &config.dir, targets.clone(), &runs)) => match never {},
+        never = Box::pin(
+            schedule::keep_current(&node, &config.dir, targets.clone(), &runs)
+        ) => match never {},
         never = reload::on_signal(&reloads, config, &monitor, set_targets) => match never {},
         never = monitor.keep_current() => match never {},
         never = etcd::run(&monitor) => match never {},
@@ -277,15 +281,21 @@ async fn run_node(
         never = hold::keep(holds, node.engine(), targets.clone(), hold_bytes) => match never {},
         never = clock::follow_majority(&node) => match never {},
         failure = access.keep_current() => Err(failure),
-        never = certificates::keep_current(access.ports(), node.engine(), cut_distrusted) => match never {},
+        never = certificates::keep_current(
+            access.ports(),
+            node.engine(),
+            cut_distrusted,
+        ) => match never {},
         hand_over = signals.next() => {
             info!(hand_over, "shutting down");
             log::expect_shutdown();
-            let ended = shut_down(&node, &health, (&drain, &connections), runs, hand_over, signals).await;
+            let clients = (&drain, &*connections);
+            let ended = shut_down(&node, &health, clients, runs, hand_over, signals).await;
             let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
             ended
         }
     };
+
     if result.is_err() {
         let _ = node.shutdown(false).await;
         let _ = small_file::remove(&*disk, &config.dir, PID_FILE);
@@ -294,6 +304,17 @@ async fn run_node(
     let _ = tokio::time::timeout(DRAIN, futures::future::join_all(servers)).await;
     access.audit().flush();
     result
+}
+
+fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
+    let line = format!("{}\n", std::process::id());
+    small_file::write(disk, &config.dir, PID_FILE, line.as_bytes()).map_err(|error| {
+        Failure::new(
+            "cannot write the file `pid`",
+            error,
+            "check the disk of --dir",
+        )
+    })
 }
 
 async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Result<Node, Failure> {
@@ -312,7 +333,8 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
         },
         ..ReplicationConfig::default()
     };
-    Node::start_with_layers(engine, replication, etcd::layers(config)).await.map_err(|error| {
+    let started = Node::start_with_layers(engine, replication, etcd::layers(config)).await;
+    started.map_err(|error| {
         let next = match error {
             NodeError::RolledBack(_) => {
                 "this directory must never be used again: remove it, and start the node with its \
@@ -329,14 +351,10 @@ async fn start_node(engine: Engine, config: &ServeConfig, dialer: Dialer) -> Res
 async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
     loop {
         connections.unable_to_accept().await;
-        if matches!(*node.leadership().borrow(), Leadership::Leading { .. })
-            && node.members().len() > 1
-        {
-            let error = node
-                .transfer(TransferRequest::default())
-                .await
-                .err()
-                .map(|error| error.to_string());
+        let leads = matches!(*node.leadership().borrow(), Leadership::Leading { .. });
+        if leads && node.members().len() > 1 {
+            let transferred = node.transfer(TransferRequest::default()).await;
+            let error = transferred.err().map(|error| error.to_string());
             warn!(
                 error,
                 "this node cannot accept connections: it hands leadership over"
@@ -369,6 +387,7 @@ fn start_server(
     );
     let grpc = Resumable::new(grpc, drain.clone(), monitor.etcd.get().cloned());
     let etcd = etcd::Pages::new(monitor, grpc.clone(), limits.clone(), config);
+
     let server = Server::builder()
         .accept_http1(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -381,15 +400,12 @@ fn start_server(
         // calls after each turn of reading, and tokio bounds that turn.
         .http2_max_pending_accept_reset_streams(Some(usize::MAX))
         .http2_max_local_error_reset_streams(Some(usize::MAX));
-    Ok(tokio::spawn(drain.serve(
-        server,
-        Front {
-            monitor: monitor.clone(),
-            grpc,
-            etcd,
-        },
-        incoming,
-    )))
+    let front = Front {
+        monitor: monitor.clone(),
+        grpc,
+        etcd,
+    };
+    Ok(tokio::spawn(drain.serve(server, front, incoming)))
 }
 
 /// Makes the local node a ready member of its cluster, and then monitors it.
@@ -415,10 +431,12 @@ impl LocalMember<'_> {
                 )
             })?;
         }
+
+        let dir = &self.config.dir;
         tokio::select! {
             ended = self.become_ready() => ended,
             never = address::keep_known(self.node) => match never {},
-            never = cluster_file::keep_updated(self.node, self.disk, &self.config.dir) => match never {},
+            never = cluster_file::keep_updated(self.node, self.disk, dir) => match never {},
         }
     }
 
@@ -432,6 +450,7 @@ impl LocalMember<'_> {
                 Err(error) => warn!(why = %error, "not ready yet"),
             }
         }
+
         let status = self.node.status();
         self.access.set_ready();
         self.health.set(true).await;
@@ -468,12 +487,13 @@ impl LocalMember<'_> {
     async fn monitor(&self) -> Result<(), Failure> {
         let mut leadership = self.node.leadership();
         let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
+        let longest_timeout = self.config.election_timeout().end;
         let why = tokio::select! {
             stopped = stopped => match stopped.as_deref() {
                 Ok(Leadership::Stopped { why }) => why.clone(),
                 _ => "its task has ended".to_owned(),
             },
-            never = self.health.monitor(self.node, self.config.election_timeout().end) => match never {},
+            never = self.health.monitor(self.node, longest_timeout) => match never {},
         };
         error!(
             why,
@@ -484,11 +504,12 @@ impl LocalMember<'_> {
                 "the consensus has stopped on this node; it restarts itself once its disk works",
             ))
             .await;
+
         let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
-        Err(
+        let failure =
             restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref())
-                .await,
-        )
+                .await;
+        Err(failure)
     }
 }
 
@@ -503,6 +524,7 @@ async fn shut_down(
     // A backup must save its progress before the journal that it reads is closed.
     let _ = tokio::task::spawn_blocking(move || runs.end(BACKUP_LIMIT)).await;
     health.report(Some("this node is shutting down")).await;
+
     let stop = async {
         let has_successors = node.members().iter().filter(|member| member.voter).count() > 1;
         let resigns = hand_over && node.leads() && has_successors;
@@ -518,9 +540,9 @@ async fn shut_down(
         node.shutdown(hand_over && !resigns).await
     };
     tokio::select! {
-        stopped = stop => {
-            stopped.map_err(|error| Failure::new("the node did not shut down cleanly", error, "it is safe to restart"))
-        }
+        stopped = stop => stopped.map_err(|error| {
+            Failure::new("the node did not shut down cleanly", error, "it is safe to restart")
+        }),
         _ = signals.next() => {
             warn!("asked twice to shut down: exiting immediately");
             Ok(())
